@@ -52,7 +52,7 @@ drills: $(READY) ## run the few tests that start whole clusters of their own: se
 	@$(PYTEST) -m drill -n 2 --dist loadfile $$(grep -rl --include='test_*.py' 'mark.drill' tests) $(ARGS)
 
 quick: $(READY) ## run the unit tests alone
-	@$(BIN)/python -m pytest tests/unit -q $(ARGS)
+	@$(BIN)/python -m pytest tests/api tests/protocol tests/runtime tests/values tests/verifier -q $(ARGS)
 
 lint: $(READY) ## check style and formatting
 	@$(BIN)/python -m ruff check .

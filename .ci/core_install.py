@@ -1,4 +1,6 @@
-"""Check an environment that contains only the wheel and its required dependencies: its size, and the README's first example."""
+"""Check an environment that contains only the wheel and its required dependencies: its size, and
+the README's first example.
+"""
 
 import compileall
 import re
@@ -24,20 +26,30 @@ def installed_bytes(package: Distribution) -> int:
 
 
 def check_size() -> None:
-    packages = [package for package in distributions() if package.name not in {"pip", "setuptools"}]  # every venv has these
+    # Every venv has these.
+    packages = [package for package in distributions() if package.name not in {"pip", "setuptools"}]
     megabytes = sum(map(installed_bytes, packages)) / 1e6
-    print(f"core install: {len(packages)} packages, {megabytes:.0f} MB: {' '.join(sorted(package.name for package in packages))}")
-    assert len(packages) <= MAX_PACKAGES, f"the core install must have at most {MAX_PACKAGES} packages"
+    print(
+        f"core install: {len(packages)} packages, {megabytes:.0f} MB: "
+        f"{' '.join(sorted(package.name for package in packages))}"
+    )
+    assert len(packages) <= MAX_PACKAGES, (
+        f"the core install must have at most {MAX_PACKAGES} packages"
+    )
     assert megabytes <= MAX_MEGABYTES, f"the core install must be at most {MAX_MEGABYTES} MB"
 
 
 def check_first_example() -> None:
     code = re.findall(r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL)[0]
-    expected = [line.rpartition("  # ")[2] for line in code.splitlines() if line.startswith("print(")]
+    expected = [
+        line.rpartition("  # ")[2] for line in code.splitlines() if line.startswith("print(")
+    ]
     with tempfile.TemporaryDirectory() as directory:
         example = Path(directory, "example.py")
         example.write_text(code)
-        printed = subprocess.check_output([sys.executable, example], cwd=directory, env={}, text=True)  # noqa: S603
+        printed = subprocess.check_output(  # noqa: S603
+            [sys.executable, example], cwd=directory, env={}, text=True
+        )
     assert printed.splitlines() == expected, printed
     print("the README's first example prints:", expected)
 

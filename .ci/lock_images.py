@@ -1,6 +1,8 @@
-"""Write cluster/deploy/requirements-*.txt: every package that an image installs, with the digests of the files that fit it.
+"""Write cluster/deploy/requirements-*.txt: every package that an image installs, with the digests
+of the files that fit it.
 
-`make constraints` calls this. Versions are those of constraints.txt wherever the image's packages admit them; vLLM does not always.
+`make constraints` calls this. Versions are those of constraints.txt wherever the image's packages
+admit them; vLLM does not always.
 """
 
 from __future__ import annotations
@@ -12,18 +14,34 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 PYTHON = "3.11"
-IMAGES = {"cpu": (("all", "ray-serve"), ("x86_64", "aarch64")), "gpu": (("all", "ray-serve", "vllm"), ("x86_64",))}
+IMAGES = {
+    "cpu": (("all", "ray-serve"), ("x86_64", "aarch64")),
+    "gpu": (("all", "ray-serve", "vllm"), ("x86_64",)),
+}
 """Target of the Dockerfile -> extras that it installs, machines that it is for."""
 
 
 def compile_with_uv(sources: list[Path], target: Path, machine: str, *options: str) -> None:
-    command = [sys.executable, "-m", "uv", "pip", "compile", "--quiet", "--no-header", "--no-annotate", f"--output-file={target}"]
-    where = [f"--python-version={PYTHON}.9", f"--python-platform={machine}-manylinux_2_28"]  # Debian 12 has glibc 2.36
+    command = [
+        sys.executable,
+        "-m",
+        "uv",
+        "pip",
+        "compile",
+        "--quiet",
+        "--no-header",
+        "--no-annotate",
+        f"--output-file={target}",
+    ]
+    # Debian 12 has glibc 2.36.
+    where = [f"--python-version={PYTHON}.9", f"--python-platform={machine}-manylinux_2_28"]
     subprocess.run([*command, *where, *options, *sources], check=True)  # noqa: S603 - our own arguments, no shell
 
 
 def main() -> None:
-    constraints = "".join(line for line in (ROOT / "constraints.txt").open() if not line.startswith("#"))
+    constraints = "".join(
+        line for line in (ROOT / "constraints.txt").open() if not line.startswith("#")
+    )
     project, build = ROOT / "pyproject.toml", ROOT / "build"
     build.mkdir(exist_ok=True)
     builder = build / "builder.txt"  # what builds the package's wheel
@@ -31,7 +49,11 @@ def main() -> None:
     for image, (extras, machines) in IMAGES.items():
         versions, lock = build / f"{image}.txt", build / "pylock.toml"
         versions.write_text(constraints)  # uv keeps what an earlier output says, where it can
-        options = ["--no-emit-package=agentraft-ray", "--allow-unsafe", *(f"--extra={name}" for name in extras)]
+        options = [
+            "--no-emit-package=agentraft-ray",
+            "--allow-unsafe",
+            *(f"--extra={name}" for name in extras),
+        ]
         compile_with_uv([project, builder], versions, machines[0], *options)
         digests: dict[str, set[str]] = {}
         for machine in machines:
@@ -39,10 +61,19 @@ def main() -> None:
             compile_with_uv([versions], lock, machine, "--no-deps", "--format=pylock.toml")
             for package in tomllib.loads(lock.read_text())["packages"]:
                 files = package.get("wheels") or [package["sdist"]]
-                digests.setdefault(f"{package['name']}=={package['version']}", set()).update(file["hashes"]["sha256"] for file in files)
-        lines = [f"# Made by `make constraints` for the image `{image}`, for {' and '.join(machines)}.\n"]
+                digests.setdefault(f"{package['name']}=={package['version']}", set()).update(
+                    file["hashes"]["sha256"] for file in files
+                )
+        lines = [
+            f"# Made by `make constraints` for the image `{image}`, for {' and '.join(machines)}.\n"
+        ]
         for package, found in sorted(digests.items()):
-            lines.append(" \\\n    ".join([package, *(f"--hash=sha256:{digest}" for digest in sorted(found))]) + "\n")
+            lines.append(
+                " \\\n    ".join(
+                    [package, *(f"--hash=sha256:{digest}" for digest in sorted(found))]
+                )
+                + "\n"
+            )
         (ROOT / "cluster" / "deploy" / f"requirements-{image}.txt").write_text("".join(lines))
 
 

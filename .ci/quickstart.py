@@ -1,4 +1,6 @@
-"""A quickstart on whatever agentraft_ray this interpreter finds; prints where that came from and what the run said."""
+"""A quickstart on whatever agentraft_ray this interpreter finds; prints where that came from and
+what the run said.
+"""
 
 import agentraft_ray
 import agentraft_ray.actors
@@ -19,11 +21,19 @@ async def write(ctx: StepContext) -> str:
 
 
 def main() -> dict[str, object]:
-    pipeline = Pipeline([Step("research", research), Step("analyse", analyse), Step("write", write)])
+    pipeline = Pipeline(
+        [Step("research", research), Step("analyse", analyse), Step("write", write)]
+    )
     coordinator = wrap(pipeline, verifier=TieredVerifier(l1=RulesVerifier()))
     summary = coordinator.run_sync(Task("durable agents")).summary()
-    assert (summary["success"], summary["verified"], summary["rollbacks"]) == (True, "3/3", 0), summary
-    return {"package": agentraft_ray.__file__, "actors": agentraft_ray.actors.__file__, "verified": summary["verified"]}
+    assert (summary["success"], summary["verified"], summary["rollbacks"]) == (True, "3/3", 0), (
+        summary
+    )
+    return {
+        "package": agentraft_ray.__file__,
+        "actors": agentraft_ray.actors.__file__,
+        "verified": summary["verified"],
+    }
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""Submitted with `ray job submit --working-dir .`: the driver, a worker and a cluster's actors must all find the whole package."""
+"""Submitted with `ray job submit --working-dir .`: the driver, a worker and a cluster's actors must
+all find the whole package.
+"""
 
 import sys
 import tempfile
@@ -24,7 +26,11 @@ def on_cluster(directory: str) -> list[object]:
 
     by_value = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())])
     with Cluster.auto(directory=directory, workers=1, worker_cpus=0.5) as cluster:
-        results = list(cluster.map("tests.ray.pipelines:QUICKSTART", [Task(f"agents {number}") for number in range(5)]))
+        results = list(
+            cluster.map(
+                "tests.ray.pipelines:QUICKSTART", [Task(f"agents {number}") for number in range(5)]
+            )
+        )
         with Cluster.auto() as joined:  # the one that runs by now
             results += joined.map(by_value, [Task("joined")])
     assert all(result.success for result in results), [result.error for result in results]
@@ -38,5 +44,6 @@ if __name__ == "__main__":
     driver, worker = quickstart.main(), ray.get(on_worker.remote(), timeout=120)
     assert driver == worker, (driver, worker)
     print("on a Ray worker:", worker)
-    with tempfile.TemporaryDirectory(prefix="job", dir="/tmp") as directory:  # short: the store's unix socket lives in it
+    # Short: the store's unix socket lives in it.
+    with tempfile.TemporaryDirectory(prefix="job", dir="/tmp") as directory:
         print("on a cluster of this job:", on_cluster(directory))

@@ -1,9 +1,10 @@
-"""The store of a cluster. Every process reads and writes logs on the server (`ClusterStore`); leases, documents and deletions go through
-the store actor.
+"""The store of a cluster. Every process reads and writes logs on the server (`ClusterStore`);
+leases, documents and deletions go through the store actor.
 
-Coordinators write to logs themselves, so a run does not wait for this actor. It also moves finished runs to the archive, as every
-store object that renews leases does. It has no state: the store gives every guarantee
-(`checkpoint/`), and after a crash its callers send the same bytes again. It returns our errors as values.
+Coordinators write to logs themselves, so a run does not wait for this actor. It also moves finished
+runs to the archive, as every store object that renews leases does. It has no state: the store gives
+every guarantee (`checkpoint/`), and after a crash its callers send the same bytes again. It returns
+our errors as values.
 """
 
 from __future__ import annotations
@@ -47,8 +48,10 @@ __all__ = [
 
 
 class CheckpointStoreActor(ControlledActor):
-    """Work: `put_document`, `delete_run`. Control: the lease calls, which must not wait behind work, and what
-    every actor can be asked. A draining one finishes its calls and releases the server; leases are still served."""
+    """Work: `put_document`, `delete_run`. Control: the lease calls, which must not wait behind
+    work, and what every actor can be asked. A draining one finishes its calls and releases the
+    server; leases are still served.
+    """
 
     def __init__(self, spec: bytes, *, observing: bytes | None = None) -> None:
         """`spec` = an encoded `StoreSpec`; nothing is opened yet."""
@@ -62,7 +65,7 @@ class CheckpointStoreActor(ControlledActor):
         self._calls = self._refused = self._received_bytes = 0
         self._calls_s = 0.0
 
-    # --- work --------------------------------------------------------------------------------------------------------------
+    # --- work ---
 
     async def put_document(self, name: str, data: bytes) -> bytes:
         """A `CallResult`."""
@@ -81,7 +84,9 @@ class CheckpointStoreActor(ControlledActor):
 
         return await self._work(0, work)
 
-    async def _work(self, size: int, work: Callable[[RedisCheckpointStore], Awaitable[bytes]]) -> bytes:
+    async def _work(
+        self, size: int, work: Callable[[RedisCheckpointStore], Awaitable[bytes]]
+    ) -> bytes:
         self.at_work()
         if self.is_draining:
             return DRAINING
@@ -101,7 +106,9 @@ class CheckpointStoreActor(ControlledActor):
                 self._begin_drain()
 
     async def _opened(self) -> RedisCheckpointStore:
-        """The store, once it has been opened; all calls wait for the same opening, and one after a failure tries again."""
+        """The store, once it has been opened; all calls wait for the same opening, and one after a
+        failure tries again.
+        """
         store = self._made()
         if self._opening is None:
             self._opening = asyncio.create_task(store.open(), name="opening the store")
@@ -122,9 +129,11 @@ class CheckpointStoreActor(ControlledActor):
 
     def _begin_drain(self) -> None:
         if not self._in_flight and self._store is not None and self._leaving is None:
-            self._leaving = asyncio.get_running_loop().create_task(self._store.close(), name="leaving the store")
+            self._leaving = asyncio.get_running_loop().create_task(
+                self._store.close(), name="leaving the store"
+            )
 
-    # --- control: another thread, another event loop -------------------------------------------------------------------------
+    # --- control: another thread, another event loop ---
 
     async def renew_lease(self, owner: str, ttl_s: float) -> bytes:
         """A `CallResult`; refused with OwnershipLost where the lease was revoked."""
@@ -139,7 +148,8 @@ class CheckpointStoreActor(ControlledActor):
         return await self._control(lambda store: store.revoke_lease(owner))
 
     async def _control(self, call: Callable[[RedisCheckpointStore], Awaitable[None]]) -> bytes:
-        # The store has its own connections for this thread's loop; they start an embedded server that does not run.
+        # The store has its own connections for this thread's loop; they start an embedded server
+        # that does not run.
         try:
             await call(self._made())
         except AgentRaftError as error:
@@ -147,8 +157,9 @@ class CheckpointStoreActor(ControlledActor):
         return encode(CallResult())
 
     def _figures(self) -> Figures:
-        """`calls` = messages from coordinators, `calls_s` = their total time; the rest = what happened to them on the way to the server
-        (`CommitTally`)."""
+        """`calls` = messages from coordinators, `calls_s` = their total time; the rest = what
+        happened to them on the way to the server (`CommitTally`).
+        """
         own: Figures = {
             "calls": self._calls,
             "refused": self._refused,
@@ -165,15 +176,18 @@ def _refused(error: AgentRaftError) -> bytes:
     return encode(CallResult(0, refusal_of(error)))
 
 
-# The store as a process of the cluster sees it: run logs directly on their server, the rest through the store actor.
+# The store as a process of the cluster sees it: run logs directly on their server, the rest through
+# the store actor.
 #
-# Any process may write to a log: the server's script checks the write. Leases, documents and deletions are the actor's; they are
-# idempotent, so a call that was lost is sent again.
+# Any process may write to a log: the server's script checks the write. Leases, documents and
+# deletions are the actor's; they are idempotent, so a call that was lost is sent again.
 
 DRAINING = b""
 
 _KINDS: dict[str, type[AgentRaftError]] = {
-    name: kind for name in errors.__all__ if isinstance(kind := getattr(errors, name), type) and issubclass(kind, AgentRaftError)
+    name: kind
+    for name in errors.__all__
+    if isinstance(kind := getattr(errors, name), type) and issubclass(kind, AgentRaftError)
 }
 
 
@@ -186,7 +200,9 @@ class ErrorValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to a call: a number where there is one to give (bytes freed), or why it was refused."""
+    """The answer to a call: a number where there is one to give (bytes freed), or why it was
+    refused.
+    """
 
     value: int = 0
     refusal: ErrorValue | None = None
@@ -194,7 +210,11 @@ class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def refusal_of(error: AgentRaftError) -> ErrorValue:
     """An error for its way over the wire."""
-    plain = {name: value for name, value in error.fields.items() if value is None or isinstance(value, str | int | float)}
+    plain = {
+        name: value
+        for name, value in error.fields.items()
+        if value is None or isinstance(value, str | int | float)
+    }
     return ErrorValue(type(error).__name__, str(error), plain)
 
 
@@ -203,12 +223,15 @@ def error_from(refusal: ErrorValue) -> AgentRaftError:
     return _KINDS.get(refusal.kind, StoreError)(refusal.message, **refusal.fields)
 
 
-_CONNECTIONS_MAX = 8  # of a process and event loop: a cluster has many of them, and a server its limit
+# Of a process and event loop: a cluster has many of them, and a server its limit.
+_CONNECTIONS_MAX = 8
 
 
 class StoreSpec(msgspec.Struct, frozen=True):
-    """Where the logs are: an embedded server's data directory (absolute, on `machine`) or a server's URL. `limits` = what differs
-    from the defaults of `Limits`. Made by `embedded` and `server`."""
+    """Where the logs are: an embedded server's data directory (absolute, on `machine`) or a
+    server's URL. `limits` = what differs from the defaults of `Limits`. Made by `embedded` and
+    `server`.
+    """
 
     kind: Literal["embedded", "server"]
     place: str
@@ -219,9 +242,17 @@ class StoreSpec(msgspec.Struct, frozen=True):
     archive: str = ""
 
     @classmethod
-    def embedded(cls, directory: Path | str | None = None, *, limits: Limits | None = None, **words: Any) -> StoreSpec:
+    def embedded(
+        cls, directory: Path | str | None = None, *, limits: Limits | None = None, **words: Any
+    ) -> StoreSpec:
         """The server of a data directory on this machine; default as in `EmbeddedServer`."""
-        return cls("embedded", str(data_directory(directory)), limits=plain_limits(limits), machine=_this_machine(), **words)
+        return cls(
+            "embedded",
+            str(data_directory(directory)),
+            limits=plain_limits(limits),
+            machine=_this_machine(),
+            **words,
+        )
 
     @classmethod
     def server(cls, url: str, *, limits: Limits | None = None, **words: Any) -> StoreSpec:
@@ -229,7 +260,9 @@ class StoreSpec(msgspec.Struct, frozen=True):
         return cls("server", url, limits=plain_limits(limits), **words)
 
     def __repr__(self) -> str:
-        return f"StoreSpec({self.kind} {redact(self.place) if self.kind == 'server' else self.place})"
+        return (
+            f"StoreSpec({self.kind} {redact(self.place) if self.kind == 'server' else self.place})"
+        )
 
 
 def plain_limits(limits: Limits | None) -> dict[str, int | float] | None:
@@ -242,26 +275,36 @@ def limits_of(spec: StoreSpec) -> Limits:
     try:
         return Limits(**(spec.limits or {}))  # type: ignore[arg-type]  # an int where it takes one: they come from `plain_limits`
     except TypeError as error:
-        raise InvalidConfig(f"the store's limits {sorted(spec.limits or {})} are not all known here: {error}; use one version") from None
+        raise InvalidConfig(
+            f"the store's limits {sorted(spec.limits or {})} are not all known here: {error}; use "
+            "one version"
+        ) from None
 
 
 def open_store(spec: StoreSpec) -> RedisCheckpointStore:
     """The store of `spec` for this process; it connects at its first call.
 
-    Raises InvalidConfig, also for an embedded store of another machine: a server started here would be another, empty one.
+    Raises InvalidConfig, also for an embedded store of another machine: a server started here would
+    be another, empty one.
     """
     return RedisCheckpointStore(**_arguments(spec))
 
 
 def _arguments(spec: StoreSpec) -> dict[str, Any]:
-    words = {"prefix": spec.prefix, "durability": spec.durability, "limits": limits_of(spec), "max_connections": _CONNECTIONS_MAX}
+    words = {
+        "prefix": spec.prefix,
+        "durability": spec.durability,
+        "limits": limits_of(spec),
+        "max_connections": _CONNECTIONS_MAX,
+    }
     words["archive"] = spec.archive
     if spec.kind == "server":
         return {"url": spec.place, **words}
     if spec.machine != _this_machine():
         raise InvalidConfig(
-            f"the embedded store {spec.place} is on machine {spec.machine!r} and cannot be used from {_this_machine()!r}; "
-            "give a cluster of several machines the URL of a server: store='redis://host:6379'"
+            f"the embedded store {spec.place} is on machine {spec.machine!r} and cannot be used "
+            f"from {_this_machine()!r}; give a cluster of several machines the URL of a server: "
+            "store='redis://host:6379'"
         )
     server = EmbeddedServer(spec.place)
     return {"url": server.url, "server": server, **words}
@@ -273,11 +316,13 @@ def _this_machine() -> str:
 
 _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
-_HANGS_AFTER_WAITS = 3  # the actor gives up after two `store_wait_s`: one to open the store, one to write
+# The actor gives up after two `store_wait_s`: one to open the store, one to write.
+_HANGS_AFTER_WAITS = 3
 
 
 class ClusterStore(RedisCheckpointStore):
-    """A run store on a server that others use as well, with what concerns all of them left to a store actor.
+    """A run store on a server that others use as well, with what concerns all of them left to a
+    store actor.
 
     `peer` = the store actor; while it is lost, runs continue for as long as leases last.
     """
@@ -288,7 +333,9 @@ class ClusterStore(RedisCheckpointStore):
         self._peer = peer
 
     async def _call(self, method: str, *args: object) -> bytes:
-        """Call the store actor; repeat the call, with growing pauses, while the actor is lost. Raises StoreUnavailable."""
+        """Call the store actor; repeat the call, with growing pauses, while the actor is lost.
+        Raises StoreUnavailable.
+        """
         since, pause_s = time.monotonic(), _FIRST_PAUSE_S
         while True:
             try:
@@ -311,7 +358,10 @@ class ClusterStore(RedisCheckpointStore):
         waited_s = time.monotonic() - since
         name = self._peer.name
         advice = "when it is back, resume the run or submit it again"
-        message = f"the store actor {name} could not be reached for {waited_s:.1f} s ({trouble}); {advice}"
+        message = (
+            f"the store actor {name} could not be reached for {waited_s:.1f} s ({trouble}); "
+            f"{advice}"
+        )
         return StoreUnavailable(message, url=name, waited_s=waited_s)
 
     async def _outcome(self, method: str, *args: object) -> int:

@@ -1,6 +1,8 @@
-"""What every actor answers besides its work: pings, drain requests and requests for its figures. Also its logs and metrics.
+"""What every actor answers besides its work: pings, drain requests and requests for its figures.
+Also its logs and metrics.
 
-Calls of the control group run in another thread, on another event loop than the work. Here is all that both sides touch.
+Calls of the control group run in another thread, on another event loop than the work. Here is all
+that both sides touch.
 """
 
 from __future__ import annotations
@@ -37,7 +39,9 @@ _PROVIDERS = {
 
 
 class Observing(msgspec.Struct, frozen=True):
-    """What an actor is to show. `setup` = the import path of a function that is called once in its process, "" for none."""
+    """What an actor is to show. `setup` = the import path of a function that is called once in its
+    process, "" for none.
+    """
 
     deployment: str
     role: str
@@ -48,10 +52,15 @@ class Observing(msgspec.Struct, frozen=True):
 
 
 class Observer:
-    """`figures` = the actor's own, read at every report. `make_meter` makes the meter of a deployment; without one nothing is counted."""
+    """`figures` = the actor's own, read at every report. `make_meter` makes the meter of a
+    deployment; without one nothing is counted.
+    """
 
     def __init__(
-        self, observing: bytes, figures: Callable[[], Mapping[str, Any]], make_meter: Callable[[str], Meter] | None = None
+        self,
+        observing: bytes,
+        figures: Callable[[], Mapping[str, Any]],
+        make_meter: Callable[[str], Meter] | None = None,
     ) -> None:
         self._what: Observing = decode(observing, Observing)
         self._figures = figures
@@ -61,7 +70,9 @@ class Observer:
         self._has_begun = False
 
     def begin(self) -> None:
-        """Set up logs and telemetry of this process. What the user's function raises is logged: an actor works without it as well."""
+        """Set up logs and telemetry of this process. What the user's function raises is logged: an
+        actor works without it as well.
+        """
         if self._has_begun:
             return
         self._has_begun = True
@@ -71,7 +82,11 @@ class Observer:
             try:
                 import_object(self._what.setup)()
             except Exception:  # noqa: BLE001 - the boundary to the user's code
-                _log.exception("the telemetry function %s failed in actor %s", self._what.setup, self._what.name)
+                _log.exception(
+                    "the telemetry function %s failed in actor %s",
+                    self._what.setup,
+                    self._what.name,
+                )
         if self._what.metrics:
             self._meter = collecting() or collect(self._make_meter(self._what.deployment))
 
@@ -98,7 +113,8 @@ def _flush_providers() -> None:
     """Flush OpenTelemetry's providers in this process. Blocks until the exporters return."""
     for module, getter in _PROVIDERS.items():
         api = sys.modules.get(module)  # who has not imported it has no provider
-        flush = None if api is None else getattr(getattr(api, getter)(), "force_flush", None)  # a proxy has none
+        # A proxy has none.
+        flush = None if api is None else getattr(getattr(api, getter)(), "force_flush", None)
         if flush is None:
             continue
         try:
@@ -120,8 +136,9 @@ def _log_as_json(actor: str) -> None:
 class RayMeter(Meter):
     """See `Meter`; `deployment` becomes a label of everything.
 
-    A histogram goes to Ray as gauges with the names of its series. Ray's own takes the values one by one, replays each of them in the
-    node's agent, and estimates their sum from the buckets (decision 0021).
+    A histogram goes to Ray as gauges with the names of its series. Ray's own takes the values one
+    by one, replays each of them in the node's agent, and estimates their sum from the buckets
+    (decision 0021).
     """
 
     def __init__(self, deployment: str) -> None:
@@ -149,7 +166,9 @@ class RayMeter(Meter):
         if made is None:
             from ray.util.metrics import Counter, Gauge  # noqa: PLC0415 - commands load this file before they have told Ray its token
 
-            made = self._made[name] = (Counter if metric.kind == "counter" else Gauge)(name, metric.about, (*labels, "deployment"))
+            made = self._made[name] = (Counter if metric.kind == "counter" else Gauge)(
+                name, metric.about, (*labels, "deployment")
+            )
             made.set_default_tags({"deployment": self._deployment})
         return made
 
@@ -161,13 +180,15 @@ _HEARTBEATS_PER_REPORT = 5  # of figures for metrics, which Ray takes on every t
 
 
 class ControlledActor:
-    """The base of an actor class. Work methods call `at_work()` first; `ping`, `drain`, `stats` and `flush` are for the control group.
+    """The base of an actor class. Work methods call `at_work()` first; `ping`, `drain`, `stats` and
+    `flush` are for the control group.
 
-    `incarnation` is random for each start of the actor: if it changes, the actor has lost its memory.
-    `observing` = encoded `Observing`, None to observe nothing.
+    `incarnation` is random for each start of the actor: if it changes, the actor has lost its
+    memory. `observing` = encoded `Observing`, None to observe nothing.
     """
 
-    authority: CertificateAuthority  # of the deployment; set by the Ray actor that holds this object
+    # Of the deployment; set by the Ray actor that holds this object.
+    authority: CertificateAuthority
 
     def __init__(self, observing: bytes | None = None) -> None:
         self.incarnation = secrets.token_hex(8)
@@ -190,13 +211,17 @@ class ControlledActor:
         return self._draining
 
     def at_work(self) -> None:
-        """Register the running event loop as the work loop. Every work method that may be the first to be called begins with it."""
+        """Register the running event loop as the work loop. Every work method that may be the first
+        to be called begins with it.
+        """
         loop = asyncio.get_running_loop()
         if loop is not self._work_loop:
             self._heartbeat(loop)
 
     async def listen(self, public_key: bytes) -> bytes:
-        """Return this actor's encoded `Address`. A caller on another machine passes its public key, and receives a certificate for it."""
+        """Return this actor's encoded `Address`. A caller on another machine passes its public key,
+        and receives a certificate for it.
+        """
         self.at_work()
         if self._listener is None:
             self._listener = Listener(self, self.incarnation)
@@ -205,18 +230,24 @@ class ControlledActor:
         return encode(self._listener.remote_address(_own_address(), self.authority, public_key))
 
     def on_work_loop(self, call: Callable[[], object]) -> None:
-        """Schedule `call` on the work loop, from any thread; does nothing if there is no work loop yet."""
+        """Schedule `call` on the work loop, from any thread; does nothing if there is no work loop
+        yet.
+        """
         if self._work_loop is not None and not self._work_loop.is_closed():
             self._work_loop.call_soon_threadsafe(call)
 
-    # --- the control group -------------------------------------------------------------------------------------------------
+    # --- the control group ---
 
     async def ping(self) -> bytes:
-        """A `Pong`; it comes even while the work loop is blocked, and says for how long it has been."""
+        """A `Pong`; it comes even while the work loop is blocked, and says for how long it has
+        been.
+        """
         return encode(Pong(self.incarnation, os.getpid(), self._lag_s()))
 
     async def wait_forever(self) -> None:
-        """Never return. Ray fails the call when this process ends, so the caller learns of that without polling."""
+        """Never return. Ray fails the call when this process ends, so the caller learns of that
+        without polling.
+        """
         await self._never.wait()
 
     async def drain(self) -> None:
@@ -236,11 +267,13 @@ class ControlledActor:
         return own | self._shown()
 
     async def flush(self) -> None:
-        """Export the pending spans and metrics of this process, which is about to end: Ray gives actors no shutdown hook."""
+        """Export the pending spans and metrics of this process, which is about to end: Ray gives
+        actors no shutdown hook.
+        """
         if self._observer is not None:
             await runtime_threads.run(self._observer.flush)
 
-    # --- for subclasses ----------------------------------------------------------------------------------------------------
+    # --- for subclasses ---
 
     def _begin_drain(self) -> None:
         """Called once on the work loop when draining begins."""
@@ -249,7 +282,7 @@ class ControlledActor:
         """The figures of this kind of actor. Called in the control thread: read, do not change."""
         return {}
 
-    # --- the heartbeat -----------------------------------------------------------------------------------------------------
+    # --- the heartbeat ---
 
     def _shown(self) -> Figures:
         return {"lag_s": self._lag_s(), **self._figures()}
@@ -262,7 +295,8 @@ class ControlledActor:
         loop.call_later(_HEARTBEAT_S, self._next_heartbeat, loop)
 
     def _next_heartbeat(self, loop: asyncio.AbstractEventLoop) -> None:
-        if loop is not self._work_loop:  # the work has moved to another loop, which has its own heartbeat
+        # The work has moved to another loop, which has its own heartbeat.
+        if loop is not self._work_loop:
             return
         self._heartbeats += 1
         if self._observer is not None and self._heartbeats % _HEARTBEATS_PER_REPORT == 0:

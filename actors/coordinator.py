@@ -1,4 +1,6 @@
-"""The coordinator actor, which hosts a `RunManager` with a remote executor and serves the programs that use the cluster."""
+"""The coordinator actor, which hosts a `RunManager` with a remote executor and serves the programs
+that use the cluster.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,9 @@ __all__ = ["CoordinatorActor", "CoordinatorSettings"]
 
 
 class LeaseWatch:
-    """Watches the lease of the coordinator `index`; `poll_s` = how often an unreachable store is asked."""
+    """Watches the lease of the coordinator `index`; `poll_s` = how often an unreachable store is
+    asked.
+    """
 
     def __init__(self, owner: Owner, index: int, poll_s: float) -> None:
         self._owner = owner
@@ -69,11 +73,15 @@ class LeaseWatch:
 
     def is_late(self) -> bool:
         """Whether others may own our runs by now: then nothing of them may be started."""
-        return self._owner.is_late or self._owner.is_revoked or self._owner.lapses != self._lapses_seen
+        return (
+            self._owner.is_late or self._owner.is_revoked or self._owner.lapses != self._lapses_seen
+        )
 
     @property
     def has_lapsed(self) -> bool:
-        """Whether the lease is back after it had expired, and the runs that are left are not known yet."""
+        """Whether the lease is back after it had expired, and the runs that are left are not known
+        yet.
+        """
         return self._owner.lapses != self._lapses_seen and not self._owner.is_late
 
     async def confirm(self) -> None:
@@ -85,11 +93,17 @@ class LeaseWatch:
             except OwnershipLost:
                 return
             except StoreError as error:
-                _log.debug("coordinator %d does not know yet whether it was replaced: %s", self._index, error)
+                _log.debug(
+                    "coordinator %d does not know yet whether it was replaced: %s",
+                    self._index,
+                    error,
+                )
                 await asyncio.sleep(self._poll_s)
 
     async def check_ownership(self, drop_taken_over: Callable[[], Awaitable[int]]) -> None:
-        """The lease had ended before it was renewed, as after a stop of this process: see which runs are still ours."""
+        """The lease had ended before it was renewed, as after a stop of this process: see which
+        runs are still ours.
+        """
         lapses = self._owner.lapses
         try:
             lost = await drop_taken_over()
@@ -98,19 +112,27 @@ class LeaseWatch:
             return
         self._lapses_seen = lapses
         if lost:
-            _log.warning("coordinator %d had lost its lease; %d of its runs continue elsewhere", self._index, lost)
+            _log.warning(
+                "coordinator %d had lost its lease; %d of its runs continue elsewhere",
+                self._index,
+                lost,
+            )
 
 
 _log = logging.getLogger("agentraft_ray")
 
 _CREDITS_MAX = 50_000  # requests that this coordinator has at one worker
-_RESERVED_CREDITS_MAX = 1  # the same for one that does one step at a time, so that the next step goes to the first free worker
+# The same for one that does one step at a time, so that the next step goes to the first free
+# worker.
+_RESERVED_CREDITS_MAX = 1
 _IDLE_TICKS = 20  # a coordinator without runs checks its lease this many times less often
 _GC_THRESHOLD = 50_000  # a coordinator holds many live objects, which every collection would visit
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):
-    """What a coordinator is started with. `cluster` is random per launch; `groups` = the names of the workers of each group."""
+    """What a coordinator is started with. `cluster` is random per launch; `groups` = the names of
+    the workers of each group.
+    """
 
     deployment: str
     cluster: str
@@ -126,7 +148,8 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
 
 
 class CoordinatorActor(ControlledActor):
-    """Thousands of runs in one process. Its memory may be lost at any time: what counts is in the log, and a restart reads it.
+    """Thousands of runs in one process. Its memory may be lost at any time: what counts is in the
+    log, and a restart reads it.
 
     `peer` makes a way to call an actor by its name; `leave` ends the process.
     """
@@ -150,7 +173,9 @@ class CoordinatorActor(ControlledActor):
         self._tasks: set[asyncio.Task[None]] = set()
         self._opening = asyncio.Lock()
         self._is_open = False
-        self.subscriptions = Subscriptions(max_silent_s=self.timings.max_silent_s, clock=self.timings.clock)
+        self.subscriptions = Subscriptions(
+            max_silent_s=self.timings.max_silent_s, clock=self.timings.clock
+        )
         cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         self.store = ClusterStore(spec.store, self._make_peer(names.store(spec.deployment)))
         self.store.own_cipher = cipher
@@ -180,14 +205,18 @@ class CoordinatorActor(ControlledActor):
         if self._work_loop is not None:  # a restarted actor resumes its runs before its first call
             self._spawn(self._ready())
 
-    # --- for clients -----------------------------------------------------------------------------------------------------------
+    # --- for clients ---
 
     async def register(self, definition: bytes) -> bytes:
-        """Load a definition here and at one worker of each of its groups; `Loaded` with its identity, or what is wrong."""
+        """Load a definition here and at one worker of each of its groups; `Loaded` with its
+        identity, or what is wrong.
+        """
         await self._ready()
         try:
             hosted = await self.pipelines.load(definition)
-            loaded = await load_at_workers(hosted, lambda group: self._pool_of(group).actors, self.timings)
+            loaded = await load_at_workers(
+                hosted, lambda group: self._pool_of(group).actors, self.timings
+            )
             if not loaded.error:  # else no caller gets its identity, and nothing was written
                 await self.pipelines.keep(hosted)
             return encode(loaded)
@@ -197,39 +226,59 @@ class CoordinatorActor(ControlledActor):
             return encode(Loaded(b"", "InvalidConfig", f"{type(error).__name__}: {error}"))
 
     async def submit(self, client: str, batch: bytes) -> bytes:
-        """Admit tasks; list[RunSubmission] -> list[SubmissionAccepted]. Accepted submissions are stored."""
+        """Admit tasks; list[RunSubmission] -> list[SubmissionAccepted]. Accepted submissions are
+        stored.
+        """
         await self._ready()
         follower = _RemoteFollower(self.subscriptions, client)
         requests: list[RunSubmission] = decode(batch, list[RunSubmission])
         submissions = [self._submission(request, follower) for request in requests]
         answers = iter(await self.manager.submit([one for one in submissions if one is not None]))
         replies = [
-            _reply(request.run_id, None if one is None else next(answers)) for request, one in zip(requests, submissions, strict=True)
+            _reply(request.run_id, None if one is None else next(answers))
+            for request, one in zip(requests, submissions, strict=True)
         ]
         return encode(replies)
 
-    def _submission(self, request: RunSubmission, follower: _RemoteFollower) -> RunRequest[LoadedPipeline] | None:
+    def _submission(
+        self, request: RunSubmission, follower: _RemoteFollower
+    ) -> RunRequest[LoadedPipeline] | None:
         """Return the submission for a request, or None if its definition must be registered first."""
         hosted = self.pipelines.use(request.definition)
-        is_needed = request.task is not None or (request.definition and request.run_id not in self.manager.runs)
+        is_needed = request.task is not None or (
+            request.definition and request.run_id not in self.manager.runs
+        )
         if hosted is None and is_needed and not self.scheduler.is_draining:
             return None
         return RunRequest(
-            request.run_id, hosted, request.task, follower, request.listening, request.budget, request.trace, passive=request.passive
+            request.run_id,
+            hosted,
+            request.task,
+            follower,
+            request.listening,
+            request.budget,
+            request.trace,
+            passive=request.passive,
         )
 
     def open_channel(self, channel: Channel, client: str) -> Receiver:
-        """Accept the channel on which a client is notified about the runs that it submits from now on."""
+        """Accept the channel on which a client is notified about the runs that it submits from now
+        on.
+        """
         self.at_work()
         return self.subscriptions.connect(channel, client)
 
     async def describe(self) -> bytes:
-        """The settings of this coordinator, with the groups of workers that there are by now: all that a program must know."""
+        """The settings of this coordinator, with the groups of workers that there are by now: all
+        that a program must know.
+        """
         groups = {group: pool.peers for group, pool in self.pools.items() if pool.peers}
         return encode(msgspec.structs.replace(self.settings, groups=groups))
 
     async def committed(self, run_id: str, step: int) -> bytes:
-        """The encoded output of a committed step of a run that is driven here, or (-1) its task: for steps that may not read the store."""
+        """The encoded output of a committed step of a run that is driven here, or (-1) its task:
+        for steps that may not read the store.
+        """
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         if live is None:
@@ -237,8 +286,9 @@ class CoordinatorActor(ControlledActor):
         return encode(live.state.task) if step < 0 else (await live.outputs.fetch([step]))[step]
 
     async def record(self, run_id: str, called: bytes) -> bytes:
-        """Append an inner call of a running step (`StepCalled`) to the log of its run. Returns `CallAcknowledged` when it is stored,
-        None if the step is no longer awaited."""
+        """Append an inner call of a running step (`StepCalled`) to the log of its run. Returns
+        `CallAcknowledged` when it is stored, None if the step is no longer awaited.
+        """
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         if live is None:
@@ -248,15 +298,17 @@ class CoordinatorActor(ControlledActor):
         return encode(await done)
 
     async def recorded(self, run_id: str, position: int) -> bytes:
-        """The inner call at a position of a run's log, with the bytes of its output, for a step that restarts. None where
-        the run no longer runs here."""
+        """The inner call at a position of a run's log, with the bytes of its output, for a step
+        that restarts. None where the run no longer runs here.
+        """
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         return encode(None if live is None else await live.outputs.fetch_call(position))
 
     async def resume(self, run_ids: list[str], definition: bytes = b"") -> bool:
-        """Begin a new epoch of runs that wait here, or recover them. `definition` = identity of the pipeline to resume with, b"" for
-        their own; False: register it first."""
+        """Begin a new epoch of runs that wait here, or recover them. `definition` = identity of the
+        pipeline to resume with, b"" for their own; False: register it first.
+        """
         await self._ready()
         hosted = self.pipelines.use(definition)
         if hosted is None and definition:
@@ -265,9 +317,13 @@ class CoordinatorActor(ControlledActor):
         return True
 
     async def resume_all(self, fingerprints: list[bytes] | None = None) -> int:
-        """Recover every run of this coordinator's shard that has no owner, or only those of the given pipelines; how many."""
+        """Recover every run of this coordinator's shard that has no owner, or only those of the
+        given pipelines; how many.
+        """
         await self._ready()
-        return await self.shards.sweep(self.settings.index, anybodys=True, fingerprints=fingerprints)
+        return await self.shards.sweep(
+            self.settings.index, anybodys=True, fingerprints=fingerprints
+        )
 
     async def configure(self, groups: dict[str, list[str]], verifiers: list[str]) -> None:
         """These are the workers and verifiers from now on."""
@@ -296,7 +352,7 @@ class CoordinatorActor(ControlledActor):
         for group, workers in groups.items():
             self._pool_of(group).replace_peers([self._make_peer(name) for name in workers])
 
-    # --- start -----------------------------------------------------------------------------------------------------------------
+    # --- start ---
 
     async def _ready(self) -> None:
         if self._is_open:
@@ -307,7 +363,9 @@ class CoordinatorActor(ControlledActor):
                 return
             gc.set_threshold(_GC_THRESHOLD)
             is_restart = await self._open()
-            if is_restart:  # before any run resumes: steps queued at a worker must not start after others have committed them
+            # Before any run resumes: steps queued at a worker must not start after others have
+            # committed them.
+            if is_restart:
                 await self._disown(self.settings.index)
             self._is_open = True
             for work in (self._tick(), self.shards.watch_others()):
@@ -316,7 +374,9 @@ class CoordinatorActor(ControlledActor):
                 self._spawn(self._recover_own())
 
     async def _open(self) -> bool:
-        """Whether a predecessor of this coordinator was found. Waits for a store that is unreachable or full; so does the caller."""
+        """Whether a predecessor of this coordinator was found. Waits for a store that is
+        unreachable or full; so does the caller.
+        """
         while True:
             try:
                 await self.store.open()
@@ -334,27 +394,40 @@ class CoordinatorActor(ControlledActor):
         while True:
             try:
                 found = await self.shards.sweep(self.settings.index)
-                _log.warning("coordinator %d is back; it resumes %d runs", self.settings.index, found)
+                _log.warning(
+                    "coordinator %d is back; it resumes %d runs", self.settings.index, found
+                )
                 return
             except StoreError as error:
-                _log.warning("coordinator %d cannot list its runs yet: %s", self.settings.index, error)
+                _log.warning(
+                    "coordinator %d cannot list its runs yet: %s", self.settings.index, error
+                )
                 await asyncio.sleep(self.timings.others_poll_s)
 
     async def _disown(self, index: int) -> None:
-        """Cancel the requests of a dead coordinator on the workers and verifiers that can be reached at once."""
+        """Cancel the requests of a dead coordinator on the workers and verifiers that can be
+        reached at once.
+        """
         stem = _client_stem(self.settings, index)
 
         async def ask(name: str) -> None:
-            with contextlib.suppress(PeerLost, TimeoutError):  # what is gone itself has nothing left to end
+            # What is gone itself has nothing left to end.
+            with contextlib.suppress(PeerLost, TimeoutError):
                 async with asyncio.timeout(self.timings.disown_s):
                     await self._make_peer(name).call("disown", stem, self._client)
 
-        await asyncio.gather(*(ask(name) for pool in (self.judges, *self.pools.values()) for name in pool.peers))
+        await asyncio.gather(
+            *(ask(name) for pool in (self.judges, *self.pools.values()) for name in pool.peers)
+        )
 
     def _pool(self, group: str, workers: list[str]) -> Pool:
         peers = [self._make_peer(name) for name in workers]
         max_credits = _RESERVED_CREDITS_MAX if group else _CREDITS_MAX
-        advice = "Raise the cluster setting max_group_workers." if group else "Raise the cluster setting workers or verifiers."
+        advice = (
+            "Raise the cluster setting max_group_workers."
+            if group
+            else "Raise the cluster setting workers or verifiers."
+        )
         return Pool(
             self._client, peers, self.pipelines.definition, self._replied, self._lost, max_credits=max_credits, advice=advice,
             timings=self.timings, is_late=self.lease.is_late, good_for_s=self.settings.limits.lease_ttl_s / 2, confirm=self.lease.confirm,
@@ -391,16 +464,26 @@ class CoordinatorActor(ControlledActor):
 
     async def _warn_unused(self, pipeline: str, limits: list[str]) -> None:
         with contextlib.suppress(PeerLost):
-            warn_unused(pipeline, await self._make_peer(names.breaker(self.settings.deployment)).call("unused_rate_limits", limits))
+            warn_unused(
+                pipeline,
+                await self._make_peer(names.breaker(self.settings.deployment)).call(
+                    "unused_rate_limits", limits
+                ),
+            )
 
-    # --- time ------------------------------------------------------------------------------------------------------------------
+    # --- time ---
 
     async def _tick(self) -> None:
         was_late = False
         while True:
-            await asyncio.sleep(self.timings.tick_s * (1 if self.scheduler.runs or was_late else _IDLE_TICKS))
+            await asyncio.sleep(
+                self.timings.tick_s * (1 if self.scheduler.runs or was_late else _IDLE_TICKS)
+            )
             if self.owner.is_revoked:
-                _log.error("coordinator %d was replaced while it did not answer; it exits", self.settings.index)
+                _log.error(
+                    "coordinator %d was replaced while it did not answer; it exits",
+                    self.settings.index,
+                )
                 self._leave(1)
                 return
             if self.lease.has_lapsed:
@@ -419,7 +502,9 @@ class CoordinatorActor(ControlledActor):
         index, runs = self.settings.index, len(self.scheduler.runs)
         if is_late:
             why = "the store does not answer, or this process was suspended"
-            _log.warning("coordinator %d could not renew its lease: %s. Its %d runs wait", index, why, runs)
+            _log.warning(
+                "coordinator %d could not renew its lease: %s. Its %d runs wait", index, why, runs
+            )
         else:
             _log.warning("coordinator %d has a lease again; its runs continue", index)
 
@@ -432,7 +517,9 @@ class CoordinatorActor(ControlledActor):
         pools = [self.judges, *self.pools.values()]
         figures: Figures = {
             "runs": len(self.scheduler.runs),
-            "waiting": sum(live.state.parked is not None for live in list(self.scheduler.runs.values())),
+            "waiting": sum(
+                live.state.parked is not None for live in list(self.scheduler.runs.values())
+            ),
             "arriving": len(self.manager.pending),
             "stuck": len(self.manager.stuck),
             "commits": self.scheduler.commits,
@@ -460,7 +547,9 @@ def _report(tasks: set[asyncio.Task[None]], task: asyncio.Task[None]) -> None:
 
 def _reply(run_id: str, answer: bool | AgentRaftError | None) -> SubmissionAccepted:
     if answer is None:
-        return SubmissionAccepted(run_id, False, UNKNOWN_DEFINITION, "register the definition first")
+        return SubmissionAccepted(
+            run_id, False, UNKNOWN_DEFINITION, "register the definition first"
+        )
     if isinstance(answer, bool):
         return SubmissionAccepted(run_id, answer)
     if isinstance(answer, AtCapacity):

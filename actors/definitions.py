@@ -1,7 +1,8 @@
 """How a wrapped pipeline travels between processes: by import path, or by value if it has none.
 
-A definition by path is plain data and can be stored, so that another cluster can resume its runs. One by value holds
-pickled code: it goes from process to process and never into the store, and is gone with the last process that knows it.
+A definition by path is plain data and can be stored, so that another cluster can resume its runs.
+One by value holds pickled code: it goes from process to process and never into the store, and is
+gone with the last process that knows it.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ _STRUCTS: WeakValueDictionary[str, Any] = WeakValueDictionary()
 """Struct classes by their identities, which are the same in every process."""
 
 _MISSING = type(dataclasses.MISSING)
-_GIVEN_BY_MSGSPEC = frozenset({"__annotations__", "__dict__", "__module__", "__msgspec_cache__", "__slots__", "__weakref__"})
+_GIVEN_BY_MSGSPEC = frozenset(
+    {"__annotations__", "__dict__", "__module__", "__msgspec_cache__", "__slots__", "__weakref__"}
+)
 
 
 def pickled(value: Any) -> bytes:
@@ -44,20 +47,34 @@ def pickled(value: Any) -> bytes:
         def reducer_override(self, obj: Any) -> Any:
             if type(obj) is _MISSING:  # it is known by its identity
                 return "MISSING"
-            if type(obj).__module__.startswith("pydantic_core") and type(obj).__name__ in {"SchemaValidator", "SchemaSerializer"}:
+            if type(obj).__module__.startswith("pydantic_core") and type(obj).__name__ in {
+                "SchemaValidator",
+                "SchemaSerializer",
+            }:
                 make, (schema, *rest) = obj.__reduce__()
                 return make, (_apart(schema, {}), *rest)
-            if isinstance(obj, type) and "__msgspec_cache__" in vars(obj):  # cannot be pickled; created again on demand
+            # Cannot be pickled; created again on demand.
+            if isinstance(obj, type) and "__msgspec_cache__" in vars(obj):
                 del obj.__msgspec_cache__  # type: ignore[attr-defined]
             reduced = super().reducer_override(obj)
             if not isinstance(reduced, tuple) or len(reduced) < 3:
                 return reduced  # it can be imported, or made of nothing
             if isinstance(obj, msgspec.StructMeta):
-                return _make_struct, _struct_made_of(obj), _methods_of(obj), None, None, _add_methods
+                return (
+                    _make_struct,
+                    _struct_made_of(obj),
+                    _methods_of(obj),
+                    None,
+                    None,
+                    _add_methods,
+                )
             if isinstance(obj, type):
-                reduced[2][0]["__qualname__"] = obj.__qualname__  # else a class within a function gets another name
+                # Else a class within a function gets another name.
+                reduced[2][0]["__qualname__"] = obj.__qualname__
                 if "__pydantic_core_schema__" in reduced[2][0]:
-                    reduced[2][0]["__pydantic_core_schema__"] = _apart(obj.__pydantic_core_schema__, {})  # type: ignore[attr-defined]
+                    reduced[2][0]["__pydantic_core_schema__"] = _apart(
+                        obj.__pydantic_core_schema__, {}
+                    )  # type: ignore[attr-defined]
             if hasattr(obj, "__annotations__"):
                 for part in reduced[2]:
                     if "__annotations__" in part:
@@ -70,8 +87,9 @@ def pickled(value: Any) -> bytes:
 
 
 def _apart(schema: Any, copies: dict[int, Any]) -> Any:
-    """A copy of what pydantic says about a model. The original holds parts of the schemas of other models, which another process would need
-    whole while it is still reading them."""
+    """A copy of what pydantic says about a model. The original holds parts of the schemas of other
+    models, which another process would need whole while it is still reading them.
+    """
     if not isinstance(schema, (dict, list, tuple)):
         return schema
     if id(schema) not in copies:
@@ -87,14 +105,30 @@ def _struct_made_of(kind: Any) -> tuple[Any, ...]:
     """Everything that msgspec needs at once to make a Struct class."""
     own = [name for name in vars(kind).get("__annotations__", ()) if name in kind.__struct_fields__]
     given = kind.__struct_defaults__  # of the last fields
-    defaults: dict[str, Any] = dict(zip(reversed(kind.__struct_fields__), reversed(given), strict=False))
-    factories = {name: defaults[name].factory for name in own if hasattr(defaults.get(name), "factory")}
-    values = {name: defaults[name] for name in own if defaults.get(name, msgspec.NODEFAULT) is not msgspec.NODEFAULT}
-    config = {name: getattr(kind.__struct_config__, name) for name in dir(kind.__struct_config__) if not name.startswith("_")}
+    defaults: dict[str, Any] = dict(
+        zip(reversed(kind.__struct_fields__), reversed(given), strict=False)
+    )
+    factories = {
+        name: defaults[name].factory for name in own if hasattr(defaults.get(name), "factory")
+    }
+    values = {
+        name: defaults[name]
+        for name in own
+        if defaults.get(name, msgspec.NODEFAULT) is not msgspec.NODEFAULT
+    }
+    config = {
+        name: getattr(kind.__struct_config__, name)
+        for name in dir(kind.__struct_config__)
+        if not name.startswith("_")
+    }
     parameters = inspect.signature(kind).parameters
     config["kw_only"] = any(parameters[name].kind is inspect.Parameter.KEYWORD_ONLY for name in own)
     config["rename"] = dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
-    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__doc__": kind.__doc__}
+    names = {
+        "__module__": kind.__module__,
+        "__qualname__": kind.__qualname__,
+        "__doc__": kind.__doc__,
+    }
     if "__orig_bases__" in vars(kind):  # a generic class is refused without it
         names["__orig_bases__"] = kind.__orig_bases__
     values = {name: value for name, value in values.items() if name not in factories}
@@ -115,15 +149,22 @@ def _make_struct(
 ) -> Any:
     if identity in _STRUCTS:  # it comes back to the program that has it
         return _STRUCTS[identity]
-    defaults = values | {field: msgspec.field(default_factory=factory) for field, factory in factories.items()}
-    inside = {**names, "__annotations__": dict.fromkeys(fields, Any), **defaults, "__post_init__": _post_init}
+    defaults = values | {
+        field: msgspec.field(default_factory=factory) for field, factory in factories.items()
+    }
+    inside = {
+        **names,
+        "__annotations__": dict.fromkeys(fields, Any),
+        **defaults,
+        "__post_init__": _post_init,
+    }
     made = _STRUCTS[identity] = msgspec.StructMeta(name, bases, inside, **config)
     _IDENTITIES[made] = identity
     return made
 
 
 def _post_init(made: Any) -> None:
-    """msgspec looks for this method when it makes a class, before the class has its own methods."""
+    """Msgspec looks for this method when it makes a class, before the class has its own methods."""
     own = getattr(type(made), "__post_init__", _post_init)
     if own is not _post_init:
         own(made)
@@ -131,7 +172,9 @@ def _post_init(made: Any) -> None:
 
 def _methods_of(kind: Any) -> dict[str, Any]:
     left_out = _GIVEN_BY_MSGSPEC | set(kind.__struct_fields__)
-    return {name: value for name, value in vars(kind).items() if name not in left_out} | {"__annotations__": with_types(kind)}
+    return {name: value for name, value in vars(kind).items() if name not in left_out} | {
+        "__annotations__": with_types(kind)
+    }
 
 
 def _add_methods(kind: Any, methods: dict[str, Any]) -> None:
@@ -143,8 +186,11 @@ def _add_methods(kind: Any, methods: dict[str, Any]) -> None:
         setattr(kind, name, value)
 
 
-def definition_of(pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings) -> Definition:
-    """The definition of what `wrap` was given; objects that are variables of importable modules travel by path.
+def definition_of(
+    pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings
+) -> Definition:
+    """The definition of what `wrap` was given; objects that are variables of importable modules
+    travel by path.
 
     Raises InvalidConfig for what is no pipeline, and for what has no path and cannot be pickled.
     """
@@ -154,7 +200,13 @@ def definition_of(pipeline: Pipeline | str, verifier: Verifier | str | None, set
     if isinstance(pipeline, str):
         modules.insert(0, pipeline.partition(":")[0])
     pipeline_path = pipeline if isinstance(pipeline, str) else path_of(found, modules)
-    verifier_path = verifier if isinstance(verifier, str) else "" if verifier is None else path_of(verifier, modules)
+    verifier_path = (
+        verifier
+        if isinstance(verifier, str)
+        else ""
+        if verifier is None
+        else path_of(verifier, modules)
+    )
     carried: dict[str, Any] = {}
     if not pipeline_path:
         carried["pipeline"] = found
@@ -163,11 +215,15 @@ def definition_of(pipeline: Pipeline | str, verifier: Verifier | str | None, set
     encodable = with_redact_path(settings, modules)
     if encodable is None:
         carried["redact"], encodable = settings.redact, replace(settings, redact=None)
-    return Definition(pipeline_path, verifier_path, encodable, _pickled(carried, found.name) if carried else b"")
+    return Definition(
+        pipeline_path, verifier_path, encodable, _pickled(carried, found.name) if carried else b""
+    )
 
 
 def load_compiled(data: bytes) -> CompiledPipeline:
-    """The compiled pipeline of an encoded definition, in this process. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable."""
+    """The compiled pipeline of an encoded definition, in this process. Raises InvalidConfig,
+    InvalidPipeline, VerifierUnavailable.
+    """
     definition: Definition = decode(data, Definition)
     carried = _unpickled(definition.value) if definition.value else {}
     pipeline = carried.get("pipeline") or import_object(definition.pipeline)
@@ -180,7 +236,11 @@ def load_compiled(data: bytes) -> CompiledPipeline:
         verifier = default_verifier()
     _check_kind(pipeline, Pipeline, definition.pipeline)
     _check_kind(verifier, Verifier, definition.verifier)
-    settings = replace(definition.settings, redact=carried["redact"]) if "redact" in carried else definition.settings
+    settings = (
+        replace(definition.settings, redact=carried["redact"])
+        if "redact" in carried
+        else definition.settings
+    )
     return replace(compile_pipeline(pipeline, verifier, settings), definition=data)
 
 
@@ -194,8 +254,9 @@ def _pickled(carried: dict[str, Any], name: str) -> bytes:
         return pickled(carried)
     except Exception as error:
         raise InvalidConfig(
-            f"pipeline {name!r} is no variable of an importable module, and cannot travel by value: {type(error).__name__}: {error}; "
-            "put the pipeline (and its verifier) into a module, and name it by 'package.module:attribute'"
+            f"pipeline {name!r} is no variable of an importable module, and cannot travel by "
+            f"value: {type(error).__name__}: {error}; put the pipeline (and its verifier) into a "
+            "module, and name it by 'package.module:attribute'"
         ) from error
 
 
@@ -207,6 +268,6 @@ def _unpickled(value: bytes) -> dict[str, Any]:
         return carried
     except Exception as error:
         raise InvalidConfig(
-            f"a pipeline that travels by value does not load here: {type(error).__name__}: {error}; its modules must be importable "
-            "in every process, and Python the same"
+            f"a pipeline that travels by value does not load here: {type(error).__name__}: "
+            f"{error}; its modules must be importable in every process, and Python the same"
         ) from error

@@ -1,4 +1,6 @@
-"""Common parts of workers and verifiers: definitions, requests, draining, and the outputs that they read from logs."""
+"""Common parts of workers and verifiers: definitions, requests, draining, and the outputs that they
+read from logs.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,13 @@ from typing import Any, TypeVar
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._identity import chain, is_batch_run
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import Payload, RunAdmitted, StepCommitted, TaskRecord, decode_record
+from agentraft_ray._protocol.records import (
+    Payload,
+    RunAdmitted,
+    StepCommitted,
+    TaskRecord,
+    decode_record,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
@@ -26,7 +34,15 @@ from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.pipelines import forget_oldest
-from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, StepRequest, decode, encode
+from agentraft_ray.actors.rpc.messages import (
+    DefinitionMissing,
+    Loaded,
+    Reply,
+    Returning,
+    StepRequest,
+    decode,
+    encode,
+)
 from agentraft_ray.actors.rpc.peer import Channel, Peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.actors.rpc.run_cache import CachedRun
@@ -47,13 +63,17 @@ T = TypeVar("T")
 LoadDefinition = Callable[[bytes], CompiledPipeline]
 OpenStore = Callable[[bytes], RunStore]
 
-DEFINITIONS_MAX = 256  # pipelines that a process knows at a time; the one that was not used for longest goes first
+# Pipelines that a process knows at a time; the one that was not used for longest goes first.
+DEFINITIONS_MAX = 256
 DEFINITIONS_BYTES_MAX = 256 * 1024 * 1024  # their definitions together
-READ_S_MAX = 5.0  # time to read the inputs of a request; after it the request is returned, and the read continues for the next one
+# Time to read the inputs of a request; after it the request is returned, and the read continues for
+# the next one.
+READ_S_MAX = 5.0
 REQUESTS_MAX = 100_000  # without a reply, of one client; more are handed back
 
 
-_READ_RECORDS_MAX = 500  # records in one reply of the server: at most 32 MiB of outputs that are not blobs
+# Records in one reply of the server: at most 32 MiB of outputs that are not blobs.
+_READ_RECORDS_MAX = 500
 _STATE_BYTES = 41  # of a folded state, for every step of the plan
 
 
@@ -71,13 +91,17 @@ class _LoggedRun:
     @property
     def size_bytes(self) -> int:
         state = self.outputs.state
-        return self.outputs.kept_bytes + (_STATE_BYTES * state.plan.size + len(state.task.inputs) if state.index else 0)
+        return self.outputs.kept_bytes + (
+            _STATE_BYTES * state.plan.size + len(state.task.inputs) if state.index else 0
+        )
 
 
 class LoggedRuns:
-    """The folds of the logs that were read: the last `max_runs` of them, within `max_bytes`, none unused for `max_age_s`.
+    """The folds of the logs that were read: the last `max_runs` of them, within `max_bytes`, none
+    unused for `max_age_s`.
 
-    Safe from any thread. The store is opened at the first access. `max_outputs_bytes` = what is kept of the outputs of one run.
+    Safe from any thread. The store is opened at the first access. `max_outputs_bytes` = what is
+    kept of the outputs of one run.
     """
 
     def __init__(
@@ -148,7 +172,12 @@ class LoggedRuns:
         with self._lock:
             run = self._runs.get(run_id)
             if run is None:
-                run = _LoggedRun(RunOutputs(RunState(run_id), types, store, self.cipher, self._max_outputs_bytes), now)
+                run = _LoggedRun(
+                    RunOutputs(
+                        RunState(run_id), types, store, self.cipher, self._max_outputs_bytes
+                    ),
+                    now,
+                )
                 self._runs[run_id] = run
             run.used_at = now
             self._runs.move_to_end(run_id)
@@ -166,13 +195,19 @@ class LoggedRuns:
             size = sum(run.size_bytes for run in self._runs.values())
             while len(self._runs) > 1:
                 oldest = next(iter(self._runs.values()))
-                if len(self._runs) <= self._max_runs and size <= self._max_bytes and oldest.used_at >= before:
+                if (
+                    len(self._runs) <= self._max_runs
+                    and size <= self._max_bytes
+                    and oldest.used_at >= before
+                ):
                     return
                 size -= oldest.size_bytes
                 self._runs.popitem(last=False)
 
     def _has_same_prefix(self, run: _LoggedRun) -> bool:
-        """Whether the log still has, at its place, the last record that was read; False for a run that was not read yet."""
+        """Whether the log still has, at its place, the last record that was read; False for a run
+        that was not read yet.
+        """
         state = run.outputs.state
         if not state.index:
             return False
@@ -197,11 +232,20 @@ class LoggedRuns:
 
 
 class LoggedOutputs:
-    """The committed outputs of one run, for one step or verdict. The log is read up to its end once, when an output is not cached."""
+    """The committed outputs of one run, for one step or verdict. The log is read up to its end
+    once, when an output is not cached.
+    """
 
     __slots__ = ("_cached", "_current", "_run_id", "_runs", "_types", "plan")
 
-    def __init__(self, run_id: str, plan: Plan, types: Sequence[Any], runs: LoggedRuns, cached: Mapping[int, bytes] | None = None) -> None:
+    def __init__(
+        self,
+        run_id: str,
+        plan: Plan,
+        types: Sequence[Any],
+        runs: LoggedRuns,
+        cached: Mapping[int, bytes] | None = None,
+    ) -> None:
         """`types` as for `RunOutputs`. `cached` holds encoded outputs by step."""
         self._cached = cached
         self.plan = plan
@@ -215,11 +259,15 @@ class LoggedOutputs:
         return self.decode(step, self.data(step))
 
     def decode(self, step: int, data: bytes) -> Any:
-        """An output of a step as everyone sees it, through the type that the step function declares."""
+        """An output of a step as everyone sees it, through the type that the step function
+        declares.
+        """
         return decode_output(data, self._types[step % len(self._types)])
 
     def judged(self, step: int, data: bytes) -> Any:
-        """An output as its verifier sees it. Raises OutputMismatch where it does not fit what the step declares."""
+        """An output as its verifier sees it. Raises OutputMismatch where it does not fit what the
+        step declares.
+        """
         return self._types[step % len(self._types)].decode(data, is_new=True)
 
     def data(self, step: int) -> bytes:
@@ -237,8 +285,13 @@ class LoggedOutputs:
         return self._runs.task(self._run_id)
 
     def judged_data(self, payload: Payload, position: int) -> tuple[bytes, str]:
-        """The stored bytes of a payload; with `position` those of the commit there, and the verifier that passed it."""
-        outputs = RunOutputs(RunState(self._run_id), self._types, self._runs.store, self._runs.cipher, 0)  # no log is needed for that
+        """The stored bytes of a payload; with `position` those of the commit there, and the
+        verifier that passed it.
+        """
+        # No log is needed for that.
+        outputs = RunOutputs(
+            RunState(self._run_id), self._types, self._runs.store, self._runs.cipher, 0
+        )
         if position < 0:
             return outputs.payload_data(payload, position), ""
         record = outputs.record_at(position)
@@ -251,18 +304,30 @@ class LoggedOutputs:
 
 
 def _missing(run_id: str) -> LogCorrupted:
-    return LogCorrupted(f"run {run_id}: its log is not in the store any more; restore the store", run_id=run_id, index=0)
+    return LogCorrupted(
+        f"run {run_id}: its log is not in the store any more; restore the store",
+        run_id=run_id,
+        index=0,
+    )
 
 
 class Request(Job):
-    """A client's request in progress at `actor`. `ask` is its message, `definition` what this process needs for it.
+    """A client's request in progress at `actor`. `ask` is its message, `definition` what this
+    process needs for it.
 
     `cached` is the cache entry of its run, if it has one.
     """
 
     __slots__ = ("actor", "ask", "cached", "client_queue", "definition")
 
-    def __init__(self, actor: Any, client_queue: ClientQueue[Request], ask: Any, definition: Any, cached: CachedRun | None) -> None:
+    def __init__(
+        self,
+        actor: Any,
+        client_queue: ClientQueue[Request],
+        ask: Any,
+        definition: Any,
+        cached: CachedRun | None,
+    ) -> None:
         Job.__init__(self, is_batch=is_batch_run(ask.run_id))
         self.actor = actor
         self.client_queue = client_queue
@@ -279,8 +344,9 @@ class Request(Job):
 class RequestActor(ControlledActor):
     """The base of the actors that do requests in batches. Subclasses process the requests.
 
-    `load` compiles a definition, and `open_store` opens the store that a spec describes; tests pass their own.
-    `limiter` returns the breaker actor; without it, rate limits apply to this process alone.
+    `load` compiles a definition, and `open_store` opens the store that a spec describes; tests pass
+    their own. `limiter` returns the breaker actor; without it, rate limits apply to this process
+    alone.
     """
 
     message_class: type[Any]  # of the requests that clients send
@@ -299,10 +365,13 @@ class RequestActor(ControlledActor):
     ) -> None:
         super().__init__(observing)
         self._limiter = limiter
-        self._server: RequestServer[Request] = RequestServer(self.message_class, self._accept, self._forget)
+        self._server: RequestServer[Request] = RequestServer(
+            self.message_class, self._accept, self._forget
+        )
         self._jobs = TaskPool(self, slots)
         self._definitions: dict[bytes, CompiledPipeline] = {}
-        self._counters: dict[bytes, PipelineCounter] = {}  # of the same definitions, where this process collects metrics
+        # Of the same definitions, where this process collects metrics.
+        self._counters: dict[bytes, PipelineCounter] = {}
         self._store = store
         self._encryption_key = encryption_key
         self._load = load or _load_definition
@@ -315,16 +384,24 @@ class RequestActor(ControlledActor):
         self.at_work()
         async with self._loading:
             try:
-                compiled = await runtime_threads.run(self._load, definition)  # it imports, which may take its time
+                # It imports, which may take its time.
+                compiled = await runtime_threads.run(self._load, definition)
             except AgentRaftError as error:
                 return encode(Loaded(b"", type(error).__name__, str(error)))
             except Exception as error:  # noqa: BLE001 - the boundary to the user's code: importing it runs it
-                return encode(Loaded(b"", InvalidPipeline.__name__, f"a definition does not load here: {described(error)}"))
+                return encode(
+                    Loaded(
+                        b"",
+                        InvalidPipeline.__name__,
+                        f"a definition does not load here: {described(error)}",
+                    )
+                )
         identity = compiled.identity
         counter = counter_of(compiled.plan)
         if counter is not None:
             self._counters[identity] = counter
-        in_use = {request.ask.definition for request in self._server.open}  # marked here, because it would cost more per request
+        # Marked here, because it would cost more per request.
+        in_use = {request.ask.definition for request in self._server.open}
         for known in in_use & self._definitions.keys():
             self._definitions[known] = self._definitions.pop(known)
         self._definitions.pop(identity, None)
@@ -334,25 +411,32 @@ class RequestActor(ControlledActor):
         return encode(Loaded(identity))
 
     async def cancel(self, client: str, tickets: list[int]) -> None:
-        """End requests of a client. Each is answered, with what it has cost so far; those that are not here are ignored."""
+        """End requests of a client. Each is answered, with what it has cost so far; those that are
+        not here are ignored.
+        """
         self.on_work_loop(lambda: self._cancel(client, tickets))
 
     async def disown(self, stem: str, heir: str) -> None:
-        """Cancel the requests of coordinators whose names begin with `stem`, except `heir`: another one resumes their runs, and a step that
-        is queued here must not start after another worker has committed it."""
+        """Cancel the requests of coordinators whose names begin with `stem`, except `heir`: another
+        one resumes their runs, and a step that is queued here must not start after another worker
+        has committed it.
+        """
         self.at_work()
         self._server.disown(stem, heir)
 
-    # --- requests ------------------------------------------------------------------------------------------------------------
+    # --- requests ---
 
-    def open_channel(self, channel: Channel, client: str, opened_at: float, max_age_s: float) -> ClientQueue[Request]:
+    def open_channel(
+        self, channel: Channel, client: str, opened_at: float, max_age_s: float
+    ) -> ClientQueue[Request]:
         """Accept a client's channel, and return the receiver of its requests.
 
         Args:
             channel: The channel on which replies are pushed.
             client: The client's name.
             opened_at: The time of this call on the client's monotonic clock.
-            max_age_s: Requests that arrive later than this after they were sent are returned. 0 means no limit.
+            max_age_s: Requests that arrive later than this after they were sent are returned. 0
+                means no limit.
         """
         self.at_work()
         return self._server.connect(channel, client, opened_at, max_age_s)
@@ -361,7 +445,8 @@ class RequestActor(ControlledActor):
         """Start a batch of requests, or return them."""
         accepts = not is_stale and self._accepts()
         for ask in asks:
-            cached = client_queue.cache.update(ask)  # also for a request that is returned: the client counts its data as sent
+            # Also for a request that is returned: the client counts its data as sent.
+            cached = client_queue.cache.update(ask)
             if accepts:
                 self._admit(client_queue, ask if cached is None else cached.complete(ask), cached)
             else:
@@ -372,7 +457,9 @@ class RequestActor(ControlledActor):
         """Whether this process takes new requests."""
         return not self._draining
 
-    def _admit(self, client_queue: ClientQueue[Request], ask: Any, cached: CachedRun | None) -> None:
+    def _admit(
+        self, client_queue: ClientQueue[Request], ask: Any, cached: CachedRun | None
+    ) -> None:
         ticket = ask.ticket
         if len(client_queue.open) >= REQUESTS_MAX:
             client_queue.put(Returning(ticket))
@@ -407,21 +494,28 @@ class RequestActor(ControlledActor):
 
     def _forget(self, requests: Iterable[Request]) -> None:
         for request in requests:
-            self._called_off(request)  # closes a step's journal, which would take the cancellation for one made by step code
+            # Closes a step's journal, which would take the cancellation for one made by step code.
+            self._called_off(request)
             self._end(request, Returning(request.ask.ticket))
 
     @cached_property
     def _permits(self) -> Permits:
         """The source of permits under rate limits. First read it on the work loop."""
-        return process_permits if self._limiter is None else ClusterPermits(self._limiter, asyncio.get_running_loop())
+        return (
+            process_permits
+            if self._limiter is None
+            else ClusterPermits(self._limiter, asyncio.get_running_loop())
+        )
 
-    # --- for subclasses: see `JobHost` -------------------------------------------------------------------------------------
+    # --- for subclasses: see `JobHost` ---
 
     def begin(self, request: Request) -> Awaitable[Any]:
         """Accept a request; await the result to process it."""
         raise NotImplementedError
 
-    def _in_span(self, name: str, request: Request, work: Awaitable[T], flaw: Callable[[T], str]) -> Awaitable[T]:
+    def _in_span(
+        self, name: str, request: Request, work: Awaitable[T], flaw: Callable[[T], str]
+    ) -> Awaitable[T]:
         """`work` in its own span, if the request has a trace and this process is traced."""
         ask = request.ask
         spans = tracing() if ask.trace else None
@@ -433,7 +527,9 @@ class RequestActor(ControlledActor):
             semantics.STEP_NAME: plan.name(ask.command.step),
             semantics.ATTEMPT_NUMBER: ask.command.attempt,
         }
-        return spans.within(name.format(step=plan.step(ask.command.step).name), ask.trace, attributes, work, flaw)
+        return spans.within(
+            name.format(step=plan.step(ask.command.step).name), ask.trace, attributes, work, flaw
+        )
 
     def waits(self, request: Request) -> None:
         """A request has started and takes a while."""
@@ -450,7 +546,10 @@ class RequestActor(ControlledActor):
         """See `JobHost`."""
         ask = request.ask
         step = request.definition.plan.name(ask.command.step)
-        return f"{'step' if isinstance(ask, StepRequest) else 'the verifier at step'} {step!r} of run {ask.run_id}"
+        return (
+            f"{'step' if isinstance(ask, StepRequest) else 'the verifier at step'} {step!r} of "
+            f"run {ask.run_id}"
+        )
 
     def _begin_drain(self) -> None:
         self._forget(self._jobs.take_back())
@@ -470,27 +569,42 @@ class RequestActor(ControlledActor):
             "running": jobs.busy,
         }
 
-    # --- stored data ----------------------------------------------------------------------------------------------
+    # --- stored data ---
 
     def _outputs(self, request: Request) -> LoggedOutputs:
         """The committed outputs of a request's run, from the cache or else from the log."""
         if self._runs is None:
-            cipher = NoCipher() if self._encryption_key is None else EncryptingCipher(self._encryption_key)
+            cipher = (
+                NoCipher()
+                if self._encryption_key is None
+                else EncryptingCipher(self._encryption_key)
+            )
             self._runs = LoggedRuns(self._opened, cipher)
-        compiled, cached = request.definition, None if request.cached is None else request.cached.committed
-        return LoggedOutputs(request.ask.run_id, compiled.plan, compiled.output_types, self._runs, cached)
+        compiled, cached = (
+            request.definition,
+            None if request.cached is None else request.cached.committed,
+        )
+        return LoggedOutputs(
+            request.ask.run_id, compiled.plan, compiled.output_types, self._runs, cached
+        )
 
     def _opened(self) -> RunStore:
         # Without a store there is nothing to read back, which is what an empty one says.
         return InMemoryCheckpointStore() if self._store is None else self._open_store(self._store)
 
-    async def _fetched(self, request: Request, outputs: LoggedOutputs) -> tuple[TaskRecord, dict[int, bytes]]:
-        """The task and the direct parents' outputs of a request, read from the store where they did not travel along."""
+    async def _fetched(
+        self, request: Request, outputs: LoggedOutputs
+    ) -> tuple[TaskRecord, dict[int, bytes]]:
+        """The task and the direct parents' outputs of a request, read from the store where they did
+        not travel along.
+        """
         ask = request.ask
 
         def read() -> tuple[TaskRecord, dict[int, bytes]]:
             task = outputs.task() if ask.task is None else ask.task
-            return task, {step: outputs.data(step) if data is None else data for step, data in ask.parents}
+            return task, {
+                step: outputs.data(step) if data is None else data for step, data in ask.parents
+            }
 
         task, parents = await self._read(read)
         if request.cached is not None:
@@ -498,17 +612,23 @@ class RequestActor(ControlledActor):
         return task, parents
 
     async def _read(self, read: Callable[[], T]) -> T:
-        """Read from the store in a thread. Raises StoreUnavailable after some seconds: it may answer others, who can do the request."""
+        """Read from the store in a thread. Raises StoreUnavailable after some seconds: it may
+        answer others, who can do the request.
+        """
         return await self._in_time(runtime_threads.run(read))
 
     async def _in_time(self, read: Awaitable[T], records: int = 1) -> T:
-        """Await a read of this many records and their blobs. Raises StoreUnavailable if it takes too long."""
+        """Await a read of this many records and their blobs. Raises StoreUnavailable if it takes
+        too long.
+        """
         timeout_s = READ_S_MAX * (1 + records // 50)
         try:
             async with asyncio.timeout(timeout_s):
                 return await read
         except TimeoutError:
-            raise StoreUnavailable(f"the store has not answered this process for {timeout_s:g} s") from None
+            raise StoreUnavailable(
+                f"the store has not answered this process for {timeout_s:g} s"
+            ) from None
 
 
 def _load_definition(definition: bytes) -> CompiledPipeline:

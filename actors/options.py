@@ -23,10 +23,12 @@ __all__ = ["create"]
 
 
 def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
-    """The class that Ray gets: it holds an actor, and passes on the calls of its public async methods.
+    """The class that Ray gets: it holds an actor, and passes on the calls of its public async
+    methods.
 
-    Ray wraps every method of its class for tracing, private ones too; an actor would pay for that whenever it calls itself.
-    With `has_own_loop`, all but the control calls run on an event loop in another thread. The arguments come as `split` has made them.
+    Ray wraps every method of its class for tracing, private ones too; an actor would pay for that
+    whenever it calls itself. With `has_own_loop`, all but the control calls run on an event loop in
+    another thread. The arguments come as `split` has made them.
     """
 
     def init(self: Any, half: bytes, other: bytes, *, observing: bytes | None = None) -> None:
@@ -37,40 +39,56 @@ def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
         self.actor = actor_class(*args, observing=observing)
         self.actor.authority = authority
 
-    public = [name for name, _ in inspect.getmembers(actor_class, inspect.iscoroutinefunction) if not name.startswith("_")]
-    methods = {"__init__": init, "__module__": actor_class.__module__, **{name: _forwarding(name) for name in public}}
+    public = [
+        name
+        for name, _ in inspect.getmembers(actor_class, inspect.iscoroutinefunction)
+        if not name.startswith("_")
+    ]
+    methods = {
+        "__init__": init,
+        "__module__": actor_class.__module__,
+        **{name: _forwarding(name) for name in public},
+    }
     return type(actor_class.__name__, (), methods)
 
 
 def _lower_priority() -> None:
-    """On Linux this applies to the calling thread and to those that it starts: pings are answered at the old priority."""
+    """On Linux this applies to the calling thread and to those that it starts: pings are answered
+    at the old priority.
+    """
     os.nice(max(0, _USERS_NICENESS - os.nice(0)))
 
 
 def _forwarding(name: str) -> Callable[..., Awaitable[Any]]:
     async def call(self: Any, *args: Any) -> Any:
         work = getattr(self.actor, name)(*args)
-        return await (work if self.own_loop is None or name in _CONTROL else self.own_loop.wait(work))
+        return await (
+            work if self.own_loop is None or name in _CONTROL else self.own_loop.wait(work)
+        )
 
     call.__name__ = name
     return ray.method(concurrency_group="control")(call) if name in _CONTROL else call
 
 
 def split(args: tuple[Any, ...]) -> tuple[bytes, bytes]:
-    """The arguments of an actor as half of their bytes, and a reference to the other half; either half alone is random.
+    """The arguments of an actor as half of their bytes, and a reference to the other half; either
+    half alone is random.
 
-    Ray writes the arguments of an actor to its own server, and so to a disk. Passwords and keys must not be there: so the actor gets one
-    half of them, and the other half stays in the memory of Ray's object store, which may also spill to a disk when it is full. A restarted
-    actor joins them again. Both are gone with this program, as its actors are.
+    Ray writes the arguments of an actor to its own server, and so to a disk. Passwords and keys
+    must not be there: so the actor gets one half of them, and the other half stays in the memory of
+    Ray's object store, which may also spill to a disk when it is full. A restarted actor joins them
+    again. Both are gone with this program, as its actors are.
     """
     here = ray.get_runtime_context()
-    return _split(here.get_node_id() + here.get_worker_id(), pickle.dumps(args))  # the first program of each Ray has one id
+    # The first program of each Ray has one id.
+    return _split(here.get_node_id() + here.get_worker_id(), pickle.dumps(args))
 
 
 @functools.lru_cache(maxsize=1_024)
 def _split(program: str, plain: bytes) -> tuple[bytes, bytes]:  # noqa: ARG001 - another connection to Ray has other objects
     pad = secrets.token_bytes(len(plain))
-    # Pickled by us: Ray keeps such an object until this program leaves it, and takes no copy of it for a part of the arguments.
+    # Pickled by us: Ray keeps such an object until this program leaves it, and takes no copy of it
+    # for a part of the arguments.
     return pad, ray.cloudpickle.dumps(ray.put(_combined(plain, pad)))
 
 
@@ -96,9 +114,20 @@ CLASSES = {
 """Role -> class. All of them are plain classes; only this file knows that they are actors."""
 
 _FETCH_S = 60.0
-_CONTROL = ("ping", "cancel", "drain", "stats", "flush", "renew_lease", "release_lease", "revoke_lease", "wait_forever")
+_CONTROL = (
+    "ping",
+    "cancel",
+    "drain",
+    "stats",
+    "flush",
+    "renew_lease",
+    "release_lease",
+    "revoke_lease",
+    "wait_forever",
+)
 _BLOCKED_BY_USERS = ("worker", "verifier")  # they run users' code
-_USERS_NICENESS = 5  # at least, so that steps do not take the core from a coordinator; see decision 0033
+# At least, so that steps do not take the core from a coordinator; see decision 0033.
+_USERS_NICENESS = 5
 _CONTROL_CALLS_MAX = 16
 _WORK_CALLS_MAX = 10_000  # the actors limit their own work
 
@@ -122,12 +151,14 @@ def create(
     detached: bool = False,
     observing: bytes | None = None,
 ) -> Any:
-    """Start an actor; its handle, which must be kept: without `detached` the actor ends with it. `node_id`: on that node or nowhere;
-    without it, actors are spread over the nodes, so that a node that is lost takes few of them along.
+    """Start an actor; its handle, which must be kept: without `detached` the actor ends with it.
+    `node_id`: on that node or nowhere; without it, actors are spread over the nodes, so that a node
+    that is lost takes few of them along.
 
     It restarts by itself when its process dies, with the same arguments and no memory.
 
-    Calls are never repeated by Ray (`max_task_retries=0`): whether a lost call did its work is decided by the log.
+    Calls are never repeated by Ray (`max_task_retries=0`): whether a lost call did its work is
+    decided by the log.
     """
     options: dict[str, Any] = {
         "name": name,
@@ -142,7 +173,8 @@ def create(
     if resources:
         options["resources"] = dict(resources)
     if node_id is not None:
-        # Not soft=True: Ray 2.60 was seen to put half of such actors without CPUs elsewhere although the node was there.
+        # Not soft=True: Ray 2.60 was seen to put half of such actors without CPUs elsewhere
+        # although the node was there.
         options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node_id, soft=False)
     if detached:
         options["lifetime"] = "detached"

@@ -1,4 +1,6 @@
-"""The pipelines of a coordinator: registered by clients or read from the store, and loaded by workers before a run starts."""
+"""The pipelines of a coordinator: registered by clients or read from the store, and loaded by
+workers before a run starts.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +35,18 @@ class LoadedPipeline(HostedPipeline):
         super().__init__(load_compiled(definition))
         self.definition = definition
         self.groups = tuple(
-            group_of(step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate) for step in self.compiled.pipeline.block
+            group_of(step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate)
+            for step in self.compiled.pipeline.block
         )
         self.isolated = tuple(bool(step.isolate) for step in self.compiled.pipeline.block)
 
 
-async def load_at_workers(hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[Peer]], timings: Timings) -> Loaded:
-    """Load the pipeline on one worker of each of its groups; its identity, or what is wrong. Raises StoreUnavailable."""
+async def load_at_workers(
+    hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[Peer]], timings: Timings
+) -> Loaded:
+    """Load the pipeline on one worker of each of its groups; its identity, or what is wrong. Raises
+    StoreUnavailable.
+    """
     for group in sorted(set(hosted.groups)):
         loaded = await _load_at_one(group, hosted, workers_of, timings)
         if loaded.error:
@@ -47,8 +54,15 @@ async def load_at_workers(hosted: LoadedPipeline, workers_of: Callable[[str], Se
     return Loaded(hosted.identity)
 
 
-async def _load_at_one(group: str, hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[Peer]], timings: Timings) -> Loaded:
-    """Load a pipeline on the first worker of a group that answers. If all are restarting, wait for one."""
+async def _load_at_one(
+    group: str,
+    hosted: LoadedPipeline,
+    workers_of: Callable[[str], Sequence[Peer]],
+    timings: Timings,
+) -> Loaded:
+    """Load a pipeline on the first worker of a group that answers. If all are restarting, wait for
+    one.
+    """
     deadline = time.monotonic() + timings.load_wait_s
     while True:
         workers = workers_of(group)
@@ -58,19 +72,29 @@ async def _load_at_one(group: str, hosted: LoadedPipeline, workers_of: Callable[
             name, loaded = await _first_answer(hosted, workers, timings.stall_s)
         except PeerLost as lost:
             if time.monotonic() >= deadline:
-                why = f"no worker of group {group!r} answers, so it is unknown whether they can load the pipeline: {lost}"
+                why = (
+                    f"no worker of group {group!r} answers, so it is unknown whether they can "
+                    f"load the pipeline: {lost}"
+                )
                 raise StoreUnavailable(why) from None
             await asyncio.sleep(timings.tick_s)
             continue
         if not loaded.error and loaded.identity != hosted.identity:
-            why = f"worker {name} imports another pipeline under that name than this program has; its files differ"
+            why = (
+                f"worker {name} imports another pipeline under that name than this program has; "
+                "its files differ"
+            )
             return Loaded(loaded.identity, "FingerprintMismatch", why)
         return loaded
 
 
-async def _first_answer(hosted: LoadedPipeline, workers: Sequence[Peer], stall_s: float) -> tuple[str, Loaded]:
-    """Who was the first to load a pipeline, and what came of it. The next worker is asked as well when the last one has said nothing for
-    `stall_s`: a step may block it. Raises PeerLost where all are gone."""
+async def _first_answer(
+    hosted: LoadedPipeline, workers: Sequence[Peer], stall_s: float
+) -> tuple[str, Loaded]:
+    """Who was the first to load a pipeline, and what came of it. The next worker is asked as well
+    when the last one has said nothing for `stall_s`: a step may block it. Raises PeerLost where all
+    are gone.
+    """
     asked: dict[asyncio.Task[bytes], str] = {}
     left = list(workers)
     try:
@@ -78,7 +102,9 @@ async def _first_answer(hosted: LoadedPipeline, workers: Sequence[Peer], stall_s
             if left:
                 worker = left.pop(0)
                 asked[asyncio.ensure_future(worker.call("load", hosted.definition))] = worker.name
-            done, _ = await asyncio.wait(asked, timeout=stall_s if left else None, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(
+                asked, timeout=stall_s if left else None, return_when=asyncio.FIRST_COMPLETED
+            )
             for call in done:
                 name = asked.pop(call)
                 try:
@@ -100,7 +126,9 @@ T = TypeVar("T", bound=_Loaded)
 
 
 def forget_oldest(loaded: dict[bytes, T], max_count: int, max_bytes: int) -> list[bytes]:
-    """Remove the oldest loaded ones until no more than this is left, but never the last one; returns their keys."""
+    """Remove the oldest loaded ones until no more than this is left, but never the last one;
+    returns their keys.
+    """
     size = sum(len(one.definition) for one in loaded.values())
     gone: list[bytes] = []
     for key in list(loaded)[:-1]:
@@ -116,9 +144,11 @@ PIPELINES_BYTES_MAX = 256 * 1024 * 1024  # their definitions together
 
 
 class LoadedPipelines:
-    """Identity -> compiled pipeline. One that travels by path is also stored, so that another process or cluster can resume its runs.
+    """Identity -> compiled pipeline. One that travels by path is also stored, so that another
+    process or cluster can resume its runs.
 
-    A pipeline is kept while a run uses it, and while it is among the most recently used ones, within the limits above.
+    A pipeline is kept while a run uses it, and while it is among the most recently used ones,
+    within the limits above.
     """
 
     def __init__(self, store: RunStore) -> None:
@@ -154,8 +184,8 @@ class LoadedPipelines:
         self._add(hosted)
 
     async def find(self, admitted: Plan) -> LoadedPipeline:
-        """The pipeline for a run of which only the log is known: the latest one with the plan it was `admitted` with, from the store if
-        need be.
+        """The pipeline for a run of which only the log is known: the latest one with the plan it
+        was `admitted` with, from the store if need be.
 
         Raises FingerprintMismatch if it is unknown here, or its path leads to another pipeline.
         """
@@ -166,8 +196,9 @@ class LoadedPipelines:
         definition = await definition_in(self._store, admitted)
         if definition is None:
             raise FingerprintMismatch(
-                "its pipeline travelled by value and is no longer known here; submit the run again from a program that has the "
-                "pipeline, or put that into a module and name it by 'package.module:attribute'"
+                "its pipeline travelled by value and is no longer known here; submit the run "
+                "again from a program that has the pipeline, or put that into a module and name "
+                "it by 'package.module:attribute'"
             )
         path = _decoded(definition).pipeline
         try:
@@ -175,10 +206,15 @@ class LoadedPipelines:
         except AgentRaftError:
             raise
         except Exception as error:
-            raise FingerprintMismatch(f"its pipeline {path!r} cannot be loaded here: {type(error).__name__}: {error}") from error
+            raise FingerprintMismatch(
+                f"its pipeline {path!r} cannot be loaded here: {type(error).__name__}: {error}"
+            ) from error
         if hosted.fingerprint != fingerprint:
             changed = changed_between(admitted, hosted.plan)
-            raise FingerprintMismatch(f"{path!r} has changed since the run was admitted: {changed}; restore it, or fork the run")
+            raise FingerprintMismatch(
+                f"{path!r} has changed since the run was admitted: {changed}; restore it, or fork "
+                "the run"
+            )
         return self._add(hosted)
 
     def _add(self, hosted: LoadedPipeline) -> LoadedPipeline:

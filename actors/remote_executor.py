@@ -1,11 +1,20 @@
-"""The executor of a cluster: calls of runs become requests to workers and verifiers, and replies become the protocol's events."""
+"""The executor of a cluster: calls of runs become requests to workers and verifiers, and replies
+become the protocol's events.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from agentraft_ray._protocol.messages import AnyEvent, RunStep, StepReturned, VerdictReturned, Verify, WorkerLost
+from agentraft_ray._protocol.messages import (
+    AnyEvent,
+    RunStep,
+    StepReturned,
+    VerdictReturned,
+    Verify,
+    WorkerLost,
+)
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.managed_run import ManagedRun
 from agentraft_ray.actors.pipelines import LoadedPipeline
@@ -17,7 +26,8 @@ __all__ = ["LiveRun", "RemoteExecutor", "Requests"]
 
 _JUDGES_LOST_MAX = 3
 _MAX_SENT_BYTES = 256 * 1024  # the receiver reads a larger task or output from the store
-_MIN_CACHED_BYTES = 1024  # of a task and the parents' outputs together; less is cheaper to send again
+# Of a task and the parents' outputs together; less is cheaper to send again.
+_MIN_CACHED_BYTES = 1024
 _QUICK_S = 0.0002  # steps that take less are sent to one worker together; see decision 0033
 _UNKNOWN = Cost(0, None, 0.0)
 
@@ -25,9 +35,13 @@ LiveRun = ManagedRun[LoadedPipeline]
 
 
 class Requests(Protocol):
-    """A pool of workers or verifiers. True from `cancel`: it was never sent; else its reply still comes."""
+    """A pool of workers or verifiers. True from `cancel`: it was never sent; else its reply still
+    comes.
+    """
 
-    def send(self, request: StepRequest | VerdictRequest, *, alone: bool = False, is_quick: bool = False) -> None: ...
+    def send(
+        self, request: StepRequest | VerdictRequest, *, alone: bool = False, is_quick: bool = False
+    ) -> None: ...
 
     def cancel(self, ticket: int) -> bool: ...
 
@@ -35,7 +49,8 @@ class Requests(Protocol):
 
 
 class RemoteExecutor:
-    """Runs steps on the pool of their group, and asks the pool of verifiers. Set `on_answer` before the first run comes.
+    """Runs steps on the pool of their group, and asks the pool of verifiers. Set `on_answer` before
+    the first run comes.
 
     A *ticket* numbers each request; a verdict that is asked for again gets a new one.
     """
@@ -45,20 +60,33 @@ class RemoteExecutor:
     def __init__(self, pool_of: Callable[[str], Requests], judges: Requests) -> None:
         self._pool_of = pool_of
         self._judges = judges
-        self._open: dict[int, tuple[LiveRun, RunStep | Verify, int]] = {}  # ticket -> (run, command, times that it was lost)
+        # Ticket -> (run, command, times that it was lost).
+        self._open: dict[int, tuple[LiveRun, RunStep | Verify, int]] = {}
         self._last_ticket = 0
         self._caching_pools: set[Requests] = set()
 
-    # --- the port ------------------------------------------------------------------------------------------------------------
+    # --- the port ---
 
     def run_step(self, run: LiveRun, command: RunStep) -> None:
         """See `Executor`."""
         hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
         place = command.step % hosted.width
         pool, is_isolated = self._pool_of(hosted.groups[place]), hosted.isolated[place]
-        task, parents, caching = self._inputs(run, command.step, None if is_isolated else pool)  # an isolated step sees no other run's data
-        request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, task, parents, trace, caching)
-        pool.send(request, alone=command.fresh_worker, is_quick=hosted.block[place].seconds < _QUICK_S)
+        # An isolated step sees no other run's data.
+        task, parents, caching = self._inputs(run, command.step, None if is_isolated else pool)
+        request = StepRequest(
+            self._ticket(run, command, 0),
+            hosted.identity,
+            run.run_id,
+            command,
+            task,
+            parents,
+            trace,
+            caching,
+        )
+        pool.send(
+            request, alone=command.fresh_worker, is_quick=hosted.block[place].seconds < _QUICK_S
+        )
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """See `Executor`."""
@@ -75,7 +103,7 @@ class RemoteExecutor:
         """See `Executor`. Only the workers know."""
         return FREE
 
-    # --- what comes back -----------------------------------------------------------------------------------------------------
+    # --- what comes back ---
 
     def replied(self, replies: Iterable[Reply]) -> None:
         """Workers and verifiers have answered."""
@@ -84,7 +112,11 @@ class RemoteExecutor:
             if found is not None:
                 run, command, _ = found
                 run.calls.pop(command.call.number, None)
-                event = reply.event if type(reply) is Answered and _is_answer_to(command, reply) else WorkerLost(command.call)
+                event = (
+                    reply.event
+                    if type(reply) is Answered and _is_answer_to(command, reply)
+                    else WorkerLost(command.call)
+                )
                 if type(event) is StepReturned:
                     known = run.hosted.block[command.step % run.hosted.width]
                     known.seconds = max(event.cost.seconds, known.seconds / 2)
@@ -107,20 +139,31 @@ class RemoteExecutor:
             self.on_answer(run, WorkerLost(command.call), command.step)
             return
         compiled = run.hosted.compiled
-        if compiled.verifier_of(command.step).uses_model(compiled.pipeline.step_at(command.step).criticality):
+        if compiled.verifier_of(command.step).uses_model(
+            compiled.pipeline.step_at(command.step).criticality
+        ):
             run.machine.late = run.machine.late + _UNKNOWN  # it may have asked its model
         if not run.machine.waits_for(command.call):  # cancelled meanwhile
             return
         if losses < _JUDGES_LOST_MAX:
             self._ask(run, command, losses + 1)
         else:
-            fault = VerificationResult.fault(f"{losses + 1} verifiers were lost while they judged it", verifier="cluster")
+            fault = VerificationResult.fault(
+                f"{losses + 1} verifiers were lost while they judged it", verifier="cluster"
+            )
             self.on_answer(run, VerdictReturned(command.call, fault), command.step)
 
     def _ask(self, run: LiveRun, command: Verify, losses: int) -> None:
-        ticket, trace = self._ticket(run, command, losses), "" if run.trace is None else run.trace.asked(command)
+        ticket, trace = (
+            self._ticket(run, command, losses),
+            "" if run.trace is None else run.trace.asked(command),
+        )
         task, parents, caching = self._inputs(run, command.step, self._judges)
-        self._judges.send(VerdictRequest(ticket, run.hosted.identity, run.run_id, command, task, parents, trace, caching))
+        self._judges.send(
+            VerdictRequest(
+                ticket, run.hosted.identity, run.run_id, command, task, parents, trace, caching
+            )
+        )
 
     def _ticket(self, run: LiveRun, command: RunStep | Verify, losses: int) -> int:
         ticket = self._last_ticket = self._last_ticket + 1
@@ -130,24 +173,34 @@ class RemoteExecutor:
 
     def _pool(self, run: LiveRun, command: RunStep | Verify) -> Requests:
         hosted = run.hosted
-        return self._pool_of(hosted.groups[command.step % hosted.width]) if isinstance(command, RunStep) else self._judges
+        return (
+            self._pool_of(hosted.groups[command.step % hosted.width])
+            if isinstance(command, RunStep)
+            else self._judges
+        )
 
     def _inputs(
         self, run: LiveRun, step: int, caching_pool: Requests | None
     ) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...], Caching | None]:
-        """Return the task and the parents' outputs that a request can carry, and the instruction to cache them at the peers of a pool."""
+        """Return the task and the parents' outputs that a request can carry, and the instruction to
+        cache them at the peers of a pool.
+        """
         state, parents = run.state, []
         size = task_bytes = len(state.task.inputs) + len(state.task.goal)
         for parent in run.hosted.plan.parents(step):
             data = run.outputs.kept(parent)
             size += _MIN_CACHED_BYTES if data is None else len(data)
-            parents.append((parent, data if data is not None and len(data) <= _MAX_SENT_BYTES else None))
+            parents.append(
+                (parent, data if data is not None and len(data) <= _MAX_SENT_BYTES else None)
+            )
         caching = None
         if size >= _MIN_CACHED_BYTES and caching_pool is not None:
             self._caching_pools.add(caching_pool)
             run.on_leave = self._release
             version = (state.admitted_at, state.token.epoch, state.rollbacks)
-            caching = Caching(version, task_bytes, tuple([state.output_digest(one) for one, _ in parents]))
+            caching = Caching(
+                version, task_bytes, tuple([state.output_digest(one) for one, _ in parents])
+            )
         return state.task if task_bytes <= _MAX_SENT_BYTES else None, tuple(parents), caching
 
     def _release(self, run_id: str) -> None:
@@ -157,4 +210,6 @@ class RemoteExecutor:
 
 def _is_answer_to(command: RunStep | Verify, reply: Answered) -> bool:
     """Return whether a reply belongs to its request. A step could make its worker send a verdict."""
-    return reply.event.call == command.call and (type(reply.event) is VerdictReturned) == (type(command) is Verify)
+    return reply.event.call == command.call and (type(reply.event) is VerdictReturned) == (
+        type(command) is Verify
+    )

@@ -1,4 +1,6 @@
-"""Keeps the actors of a cluster alive: checks every one, restarts it if necessary, and reports what happened. No Ray here."""
+"""Keeps the actors of a cluster alive: checks every one, restarts it if necessary, and reports what
+happened. No Ray here.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,18 @@ from typing import Literal, Protocol, assert_never
 from agentraft_ray.actors.rpc.messages import Pong
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["Child", "ChildSpec", "Create", "Drain", "Kill", "RestartLedger", "Seen", "Supervisor", "SupervisorEvent", "decide"]
+__all__ = [
+    "Child",
+    "ChildSpec",
+    "Create",
+    "Drain",
+    "Kill",
+    "RestartLedger",
+    "Seen",
+    "Supervisor",
+    "SupervisorEvent",
+    "decide",
+]
 
 _MAX_INTERVAL_S = 5.0  # between two checks while all children are healthy
 _CHECKS_PER_TIMEOUT = 6
@@ -20,10 +33,12 @@ _CHECKS_PER_TIMEOUT = 6
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """One actor to keep alive. Children are started by `order` from low to high and stopped the other way round.
+    """One actor to keep alive. Children are started by `order` from low to high and stopped the
+    other way round.
 
-    More than `max_restarts` restarts in `period_s` are a crash loop: the child is stopped, and created again after a back-off that doubles
-    from `back_off_s` to `back_off_max_s`. Ray restarts without a back-off (45 times in 25 s were seen), hence the limits.
+    More than `max_restarts` restarts in `period_s` are a crash loop: the child is stopped, and
+    created again after a back-off that doubles from `back_off_s` to `back_off_max_s`. Ray restarts
+    without a back-off (45 times in 25 s were seen), hence the limits.
     """
 
     name: str
@@ -31,26 +46,44 @@ class ChildSpec:
     order: int = 0
     max_restarts: int = 5
     period_s: float = 60.0
-    startup_timeout_s: float = 120.0  # until the first pong of a new process: imports take their time, models more
-    unresponsive_timeout_s: float = 20.0  # without a pong, or with a work loop that late: it is blocked
+    # Until the first pong of a new process: imports take their time, models more.
+    startup_timeout_s: float = 120.0
+    # Without a pong, or with a work loop that late: it is blocked.
+    unresponsive_timeout_s: float = 20.0
     back_off_s: float = 5.0
     back_off_max_s: float = 300.0
-    max_overdue_threads: int | None = None  # it is replaced when its abandoned threads outnumber both this and its running sync steps
+    # It is replaced when its abandoned threads outnumber both this and its running sync steps.
+    max_overdue_threads: int | None = None
     drain_s: float = 60.0  # how long a child that is replaced may finish what it has
 
     def __post_init__(self) -> None:
         if self.max_restarts < 0:
-            raise InvalidConfig(f"child {self.name!r}: max_restarts={self.max_restarts} must be at least 0")
-        for name in ("period_s", "startup_timeout_s", "unresponsive_timeout_s", "back_off_s", "drain_s"):
+            raise InvalidConfig(
+                f"child {self.name!r}: max_restarts={self.max_restarts} must be at least 0"
+            )
+        for name in (
+            "period_s",
+            "startup_timeout_s",
+            "unresponsive_timeout_s",
+            "back_off_s",
+            "drain_s",
+        ):
             if getattr(self, name) <= 0:
-                raise InvalidConfig(f"child {self.name!r}: {name}={getattr(self, name)} must be over 0")
+                raise InvalidConfig(
+                    f"child {self.name!r}: {name}={getattr(self, name)} must be over 0"
+                )
         if self.back_off_max_s < self.back_off_s:
-            raise InvalidConfig(f"child {self.name!r}: back_off_max_s={self.back_off_max_s} is below back_off_s={self.back_off_s}")
+            raise InvalidConfig(
+                f"child {self.name!r}: back_off_max_s={self.back_off_max_s} is below "
+                f"back_off_s={self.back_off_s}"
+            )
 
 
 @dataclass(frozen=True, slots=True)
 class RestartLedger:
-    """When a child was restarted; only what is within the period counts, and no more times are kept than can matter."""
+    """When a child was restarted; only what is within the period counts, and no more times are kept
+    than can matter.
+    """
 
     times_s: tuple[float, ...] = ()
 
@@ -66,7 +99,9 @@ class RestartLedger:
 
 @dataclass(frozen=True, slots=True)
 class Child:
-    """What is known of a child. `incarnation` is "" until a new process has answered; `stopped_until_s`: no process before that."""
+    """What is known of a child. `incarnation` is "" until a new process has answered;
+    `stopped_until_s`: no process before that.
+    """
 
     born_at_s: float
     answered_at_s: float | None = None
@@ -79,7 +114,9 @@ class Child:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """One check of a child: its pong, or none; whether it has ended for good or is being restarted; its figures if they were requested."""
+    """One check of a child: its pong, or none; whether it has ended for good or is being restarted;
+    its figures if they were requested.
+    """
 
     pong: Pong | None = None
     is_gone: bool = False
@@ -112,7 +149,9 @@ class Drain:
 Decision = Kill | Create | Drain
 
 
-def decide(spec: ChildSpec, child: Child, seen: Seen, now_s: float) -> tuple[Child, tuple[Decision, ...]]:
+def decide(
+    spec: ChildSpec, child: Child, seen: Seen, now_s: float
+) -> tuple[Child, tuple[Decision, ...]]:
     """The state after this check, and the actions to take."""
     if child.stopped_until_s is not None:
         if now_s < child.stopped_until_s:
@@ -123,45 +162,67 @@ def decide(spec: ChildSpec, child: Child, seen: Seen, now_s: float) -> tuple[Chi
     if seen.is_gone:
         counted, is_loop = _restarted(spec, child, now_s)
         return (counted, ()) if is_loop else (counted, (Create("it had ended"),))
-    if seen.is_restarting and child.answered_at_s is not None:  # the restart is counted when the new process answers
+    # The restart is counted when the new process answers.
+    if seen.is_restarting and child.answered_at_s is not None:
         return replace(child, born_at_s=now_s, answered_at_s=None), ()
     silent_since_s, timeout_s = (
-        (child.born_at_s, spec.startup_timeout_s) if child.answered_at_s is None else (child.answered_at_s, spec.unresponsive_timeout_s)
+        (child.born_at_s, spec.startup_timeout_s)
+        if child.answered_at_s is None
+        else (child.answered_at_s, spec.unresponsive_timeout_s)
     )
     if now_s - silent_since_s < timeout_s:
         return child, ()
     return _hangs(spec, child, f"no answer for {now_s - silent_since_s:.0f} s", now_s)
 
 
-def _answered(spec: ChildSpec, child: Child, seen: Seen, pong: Pong, now_s: float) -> tuple[Child, tuple[Decision, ...]]:
+def _answered(
+    spec: ChildSpec, child: Child, seen: Seen, pong: Pong, now_s: float
+) -> tuple[Child, tuple[Decision, ...]]:
     if child.incarnation and pong.incarnation != child.incarnation:
         child, is_loop = _restarted(spec, child, now_s)
         if is_loop:
             return child, (Kill("it is in a crash loop", restart=False),)
     if pong.lag_s >= spec.unresponsive_timeout_s:
         return _hangs(spec, child, f"its work loop is blocked for {pong.lag_s:.0f} s", now_s)
-    has_calmed_down = child.answered_at_s is not None and now_s - child.born_at_s >= max(spec.period_s, spec.back_off_max_s)
-    child = replace(child, incarnation=pong.incarnation, answered_at_s=now_s, loops=0 if has_calmed_down else child.loops)
+    has_calmed_down = child.answered_at_s is not None and now_s - child.born_at_s >= max(
+        spec.period_s, spec.back_off_max_s
+    )
+    child = replace(
+        child,
+        incarnation=pong.incarnation,
+        answered_at_s=now_s,
+        loops=0 if has_calmed_down else child.loops,
+    )
     return _replaced_if_overdue(spec, child, seen.figures, now_s)
 
 
 def _replaced_if_overdue(
     spec: ChildSpec, child: Child, figures: Mapping[str, float | int | str] | None, now_s: float
 ) -> tuple[Child, tuple[Decision, ...]]:
-    """A thread that overran its time cannot be ended, only its process: it finishes what else it has, then it goes."""
+    """A thread that overran its time cannot be ended, only its process: it finishes what else it
+    has, then it goes.
+    """
     if child.draining_since_s is None:
         overdue = _figure(figures, "overdue_threads")
-        if spec.max_overdue_threads is None or overdue <= max(spec.max_overdue_threads, _figure(figures, "step_threads")):
+        if spec.max_overdue_threads is None or overdue <= max(
+            spec.max_overdue_threads, _figure(figures, "step_threads")
+        ):
             return child, ()
-        return replace(child, draining_since_s=now_s), (Drain(f"{overdue:.0f} threads run past their time-out"),)
+        return replace(child, draining_since_s=now_s), (
+            Drain(f"{overdue:.0f} threads run past their time-out"),
+        )
     busy = _figure(figures, "running") + _figure(figures, "queued") if figures is not None else 1.0
     if busy > 0 and now_s - child.draining_since_s < spec.drain_s:
         return child, ()
-    fresh = replace(child, born_at_s=now_s, answered_at_s=None, incarnation="", draining_since_s=None)
+    fresh = replace(
+        child, born_at_s=now_s, answered_at_s=None, incarnation="", draining_since_s=None
+    )
     return fresh, (Kill("it is replaced", restart=True),)
 
 
-def _hangs(spec: ChildSpec, child: Child, why: str, now_s: float) -> tuple[Child, tuple[Decision, ...]]:
+def _hangs(
+    spec: ChildSpec, child: Child, why: str, now_s: float
+) -> tuple[Child, tuple[Decision, ...]]:
     child, is_loop = _restarted(spec, child, now_s)
     return child, (Kill(why, restart=not is_loop),)
 
@@ -188,8 +249,9 @@ EventKind = Literal["started", "restarted", "killed", "stopped", "created", "dra
 class SupervisorEvent:
     """Something that happened to a child. `restarts` = how many are counted in its period now.
 
-    "restarted": a new process answers under its name. "killed": it was ended, another one comes. "stopped": ended without another
-    one, for a crash loop or because the supervisor stops. "failed": what was to be done could not be; it is tried again.
+    "restarted": a new process answers under its name. "killed": it was ended, another one comes.
+    "stopped": ended without another one, for a crash loop or because the supervisor stops.
+    "failed": what was to be done could not be; it is tried again.
     """
 
     kind: EventKind
@@ -201,8 +263,9 @@ class SupervisorEvent:
 
 
 class ActorFactory(Protocol):
-    """Creates, calls and ends the children. Every call is bounded in time by itself and raises AgentRaftError if it cannot be carried
-    out."""
+    """Creates, calls and ends the children. Every call is bounded in time by itself and raises
+    AgentRaftError if it cannot be carried out.
+    """
 
     async def ping(self, name: str) -> Pong | None:
         """The child's pong; None if there was no answer in time, or it is not there."""
@@ -220,7 +283,9 @@ class ActorFactory(Protocol):
         """Tell the child to accept nothing new."""
 
     async def kill(self, name: str, restart: bool) -> None:
-        """End its process; another one takes its place if `restart`. Nothing happens if it is gone already."""
+        """End its process; another one takes its place if `restart`. Nothing happens if it is gone
+        already.
+        """
 
     async def create(self, spec: ChildSpec) -> None:
         """Make the child, or find the living one of that name."""
@@ -230,7 +295,8 @@ class ActorFactory(Protocol):
 
 
 class Supervisor:
-    """One for one: a child that fails is restarted alone. `start`, then `run` until it is cancelled, then `stop`.
+    """One for one: a child that fails is restarted alone. `start`, then `run` until it is
+    cancelled, then `stop`.
 
     `on_event` must not raise. `clock` and `sleep` are there for tests; the clock never goes back.
     """
@@ -249,15 +315,20 @@ class Supervisor:
         self._specs = sorted(children, key=lambda spec: spec.order)
         names = [spec.name for spec in self._specs]
         if len(set(names)) < len(names):
-            raise InvalidConfig(f"two children share a name: {sorted(name for name in names if names.count(name) > 1)}; names must differ")
+            raise InvalidConfig(
+                "two children share a name: "
+                f"{sorted(name for name in names if names.count(name) > 1)}; names must differ"
+            )
         self._on_event = on_event
         self._every_s, self._clock, self._sleep = every_s, clock, sleep
         self._children: dict[str, Child] = {}
         self._checked_at_s = 0.0
-        self._turn = asyncio.Lock()  # children are created and ended one at a time: no two have one name, and none is missed
+        # Children are created and ended one at a time: no two have one name, and none is missed.
+        self._turn = asyncio.Lock()
 
     async def start(self) -> None:
-        """Create all children in their order: those of one order together, the next ones when these answer or have timed out.
+        """Create all children in their order: those of one order together, the next ones when these
+        answer or have timed out.
 
         One that does not come is left to `run`. Nothing is killed here.
         """
@@ -269,7 +340,9 @@ class Supervisor:
             await asyncio.gather(*(self._await_start(spec) for spec in specs))
 
     async def add(self, spec: ChildSpec) -> None:
-        """Create one more child, and supervise it from now on; an existing one of that name stays as it is."""
+        """Create one more child, and supervise it from now on; an existing one of that name stays
+        as it is.
+        """
         async with self._turn:
             if spec.name not in self._children:
                 self._specs = sorted([*self._specs, spec], key=lambda one: one.order)
@@ -289,20 +362,28 @@ class Supervisor:
         """End a child and create it again at once, with the factory's current arguments."""
         async with self._turn:
             spec = next((one for one in self._specs if one.name == name), None)
-            if spec is not None and await self._done(spec, "kill", self._actor_factory.kill(name, False)):
+            if spec is not None and await self._done(
+                spec, "kill", self._actor_factory.kill(name, False)
+            ):
                 self._children[name] = Child(self._clock())
                 await self._create(spec, why)
 
     async def run(self) -> None:
         """Supervise the children until cancelled.
 
-        A ping through Ray costs milliseconds of CPU, so healthy children are checked less often. A process that ends is still noticed
-        immediately, and a hung one at most a sixth of its timeout later.
+        A ping through Ray costs milliseconds of CPU, so healthy children are checked less often. A
+        process that ends is still noticed immediately, and a hung one at most a sixth of its
+        timeout later.
         """
         while True:
             await self.look()
             await self._sleep(self._every_s)
-            interval_s = min([_MAX_INTERVAL_S, *(spec.unresponsive_timeout_s / _CHECKS_PER_TIMEOUT for spec in self._specs)])
+            interval_s = min(
+                [
+                    _MAX_INTERVAL_S,
+                    *(spec.unresponsive_timeout_s / _CHECKS_PER_TIMEOUT for spec in self._specs),
+                ]
+            )
             if self.is_healthy and interval_s > self._every_s:
                 await self._actor_factory.wait_for_change(interval_s - self._every_s)
 
@@ -310,25 +391,32 @@ class Supervisor:
     def is_healthy(self) -> bool:
         """Whether every child answered the latest check, and none is draining or in a crash loop."""
         return all(
-            child.answered_at_s is not None and child.answered_at_s >= self._checked_at_s and child.draining_since_s is None
+            child.answered_at_s is not None
+            and child.answered_at_s >= self._checked_at_s
+            and child.draining_since_s is None
             for child in self._children.values()
         )
 
     async def look(self) -> None:
         """One round: check all children at once, then act in their order."""
-        known = [(spec, self._children[spec.name]) for spec in self._specs if spec.name in self._children]
+        known = [
+            (spec, self._children[spec.name]) for spec in self._specs if spec.name in self._children
+        ]
         started_at_s = self._clock()
         seen = await asyncio.gather(*(self._seen(spec, child) for spec, child in known))
         self._checked_at_s = started_at_s
         for (spec, before), one in zip(known, seen, strict=True):
             async with self._turn:
-                if self._children.get(spec.name) is before:  # else it was removed or replaced during the check
+                # Else it was removed or replaced during the check.
+                if self._children.get(spec.name) is before:
                     await self._follow(spec, before, one)
 
     async def stop(self) -> None:
         """Drain and end all children in reverse order; those of one order together."""
         for _, group in itertools.groupby(reversed(self._specs), key=lambda spec: spec.order):
-            await asyncio.gather(*(self._stop(spec) for spec in group if spec.name in self._children))
+            await asyncio.gather(
+                *(self._stop(spec) for spec in group if spec.name in self._children)
+            )
         self._children.clear()
 
     def child(self, name: str) -> Child:
@@ -339,13 +427,25 @@ class Supervisor:
         now_s = self._clock()
         child, decisions = decide(spec, before, seen, now_s)
         self._children[spec.name] = child
-        if seen.pong is not None and child.stopped_until_s is None and child.incarnation == seen.pong.incarnation != before.incarnation:
-            self._tell("restarted" if before.incarnation or child.ledger.times_s else "started", spec, "it answers")
+        if (
+            seen.pong is not None
+            and child.stopped_until_s is None
+            and child.incarnation == seen.pong.incarnation != before.incarnation
+        ):
+            self._tell(
+                "restarted" if before.incarnation or child.ledger.times_s else "started",
+                spec,
+                "it answers",
+            )
         for decision in decisions:
             if not await self._act(spec, decision):
                 self._children[spec.name] = before  # so that the next round decides the same
         if child.stopped_until_s is not None and before.stopped_until_s is None and not decisions:
-            self._tell("stopped", spec, f"crash loop; it is created again in {child.stopped_until_s - now_s:.0f} s")
+            self._tell(
+                "stopped",
+                spec,
+                f"crash loop; it is created again in {child.stopped_until_s - now_s:.0f} s",
+            )
 
     async def _seen(self, spec: ChildSpec, child: Child) -> Seen:
         if child.stopped_until_s is not None:
@@ -355,8 +455,15 @@ class Supervisor:
             if pong is None:
                 if await self._actor_factory.is_gone(spec.name):
                     return Seen(is_gone=True)
-                return Seen(is_restarting=child.answered_at_s is not None and await self._actor_factory.is_restarting(spec.name))
-            figures = await self._actor_factory.stats(spec.name) if spec.max_overdue_threads is not None else None
+                return Seen(
+                    is_restarting=child.answered_at_s is not None
+                    and await self._actor_factory.is_restarting(spec.name)
+                )
+            figures = (
+                await self._actor_factory.stats(spec.name)
+                if spec.max_overdue_threads is not None
+                else None
+            )
         except AgentRaftError:
             return Seen()
         return Seen(pong, figures=figures)
@@ -379,7 +486,8 @@ class Supervisor:
         return True
 
     async def _create(self, spec: ChildSpec, why: str) -> None:
-        # One that could not be created is seen to be gone in the next round: that counts as a restart, and so ends in a back-off.
+        # One that could not be created is seen to be gone in the next round: that counts as a
+        # restart, and so ends in a back-off.
         if await self._done(spec, "create", self._actor_factory.create(spec)):
             self._tell("created", spec, why)
 
@@ -388,7 +496,9 @@ class Supervisor:
         while self._clock() < until_s:
             seen = await self._seen(spec, self._children[spec.name])
             if seen.pong is not None:
-                self._children[spec.name], _ = decide(spec, self._children[spec.name], Seen(seen.pong), self._clock())
+                self._children[spec.name], _ = decide(
+                    spec, self._children[spec.name], Seen(seen.pong), self._clock()
+                )
                 self._tell("started", spec, "it answers")
                 return
             if seen.is_gone:
@@ -410,4 +520,8 @@ class Supervisor:
 
     def _tell(self, kind: EventKind, spec: ChildSpec, why: str) -> None:
         child = self._children[spec.name]
-        self._on_event(SupervisorEvent(kind, spec.name, spec.role, self._clock(), why, len(child.ledger.times_s)))
+        self._on_event(
+            SupervisorEvent(
+                kind, spec.name, spec.role, self._clock(), why, len(child.ledger.times_s)
+            )
+        )

@@ -1,4 +1,6 @@
-"""The verifier: judges outputs for coordinators, and asks the engines of served models. A verdict or a fault comes back within its time."""
+"""The verifier: judges outputs for coordinators, and asks the engines of served models. A verdict
+or a fault comes back within its time.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +23,22 @@ from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
 from agentraft_ray.actors.fleet.member import FleetMember
 from agentraft_ray.actors.fleet.messages import FleetCommand, FleetUpdate
-from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, OpenStore, Request, RequestActor
-from agentraft_ray.actors.rpc.messages import Answered, Loaded, Reply, Returning, VerdictRequest, decode, encode
+from agentraft_ray.actors.hosting import (
+    LoadDefinition,
+    LoggedOutputs,
+    OpenStore,
+    Request,
+    RequestActor,
+)
+from agentraft_ray.actors.rpc.messages import (
+    Answered,
+    Loaded,
+    Reply,
+    Returning,
+    VerdictRequest,
+    decode,
+    encode,
+)
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
@@ -39,10 +55,12 @@ _GRACE_S = 0.25  # a verifier that keeps its own deadline returns its own verdic
 
 
 class VerifierSettings(msgspec.Struct, frozen=True):
-    """How a verifier is made; `slots` = verdicts at a time, without those that wait for a provider; the others as for a worker.
+    """How a verifier is made; `slots` = verdicts at a time, without those that wait for a provider;
+    the others as for a worker.
 
-    `breaker` = the name of the breaker actor; without one, this process has its own breakers for providers. With `has_fleet`, models
-    are served by engine actors; otherwise by child processes of this one.
+    `breaker` = the name of the breaker actor; without one, this process has its own breakers for
+    providers. With `has_fleet`, models are served by engine actors; otherwise by child processes of
+    this one.
     """
 
     store: bytes | None = None
@@ -53,7 +71,9 @@ class VerifierSettings(msgspec.Struct, frozen=True):
 
 
 class VerifierActor(RequestActor):
-    """Judges outputs. `settings` = encoded `VerifierSettings`. `peer` makes a way to call an actor by its name."""
+    """Judges outputs. `settings` = encoded `VerifierSettings`. `peer` makes a way to call an actor
+    by its name.
+    """
 
     message_class = VerdictRequest
 
@@ -77,7 +97,10 @@ class VerifierActor(RequestActor):
             limiter=partial(peer or ray_peer, chosen.breaker) if chosen.breaker else None,
             observing=observing,
         )
-        message = "Verdicts are waiting because a verifier actor already works on %d of them. Raise the cluster setting verifiers."
+        message = (
+            "Verdicts are waiting because a verifier actor already works on %d of them. Raise the "
+            "cluster setting verifiers."
+        )
         self._jobs.on_full = partial(ThrottledWarning().log, message, chosen.slots)
         self._chosen = chosen
         self._peer = peer or ray_peer
@@ -85,7 +108,7 @@ class VerifierActor(RequestActor):
         self._pace = timings
         self._connections: ProviderConnections | None = None
 
-    # --- one verdict ---------------------------------------------------------------------------------------------------------
+    # --- one verdict ---
 
     def begin(self, request: Request) -> Awaitable[VerificationResult | None]:
         """Accept a request; the result gives its verdict."""
@@ -101,27 +124,51 @@ class VerifierActor(RequestActor):
         if task is None or data is None or None in near.values():
             task, near = await self._fetched(request, outputs)  # type: ignore[assignment]
             if data is None:
-                data, passed_by = await self._read(partial(outputs.judged_data, output, command.position))
-                previous = previous or passed_by  # only the commit itself says who has passed a suspect
+                data, passed_by = await self._read(
+                    partial(outputs.judged_data, output, command.position)
+                )
+                # Only the commit itself says who has passed a suspect.
+                previous = previous or passed_by
         assert data is not None
         if request.cached is not None and command.output is not None:
-            request.cached.add(output.digest, data)  # once committed, it is a parent in the run's next request
-        calls = await self._in_time(outputs.calls.trace(command.trace), len(command.trace)) if command.trace else ()
+            # Once committed, it is a parent in the run's next request.
+            request.cached.add(output.digest, data)
+        calls = (
+            await self._in_time(outputs.calls.trace(command.trace), len(command.trace))
+            if command.trace
+            else ()
+        )
         make = partial(_input, ask, compiled, outputs, task, near, data, calls, running.spending)  # type: ignore[arg-type]
         checked, is_suspect = partial(_checked, compiled), command.position >= 0
         with visiting(Visit(self._to_providers(), self._jobs.leave_slot, self._jobs.take_slot)):
             limits = compiled.limit_scope(ask.run_id, self._permits)
-            return await verdict_about(compiled, command.step, make, previous, checked, is_suspect=is_suspect, limits=limits)
+            return await verdict_about(
+                compiled,
+                command.step,
+                make,
+                previous,
+                checked,
+                is_suspect=is_suspect,
+                limits=limits,
+            )
 
     def _to_providers(self) -> ProviderConnections:
-        """The connections of this actor: it shares neither clients nor what it knows of providers with others in its process."""
+        """The connections of this actor: it shares neither clients nor what it knows of providers
+        with others in its process.
+        """
         if self._connections is None:
             guard: EndpointGuard
             if self._chosen.breaker:
-                guard = ClusterGuard(self._peer(self._chosen.breaker), f"verifier.{self.incarnation}", timings=self._pace)
+                guard = ClusterGuard(
+                    self._peer(self._chosen.breaker),
+                    f"verifier.{self.incarnation}",
+                    timings=self._pace,
+                )
             else:
                 guard = ProcessGuard()
-            self._connections = ProviderConnections(guard, self._fleet if self._chosen.has_fleet else None)
+            self._connections = ProviderConnections(
+                guard, self._fleet if self._chosen.has_fleet else None
+            )
         return self._connections
 
     async def load(self, definition: bytes) -> bytes:
@@ -137,7 +184,9 @@ class VerifierActor(RequestActor):
         return encode(self._fleet.exchange(decode(update, FleetUpdate)))
 
     async def forward_fleet_command(self, command: bytes) -> bytes:
-        """Answer the `FleetCommand` of a program that joined the cluster with the controller's `CommandReply`."""
+        """Answer the `FleetCommand` of a program that joined the cluster with the controller's
+        `CommandReply`.
+        """
         self.at_work()
         return encode(await self._fleet.forward(decode(command, FleetCommand)))
 
@@ -152,7 +201,9 @@ class VerifierActor(RequestActor):
         counter = self._counters.get(request.ask.definition)
         if counter is not None:
             counter.took(request.ask.command.step, seconds)
-        return Answered(request.ask.ticket, VerdictReturned(request.ask.command.call, done, seconds))
+        return Answered(
+            request.ask.ticket, VerdictReturned(request.ask.command.call, done, seconds)
+        )
 
     def failed(self, request: Request, error: BaseException) -> Reply:
         """A missing verdict: the output cannot be read, or the verifier ended its own task."""
@@ -164,14 +215,19 @@ class VerifierActor(RequestActor):
         return self._fault(request, "it was cancelled")
 
     def _overdue(self, request: Request) -> None:
-        self._end(request, self._fault(request, f"no verdict within {request.ask.command.timeout_s:.3g} s"))
+        self._end(
+            request,
+            self._fault(request, f"no verdict within {request.ask.command.timeout_s:.3g} s"),
+        )
 
     def _fault(self, request: Request, why: str) -> Answered:
         name = request.definition.verifier_of(request.ask.command.step).name
         running: RunningVerdict | None = request.running
         cost = running.bill() if running is not None else FREE
         fault = VerificationResult.fault(why, verifier=name, cost=cost)
-        return Answered(request.ask.ticket, VerdictReturned(request.ask.command.call, fault, cost.seconds))
+        return Answered(
+            request.ask.ticket, VerdictReturned(request.ask.command.call, fault, cost.seconds)
+        )
 
     def _seconds(self, request: Request) -> float:
         running: RunningVerdict | None = request.running

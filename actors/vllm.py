@@ -1,6 +1,8 @@
-"""The engine actor: one replica of a model. It supervises a vLLM server and forwards the requests of verifier actors to it.
+"""The engine actor: one replica of a model. It supervises a vLLM server and forwards the requests
+of verifier actors to it.
 
-Only the actor can reach the server's socket, so requests between machines use the cluster's authenticated connections.
+Only the actor can reach the server's socket, so requests between machines use the cluster's
+authenticated connections.
 """
 
 from __future__ import annotations
@@ -28,12 +30,16 @@ class VLLMVerifierActor(ControlledActor):
         super().__init__(observing)
 
     async def score(self, request_id: str, request: bytes) -> bytes:
-        """Answer a `ScoreRequest` with a `ScoreReply`, which is empty if the replica is draining or not ready."""
+        """Answer a `ScoreRequest` with a `ScoreReply`, which is empty if the replica is draining or
+        not ready.
+        """
         self.at_work()
         if self._draining or not self._server.state.engine:
             return encode(ScoreReply())
         message: ScoreRequest = decode(request, ScoreRequest)
-        task = self._open[request_id] = asyncio.create_task(self._server.score(message.settings, message.inputs))
+        task = self._open[request_id] = asyncio.create_task(
+            self._server.score(message.settings, message.inputs)
+        )
         try:
             await asyncio.wait([task])
         finally:
@@ -43,7 +49,9 @@ class VLLMVerifierActor(ControlledActor):
             return encode(ScoreReply())
         self._done += 1
         result = task.result()
-        return encode(ScoreReply(scores=result) if isinstance(result, Scores) else ScoreReply(fault=result))
+        return encode(
+            ScoreReply(scores=result) if isinstance(result, Scores) else ScoreReply(fault=result)
+        )
 
     async def abort(self, request_id: str) -> None:
         """Cancel a request, if it is still open."""

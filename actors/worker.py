@@ -1,4 +1,6 @@
-"""The worker: runs step functions for coordinators. It decides nothing and owns nothing; when it dies, its steps run elsewhere."""
+"""The worker: runs step functions for coordinators. It decides nothing and owns nothing; when it
+dies, its steps run elsewhere.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,14 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._identity import digest
-from agentraft_ray._protocol.messages import Call, CallAcknowledged, InnerCall, StepCalled, StepRaised, StepReturned
+from agentraft_ray._protocol.messages import (
+    Call,
+    CallAcknowledged,
+    InnerCall,
+    StepCalled,
+    StepRaised,
+    StepReturned,
+)
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import CallRecorded, TaskRecord
 from agentraft_ray._runtime.child_runs import ChildDefinitions, ChildMode, ChildRuns
@@ -27,9 +36,24 @@ from agentraft_ray._runtime.sanitize import described, traceback_of
 from agentraft_ray._runtime.step_runner import RunningStep, StepRunner, TaskPool
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray.actors.control import Figures
-from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LoggedRuns, OpenStore, Request, RequestActor
+from agentraft_ray.actors.hosting import (
+    LoadDefinition,
+    LoggedOutputs,
+    LoggedRuns,
+    OpenStore,
+    Request,
+    RequestActor,
+)
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.messages import Answered, Reply, Returning, StepRequest, StepWaits, decode, encode
+from agentraft_ray.actors.rpc.messages import (
+    Answered,
+    Reply,
+    Returning,
+    StepRequest,
+    StepWaits,
+    decode,
+    encode,
+)
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -49,13 +73,16 @@ class LentSlots:
     def __init__(self, jobs: TaskPool, runner_of: Callable[[CompiledPipeline], StepRunner]) -> None:
         self._jobs = jobs
         self._runner_of = runner_of
-        self._lent: dict[Request, StepThreads | None] = {}  # the value is set if a thread slot was released, too
+        # The value is set if a thread slot was released, too.
+        self._lent: dict[Request, StepThreads | None] = {}
 
     def lend(self, request: Request) -> None:
         """The step of this request waits for another run: the next one may begin."""
         running = request.running
         has_thread = isinstance(running, RunningStep) and not running.is_async
-        threads = self._lent[request] = self._runner_of(request.definition).threads if has_thread else None
+        threads = self._lent[request] = (
+            self._runner_of(request.definition).threads if has_thread else None
+        )
         if threads is not None:
             threads.lend_room()
         request.client_queue.put(StepWaits(request.ask.ticket, True))
@@ -73,30 +100,46 @@ class LentSlots:
 
 
 class CoordinatorRecorder:
-    """The way from a step of a worker to the coordinator of its run; see `Recorder`. An unanswered call is repeated until the step is
-    cancelled: a successor cancels it before it starts the step again."""
+    """The way from a step of a worker to the coordinator of its run; see `Recorder`. An unanswered
+    call is repeated until the step is cancelled: a successor cancels it before it starts the step
+    again.
+    """
 
     __slots__ = ("_call", "_children", "_peer", "_run_id")
 
-    def __init__(self, peer: Callable[[], Peer], run_id: str, call: Call, children: Callable[[], ChildRuns]) -> None:
+    def __init__(
+        self, peer: Callable[[], Peer], run_id: str, call: Call, children: Callable[[], ChildRuns]
+    ) -> None:
         self._children = children
         self._peer = peer
         self._run_id = run_id
         self._call = call
 
-    async def record(self, made: tuple[InnerCall, ...], cost: Cost, sequence: int) -> CallAcknowledged | None:
+    async def record(
+        self, made: tuple[InnerCall, ...], cost: Cost, sequence: int
+    ) -> CallAcknowledged | None:
         """See `Recorder`."""
         answer: CallAcknowledged | None = decode(
-            await self._ask("record", encode(StepCalled(self._call, 0, made, cost, sequence))), CallAcknowledged | None
+            await self._ask("record", encode(StepCalled(self._call, 0, made, cost, sequence))),
+            CallAcknowledged | None,
         )
         return answer
 
     async def recorded(self, position: int) -> CallRecorded | None:
         """See `Recorder`."""
-        record: CallRecorded | None = decode(await self._ask("recorded", position), CallRecorded | None)
+        record: CallRecorded | None = decode(
+            await self._ask("recorded", position), CallRecorded | None
+        )
         return record
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
+    async def run(
+        self,
+        pipeline: Pipeline,
+        task: Task,
+        run_id: str,
+        budget: BudgetSpec | None,
+        mode: ChildMode,
+    ) -> RunResult:
         """See `Recorder`."""
         return await self._children().run(pipeline, task, run_id, budget, self._run_id, mode)
 
@@ -111,7 +154,12 @@ class CoordinatorRecorder:
                 answer: bytes = await self._peer().call(method, self._run_id, what)
                 return answer
             except PeerLost as error:
-                _log.debug("a step of run %s cannot record its call yet: %s", self._run_id, error, extra={"run_id": self._run_id})
+                _log.debug(
+                    "a step of run %s cannot record its call yet: %s",
+                    self._run_id,
+                    error,
+                    extra={"run_id": self._run_id},
+                )
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
 
@@ -119,17 +167,22 @@ class CoordinatorRecorder:
 _log = logging.getLogger("agentraft_ray")
 _PAUSE_S, _PAUSE_S_MAX = 0.05, 1.0
 _ASK_S = 60.0
-_SECRET_NAME = re.compile(r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW|^AGENTRAFT_(STORE|CONFIG)$|^REDIS_URL$", re.IGNORECASE)
+_SECRET_NAME = re.compile(
+    r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW|^AGENTRAFT_(STORE|CONFIG)$|^REDIS_URL$",
+    re.IGNORECASE,
+)
 _SECRET_VALUE = re.compile(r"://[^/@\s]*:[^/@\s]+@")
 
 
 class WorkerSettings(msgspec.Struct, frozen=True):
-    """How a worker is made. `store` describes the store that it reads from, None for none; `slots` = steps at a time, None for as many as
-    come. `ends_after_s` = the process of a worker for isolated steps ends so long
-    after the time-out of a step that has not stopped by then; None: such a step is only abandoned. A worker that `asks` has neither store
-    nor key: coordinators send it the outputs that its steps read. It forgets the secrets of its environment but `keeps`. `wrap` =
-    ``module:function`` that makes a coordinator of a pipeline that a step runs, "" where none may. `breaker` = the name of the
-    breaker actor, which holds the rate limits."""
+    """How a worker is made. `store` describes the store that it reads from, None for none; `slots`
+    = steps at a time, None for as many as come. `ends_after_s` = the process of a worker for
+    isolated steps ends so long after the time-out of a step that has not stopped by then; None:
+    such a step is only abandoned. A worker that `asks` has neither store nor key: coordinators send
+    it the outputs that its steps read. It forgets the secrets of its environment but `keeps`.
+    `wrap` = ``module:function`` that makes a coordinator of a pipeline that a step runs, "" where
+    none may. `breaker` = the name of the breaker actor, which holds the rate limits.
+    """
 
     store: bytes | None = None
     slots: int | None = None
@@ -157,7 +210,9 @@ class OpenStep(Request):
 
 
 class WorkerActor(RequestActor):
-    """Runs steps. `settings` = encoded `WorkerSettings`; `leave` ends the process, `peer` makes a way to call an actor by its name."""
+    """Runs steps. `settings` = encoded `WorkerSettings`; `leave` ends the process, `peer` makes a
+    way to call an actor by its name.
+    """
 
     message_class = StepRequest
     request_class = OpenStep
@@ -191,14 +246,15 @@ class WorkerActor(RequestActor):
         self._child_runs: dict[bytes, ChildRuns] = {}
         self._coordinators: dict[str, Peer] = {}
         self._child_definitions = ChildDefinitions()
-        self._runners: dict[bytes, StepRunner] = {}  # by definition, because each has its own limits
+        # By definition, because each has its own limits.
+        self._runners: dict[bytes, StepRunner] = {}
         self._ends_after_s = chosen.ends_after_s
         self._leave = leave
         self._lent = LentSlots(self._jobs, self._runner_of)
         lenders.add(self)
         self._is_doomed = False  # a step has overrun its time, and may not have stopped
 
-    # --- one step ------------------------------------------------------------------------------------------------------------
+    # --- one step ---
 
     def begin(self, request: Any) -> Awaitable[StepReturned | StepRaised]:
         """Accept a step; the result runs it."""
@@ -210,14 +266,18 @@ class WorkerActor(RequestActor):
         if self._asking is None:
             outputs = self._outputs(request)
         else:
-            outputs = AskedOutputs(work.run_id, request.definition, partial(self._ask, request.client_queue.client))
+            outputs = AskedOutputs(
+                work.run_id, request.definition, partial(self._ask, request.client_queue.client)
+            )
         near = dict(work.parents)
         if work.task is None or None in near.values():
             return self._run_with_fetched(request, outputs)
         return self._run(request, work.task, near, outputs)  # type: ignore[arg-type]
 
     def _runner_of(self, compiled: CompiledPipeline) -> StepRunner:
-        """Return the runner of a definition. Creating one drops the unused runners of definitions that have been evicted."""
+        """Return the runner of a definition. Creating one drops the unused runners of definitions
+        that have been evicted.
+        """
         runner = self._runners.get(compiled.identity)
         if runner is None:
             self._runners = {
@@ -242,14 +302,19 @@ class WorkerActor(RequestActor):
             found: bytes = self._asking.run(peer.call("committed", run_id, step), _ASK_S)
         except (AgentRaftError, TimeoutError) as error:
             raise StoreUnavailable(
-                f"run {run_id}: coordinator {peer.name} did not return an output: {error}", url=peer.name, waited_s=_ASK_S
+                f"run {run_id}: coordinator {peer.name} did not return an output: {error}",
+                url=peer.name,
+                waited_s=_ASK_S,
             ) from None
         return found
 
     def recorder(self, request: Request) -> CoordinatorRecorder:
         """The way from a step to the coordinator of its run."""
         work: StepRequest = request.ask
-        coordinator, children = partial(self._coordinator, request.client_queue.client), partial(self._children, request)
+        coordinator, children = (
+            partial(self._coordinator, request.client_queue.client),
+            partial(self._children, request),
+        )
         return CoordinatorRecorder(coordinator, work.run_id, work.command.call, children)
 
     def _children(self, request: Request) -> ChildRuns:
@@ -258,10 +323,14 @@ class WorkerActor(RequestActor):
         known = self._child_runs.get(compiled.identity)
         if known is None:
             if not self._wrap:
-                raise InvalidPipeline("a step with isolate= cannot run other pipelines: do that in another step")
+                raise InvalidPipeline(
+                    "a step with isolate= cannot run other pipelines: do that in another step"
+                )
             deployment = request.client_queue.client.partition(":")[0].rpartition("/")[0]
             wrap = import_object(self._wrap)
-            known = self._child_runs[compiled.identity] = ChildRuns(lambda pipeline: wrap(deployment, pipeline, compiled))
+            known = self._child_runs[compiled.identity] = ChildRuns(
+                lambda pipeline: wrap(deployment, pipeline, compiled)
+            )
         return known
 
     def _coordinator(self, client: str) -> Peer:
@@ -273,7 +342,9 @@ class WorkerActor(RequestActor):
             known = self._coordinators[name] = self._make_peer(name)
         return known
 
-    async def _run_with_fetched(self, request: OpenStep, outputs: LoggedOutputs) -> StepReturned | StepRaised:
+    async def _run_with_fetched(
+        self, request: OpenStep, outputs: LoggedOutputs
+    ) -> StepReturned | StepRaised:
         task, near = await self._fetched(request, outputs)
         return await self._run(request, task, near, outputs)
 
@@ -289,14 +360,18 @@ class WorkerActor(RequestActor):
         return self._watched(running, self._ends_after_s)
 
     async def _watched(self, running: RunningStep, grace_s: float) -> StepReturned | StepRaised:
-        """Run a step under a watchdog that ends this process if it has not stopped: it may block this loop, or hang in its thread."""
+        """Run a step under a watchdog that ends this process if it has not stopped: it may block
+        this loop, or hang in its thread.
+        """
         stopped, returned = threading.Event(), threading.Event()
 
         def watch() -> None:
-            while (left_s := (running.left_s() or 0.0) + grace_s) > 0.0:  # an outage stops the step's clock
+            # An outage stops the step's clock.
+            while (left_s := (running.left_s() or 0.0) + grace_s) > 0.0:
                 if stopped.wait(left_s):
                     return
-            # The thread of a suspended or cancelled step usually ends soon after it. By now, another step may be running here.
+            # The thread of a suspended or cancelled step usually ends soon after it. By now,
+            # another step may be running here.
             if not returned.is_set() or self._overdue_threads() or self._is_doomed:
                 self._leave(1)
 
@@ -339,7 +414,11 @@ class WorkerActor(RequestActor):
         counter = self._counters.get(ask.definition)
         if counter is not None:
             counter.ran(ask.command.step, done.cost.seconds)
-        if request.cached is not None and isinstance(done, StepReturned) and request.cached.add(key := digest(done.data), done.data):
+        if (
+            request.cached is not None
+            and isinstance(done, StepReturned)
+            and request.cached.add(key := digest(done.data), done.data)
+        ):
             return Answered(ask.ticket, done, key)
         return Answered(ask.ticket, done)
 
@@ -352,17 +431,29 @@ class WorkerActor(RequestActor):
             return Answered(ticket, running.raised(error))
         if isinstance(error, StoreUnavailable):
             return Returning(ticket, str(error))
-        return Answered(ticket, StepRaised(request.ask.command.call, FailureCause.RAISED, described(error), traceback=traceback_of(error)))
+        return Answered(
+            ticket,
+            StepRaised(
+                request.ask.command.call,
+                FailureCause.RAISED,
+                described(error),
+                traceback=traceback_of(error),
+            ),
+        )
 
     def _called_off(self, request: Request) -> Reply:
         running: RunningStep | None = request.running
         if running is None:
-            event = StepRaised(request.ask.command.call, FailureCause.RAISED, "it was cancelled before it started")
+            event = StepRaised(
+                request.ask.command.call, FailureCause.RAISED, "it was cancelled before it started"
+            )
             return Answered(request.ask.ticket, event)
         return Answered(request.ask.ticket, running.called_off())
 
     def end_step(self, request: Request, running: RunningStep) -> None:
-        """The step has timed out, or waits for people: tell the coordinator, and stop the step if possible."""
+        """The step has timed out, or waits for people: tell the coordinator, and stop the step if
+        possible.
+        """
         if (
             self._ends_after_s is not None and not running.is_suspended
         ):  # this process may be about to end: what waits here is better off elsewhere
@@ -372,16 +463,28 @@ class WorkerActor(RequestActor):
 
     def _figures(self) -> Figures:
         active = sum(runner.threads.active for runner in list(self._runners.values()))
-        return super()._figures() | {"overdue_threads": self._overdue_threads(), "step_threads": active}
+        return super()._figures() | {
+            "overdue_threads": self._overdue_threads(),
+            "step_threads": active,
+        }
 
 
 class AskedOutputs(LoggedOutputs):
-    """The committed outputs of one run, for a step without access to the store: `ask` is a call to the run's coordinator."""
+    """The committed outputs of one run, for a step without access to the store: `ask` is a call to
+    the run's coordinator.
+    """
 
     __slots__ = ("_ask",)
 
-    def __init__(self, run_id: str, compiled: CompiledPipeline, ask: Callable[[str, int], bytes]) -> None:
-        super().__init__(run_id, compiled.plan, compiled.output_types, LoggedRuns(InMemoryCheckpointStore, NoCipher()))
+    def __init__(
+        self, run_id: str, compiled: CompiledPipeline, ask: Callable[[str, int], bytes]
+    ) -> None:
+        super().__init__(
+            run_id,
+            compiled.plan,
+            compiled.output_types,
+            LoggedRuns(InMemoryCheckpointStore, NoCipher()),
+        )
         self._ask = ask
 
     def data(self, step: int) -> bytes:
@@ -395,11 +498,17 @@ class AskedOutputs(LoggedOutputs):
 
 
 def forget_secrets(keeps: Collection[str]) -> None:
-    """Remove everything that looks like a secret from the environment of this process, also in /proc. Ray needs its own."""
+    """Remove everything that looks like a secret from the environment of this process, also in
+    /proc. Ray needs its own.
+    """
     libc = ctypes.CDLL(None)
     libc.getenv.restype = ctypes.c_void_p
     for name, value in list(os.environ.items()):
-        if name not in keeps and not name.startswith("RAY_") and (_SECRET_NAME.search(name) or _SECRET_VALUE.search(value)):
+        if (
+            name not in keeps
+            and not name.startswith("RAY_")
+            and (_SECRET_NAME.search(name) or _SECRET_VALUE.search(value))
+        ):
             place = libc.getenv(os.fsencode(name))
             if place:
                 ctypes.memset(place, ord("*"), len(os.fsencode(value)))

@@ -1,4 +1,5 @@
-"""AgentRaft on Ray: multi-step agent pipelines that commit only outputs with a passing verdict about exactly that output.
+"""AgentRaft on Ray: multi-step agent pipelines that commit only outputs with a passing verdict
+about exactly that output.
 
 >>> from agentraft_ray import Pipeline, Step, Task, wrap
 >>> pipeline = Pipeline([Step("draft", lambda ctx: f"A memo about {ctx.task.goal}.")])
@@ -30,10 +31,26 @@ if TYPE_CHECKING:
     from agentraft_ray.events import Event, EventType
     from agentraft_ray.guard import Guard, GuardTrace
     from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RateLimit, RetryPolicy
-    from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, SyncStepContext, Task, Vote, step
+    from agentraft_ray.pipeline import (
+        Criticality,
+        Pipeline,
+        Step,
+        StepContext,
+        SyncStepContext,
+        Task,
+        Vote,
+        step,
+    )
     from agentraft_ray.result import RunResult, StepRun
     from agentraft_ray.taxonomy import Cost, VerificationResult
-    from agentraft_ray.verifier import LLMVerifier, MockVerifier, RulesVerifier, TieredVerifier, Verifier, VerifyInput
+    from agentraft_ray.verifier import (
+        LLMVerifier,
+        MockVerifier,
+        RulesVerifier,
+        TieredVerifier,
+        Verifier,
+        VerifyInput,
+    )
 else:
     __getattr__, __dir__ = exports(
         __name__,
@@ -44,7 +61,8 @@ else:
             "checkpoint.memory": "InMemoryCheckpointStore",
             "config": "AgentRaftConfig",
             "errors": (
-                "CORRECTION_HINTS AgentRaftError CircuitBreakerOpen ErrorType MaxRetriesExceeded NonRetryableError VerifierUnavailable"
+                "CORRECTION_HINTS AgentRaftError CircuitBreakerOpen ErrorType MaxRetriesExceeded "
+                "NonRetryableError VerifierUnavailable"
             ),
             "events": "Event EventType",
             "guard": "Guard GuardTrace",
@@ -53,7 +71,9 @@ else:
             "result": "RunResult StepRun",
             "client._coordinator": "Coordinator RunHandle",
             "taxonomy": "Cost VerificationResult",
-            "verifier": "LLMVerifier MockVerifier RulesVerifier TieredVerifier Verifier VerifyInput",
+            "verifier": (
+                "LLMVerifier MockVerifier RulesVerifier TieredVerifier Verifier VerifyInput"
+            ),
             "checkpoint.redis": "RedisCheckpointStore",
         },
     )

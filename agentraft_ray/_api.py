@@ -1,4 +1,6 @@
-"""`wrap`: from a pipeline and settings to a coordinator. The only place that reads environment variables and puts the parts together."""
+"""`wrap`: from a pipeline and settings to a coordinator. The only place that reads environment
+variables and puts the parts together.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,12 @@ from typing import Any, Protocol, TypedDict
 
 from agentraft_ray._providers.connections import guard_process
 from agentraft_ray._runtime.child_runs import ChildRuns
-from agentraft_ray._runtime.compiled_pipeline import ROLLBACK_DEPTH, CompiledPipeline, RunSettings, compile_pipeline
+from agentraft_ray._runtime.compiled_pipeline import (
+    ROLLBACK_DEPTH,
+    CompiledPipeline,
+    RunSettings,
+    compile_pipeline,
+)
 from agentraft_ray._runtime.definitions import DefinitionRecorder
 from agentraft_ray._runtime.executor import LocalPipeline
 from agentraft_ray._runtime.import_paths import import_object
@@ -51,7 +58,14 @@ from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.tiered import TieredVerifier
 
-__all__ = ["ClusterPort", "PolicyOptions", "coordinator_of", "default_verifier", "pipeline_factory", "wrap"]
+__all__ = [
+    "ClusterPort",
+    "PolicyOptions",
+    "coordinator_of",
+    "default_verifier",
+    "pipeline_factory",
+    "wrap",
+]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -70,7 +84,11 @@ class ClusterPort(Protocol):
     """What `wrap(cluster=)` needs of a cluster."""
 
     def coordinator(
-        self, pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings, on_event: EventHook | None
+        self,
+        pipeline: Pipeline | str,
+        verifier: Verifier | str | None,
+        settings: RunSettings,
+        on_event: EventHook | None,
     ) -> Coordinator:
         """A coordinator whose runs execute there; pipelines named by import path keep that name."""
 
@@ -130,49 +148,66 @@ def wrap(
 ) -> Coordinator:
     """Return a coordinator that runs a pipeline and verifies every output before it is committed.
 
-    `store`, `durability`, `archive`, `encryption_key` and `cluster` select the deployment. The other settings are
-    the pipeline's policy, which has the same effect in one process and on a cluster.
+    `store`, `durability`, `archive`, `encryption_key` and `cluster` select the deployment. The
+    other settings are the pipeline's policy, which has the same effect in one process and on a
+    cluster.
 
     Args:
         pipeline: A `Pipeline`, or its import path ``"package.module:attribute"``.
-        verifier: The verifier for every output, or its import path. The default applies rules, and then the model that the environment
-            configures, if any.
-        store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`), a `Path` for that data, or the URL of
-            a Redis or Valkey server. Defaults to `REDIS_URL` if it is set, and otherwise to "memory".
-        max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)` overrides it.
-        failure_threshold: The number of consecutive rejections, from at least three runs, that opens a step's breaker. Defaults to 5.
+        verifier: The verifier for every output, or its import path. The default applies rules, and
+            then the model that the environment configures, if any.
+        store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
+            a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to `REDIS_URL`
+            if it is set, and otherwise to "memory".
+        max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
+            overrides it.
+        failure_threshold: The number of consecutive rejections, from at least three runs, that
+            opens a step's breaker. Defaults to 5.
         cooldown_seconds: How long a step's breaker stays open. Defaults to 30.
-        rollback_on_failure: Whether to roll back to a checkpoint before a retry, or to an earlier step that a verdict blames.
+        rollback_on_failure: Whether to roll back to a checkpoint before a retry, or to an earlier
+            step that a verdict blames.
         on_event: A sync or async function that receives every `Event`.
         config: An `AgentRaftConfig`. Keyword arguments override its fields.
-        durability: "fsync" (the default for durable stores), "replicated(n)", "memory" or "trust-server".
-        archive: The directory or `s3://` URL to which finished runs are moved, or "off". Defaults to `AGENTRAFT_ARCHIVE`,
-            and for an embedded store to `archive` in its data directory if the extra `archive` is installed.
-        on_breaker_open: Whether a run waits for an open breaker to close ("park") or fails ("fail").
-        outage_timeout_s: How long to keep retrying when a service used by a step or verifier is unavailable, in seconds. The run then
-            waits for `resume`. A service that has never responded is retried for at most a minute, because its address may be wrong.
+        durability: "fsync" (the default for durable stores), "replicated(n)", "memory" or
+            "trust-server".
+        archive: The directory or `s3://` URL to which finished runs are moved, or "off". Defaults
+            to `AGENTRAFT_ARCHIVE`, and for an embedded store to `archive` in its data directory if
+            the extra `archive` is installed.
+        on_breaker_open: Whether a run waits for an open breaker to close ("park") or fails
+            ("fail").
+        outage_timeout_s: How long to keep retrying when a service used by a step or verifier is
+            unavailable, in seconds. The run then waits for `resume`. A service that has never
+            responded is retried for at most a minute, because its address may be wrong.
         budget: The limits on one run's attempts, tokens, cost and time, across crashes and resumes.
-        prices: Prices by model name or ``provider:model``, for gateways, self-hosted models and negotiated rates. They override list
-            prices for agents, verifiers and child runs. A name also matches its dated versions. Changing prices does not change the
-            pipeline's fingerprint.
-        rate_limits: Limits by name, shared by all runs of this process or cluster. A provider, a model,
-            ``provider:model`` or a host matches the model calls of agents and verifiers. Any name
-            matches ``ctx.call(rate_limit=name)``.
-        require_model: Whether to raise an error instead of a warning if only rules would verify a HIGH step.
-        require_calibration: The calibration that a model must have to verify HIGH steps. If it expires during a run, the run waits.
-        max_rollback_depth: How many steps a verdict may roll the run back. 0 disables rollbacks to earlier steps.
-        rollback_on_exhaustion: Whether a step that has run out of retries has the previous step verified again, and rolled back if
-            that step is rejected.
-        keep_rejected: Whether to store rejected outputs for as long as their run, for ``agentraft verifier logs``. Otherwise the log
-            holds only their digests.
-        on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when verifiers abstain or a step repeats a
-            rejected output. Approving the output later resumes the run in both cases.
-        encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are encrypted (AES-GCM).
-        redact: A function `(name, arguments) -> arguments`, or its import path, that masks the arguments of a call before they are
-            recorded. The call itself receives the real arguments. If the function raises, all arguments of that call are masked.
-        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` and `AGENTRAFT_ARCHIVE_RETENTION_S`
-            replace the defaults of these fields.
-        cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has its own store and key.
+        prices: Prices by model name or ``provider:model``, for gateways, self-hosted models and
+            negotiated rates. They override list prices for agents, verifiers and child runs. A name
+            also matches its dated versions. Changing prices does not change the pipeline's
+            fingerprint.
+        rate_limits: Limits by name, shared by all runs of this process or cluster. A provider, a
+            model, ``provider:model`` or a host matches the model calls of agents and verifiers. Any
+            name matches ``ctx.call(rate_limit=name)``.
+        require_model: Whether to raise an error instead of a warning if only rules would verify a
+            HIGH step.
+        require_calibration: The calibration that a model must have to verify HIGH steps. If it
+            expires during a run, the run waits.
+        max_rollback_depth: How many steps a verdict may roll the run back. 0 disables rollbacks to
+            earlier steps.
+        rollback_on_exhaustion: Whether a step that has run out of retries has the previous step
+            verified again, and rolled back if that step is rejected.
+        keep_rejected: Whether to store rejected outputs for as long as their run, for
+            ``agentraft verifier logs``. Otherwise the log holds only their digests.
+        on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when
+            verifiers abstain or a step repeats a rejected output. Approving the output later
+            resumes the run in both cases.
+        encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are
+            encrypted (AES-GCM).
+        redact: A function `(name, arguments) -> arguments`, or its import path, that masks the
+            arguments of a call before they are recorded. The call itself receives the real
+            arguments. If the function raises, all arguments of that call are masked.
+        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` and
+            `AGENTRAFT_ARCHIVE_RETENTION_S` replace the defaults of these fields.
+        cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has
+            its own store and key.
 
     Returns:
         The coordinator. It connects to its store on first use.
@@ -193,12 +228,18 @@ def wrap(
     store = given.store if store is None else store
     limits = given.limits if limits is None else limits
     if not isinstance(limits, Limits):
-        raise InvalidConfig(f"limits must be a Limits object, got {type(limits).__name__}. Use limits=Limits(...).")
+        raise InvalidConfig(
+            f"limits must be a Limits object, got {type(limits).__name__}. Use limits=Limits(...)."
+        )
     settings = RunSettings(
-        retry=given.retry if max_retries is _UNSET else replace(given.retry, max_retries=max_retries),
+        retry=given.retry
+        if max_retries is _UNSET
+        else replace(given.retry, max_retries=max_retries),
         failure_threshold=5 if failure_threshold is _UNSET else failure_threshold,
         cooldown_seconds=30.0 if cooldown_seconds is _UNSET else cooldown_seconds,
-        rollback_on_failure=given.rollback_on_failure if rollback_on_failure is _UNSET else rollback_on_failure,
+        rollback_on_failure=given.rollback_on_failure
+        if rollback_on_failure is _UNSET
+        else rollback_on_failure,
         on_breaker_open=on_breaker_open,
         outage_timeout_s=outage_timeout_s,
         budget=budget,
@@ -215,21 +256,40 @@ def wrap(
     )
     hook = on_event or given.on_event
     if cluster is not None:
-        _refuse_on_cluster(store=store, durability=durability, archive=archive, encryption_key=encryption_key, breaker=given.breaker)
+        _refuse_on_cluster(
+            store=store,
+            durability=durability,
+            archive=archive,
+            encryption_key=encryption_key,
+            breaker=given.breaker,
+        )
         _reject_deployment_limits(limits)
-        return cluster.coordinator(pipeline, given.verifier if verifier is None else verifier, settings, hook)
+        return cluster.coordinator(
+            pipeline, given.verifier if verifier is None else verifier, settings, hook
+        )
     plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
-    compiled = compile_pipeline(found, _chosen(given.verifier if judge is None else judge), settings, plain)
+    compiled = compile_pipeline(
+        found, _chosen(given.verifier if judge is None else judge), settings, plain
+    )
     _tell_missing(compiled.own_verifiers)
     cipher: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
-    limits = _limits_with_store(limits, store) if isinstance(store, RunStore) else _with_retention(limits)
+    limits = (
+        _limits_with_store(limits, store)
+        if isinstance(store, RunStore)
+        else _with_retention(limits)
+    )
     run_store, mirror = _open_store(store, durability, limits, archive)
     owns_store = not isinstance(store, RunStore)
 
-    def host(reference: Pipeline | str, compiled: CompiledPipeline, *, owns_store: bool) -> Coordinator:
+    def host(
+        reference: Pipeline | str, compiled: CompiledPipeline, *, owns_store: bool
+    ) -> Coordinator:
         recorder = None
-        if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:  # a definition cannot hold a breaker object
-            recorder = DefinitionRecorder(reference, given.verifier if verifier is None else verifier, settings, compiled.plan)
+        # A definition cannot hold a breaker object.
+        if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:
+            recorder = DefinitionRecorder(
+                reference, given.verifier if verifier is None else verifier, settings, compiled.plan
+            )
         return coordinator_of(
             compiled,
             run_store,
@@ -245,7 +305,9 @@ def wrap(
     def rewrap(other: Pipeline | str) -> Coordinator:
         found = import_object(other) if isinstance(other, str) else other
         _check_kinds(found, None, None, None)
-        return host(other, compile_pipeline(found, compiled.verifier, settings, plain), owns_store=False)
+        return host(
+            other, compile_pipeline(found, compiled.verifier, settings, plain), owns_store=False
+        )
 
     return host(pipeline, compiled, owns_store=owns_store)
 
@@ -262,18 +324,24 @@ def coordinator_of(
     recorder: DefinitionRecorder | None = None,
     rewrap: Rewrap | None = None,
 ) -> Coordinator:
-    """A coordinator in this process for a pipeline that was put together already; `owns_store`: it closes the store with itself.
+    """A coordinator in this process for a pipeline that was put together already; `owns_store`: it
+    closes the store with itself.
 
     Raises InvalidConfig for one with steps that need processes of their own.
     """
     client = Client(store, cipher, lease_ttl_s=lease_ttl_s)
     make_pipeline = pipeline_factory(compiled, client, on_event)
-    connection = LocalConnection(compiled, client, make_pipeline, mirror=mirror, owns_store=owns_store, recorder=recorder)
+    connection = LocalConnection(
+        compiled, client, make_pipeline, mirror=mirror, owns_store=owns_store, recorder=recorder
+    )
     return Coordinator(compiled, client, connection, on_event, rewrap)
 
 
-def pipeline_factory(compiled: CompiledPipeline, client: Client, on_event: EventHook | None) -> Callable[[], LocalPipeline]:
-    """Return a function that prepares a pipeline for execution on the running event loop. All its results share their breakers.
+def pipeline_factory(
+    compiled: CompiledPipeline, client: Client, on_event: EventHook | None
+) -> Callable[[], LocalPipeline]:
+    """Return a function that prepares a pipeline for execution on the running event loop. All its
+    results share their breakers.
 
     Raises:
         InvalidConfig: A step requests resources or a process of its own.
@@ -291,14 +359,18 @@ def pipeline_factory(compiled: CompiledPipeline, client: Client, on_event: Event
 
     def make_pipeline() -> LocalPipeline:
         guard_process(ProcessGuard())
-        runner = StepRunner(StepThreads(compiled.limits.max_step_threads), compiled.limits.max_payload_bytes)
+        runner = StepRunner(
+            StepThreads(compiled.limits.max_step_threads), compiled.limits.max_payload_bytes
+        )
         return LocalPipeline(compiled, breakers, runner, ChildRuns(child))
 
     return make_pipeline
 
 
 def _chosen(verifier: Verifier | None) -> Verifier:
-    """The verifier to judge with. What it lacks in this process is said, and no more than that: it may be set before the first run."""
+    """The verifier to judge with. What it lacks in this process is said, and no more than that: it
+    may be set before the first run.
+    """
     if verifier is None:
         found = default_verifier()
         for line in found.missing():  # only of what was forced: what is merely found is installed
@@ -325,8 +397,9 @@ def _refuse_on_cluster(**given: object) -> None:
     wrong = [name for name, value in given.items() if value is not None]
     if wrong:
         raise InvalidConfig(
-            f"{', '.join(wrong)}= and cluster= do not go together: a cluster has one store, one key and breakers of its own; "
-            "set them in Cluster.launch(...), and failure_threshold= and cooldown_seconds= here"
+            f"{', '.join(wrong)}= and cluster= do not go together: a cluster has one store, one "
+            "key and breakers of its own; set them in Cluster.launch(...), and failure_threshold= "
+            "and cooldown_seconds= here"
         )
 
 
@@ -334,8 +407,8 @@ def _reject_deployment_limits(limits: Limits) -> None:
     for name, value in changed_limits(limits).items():
         if name in DEPLOYMENT_LIMITS:
             raise InvalidConfig(
-                f"Limits.{name} must be left unset with cluster=, got {value!r}. All pipelines of a cluster share its store: "
-                f"use Cluster.launch({name}=...)."
+                f"Limits.{name} must be left unset with cluster=, got {value!r}. All pipelines of "
+                f"a cluster share its store: use Cluster.launch({name}=...)."
             )
 
 
@@ -349,34 +422,55 @@ def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
     for name, value in changed_limits(limits).items():
         if name in DEPLOYMENT_LIMITS and name != "lease_ttl_s" and value != getattr(of_store, name):
             raise InvalidConfig(
-                f"Limits.{name} must match the store object ({getattr(of_store, name)!r}), got {value!r}. "
-                "Pass the limits to the store's constructor."
+                f"Limits.{name} must match the store object ({getattr(of_store, name)!r}), got "
+                f"{value!r}. Pass the limits to the store's constructor."
             )
     for name, value in changed_limits(of_store).items():
         if name not in DEPLOYMENT_LIMITS and value != getattr(limits, name):
-            raise InvalidConfig(f"Limits.{name} must be passed to wrap(limits=), got {value!r} only in the store, which does not use it.")
-    return limits if "lease_ttl_s" in changed_limits(limits) else replace(limits, lease_ttl_s=of_store.lease_ttl_s)
+            raise InvalidConfig(
+                f"Limits.{name} must be passed to wrap(limits=), got {value!r} only in the store, "
+                "which does not use it."
+            )
+    return (
+        limits
+        if "lease_ttl_s" in changed_limits(limits)
+        else replace(limits, lease_ttl_s=of_store.lease_ttl_s)
+    )
 
 
 def _check_kinds(pipeline: object, verifier: object, on_event: object, config: object) -> None:
     if not isinstance(pipeline, Pipeline):
-        raise InvalidConfig(f"wrap takes a Pipeline, not {type(pipeline).__name__}; write wrap(Pipeline([...]))")
+        raise InvalidConfig(
+            f"wrap takes a Pipeline, not {type(pipeline).__name__}; write wrap(Pipeline([...]))"
+        )
     if config is not None and not isinstance(config, AgentRaftConfig):
         raise InvalidConfig(f"config must be an AgentRaftConfig, not {type(config).__name__}")
     if verifier is not None and not isinstance(verifier, Verifier):
         if isinstance(verifier, type) and issubclass(verifier, Verifier):
-            raise InvalidConfig(f"verifier must be a Verifier, and {verifier.__name__} is a class of them: write {verifier.__name__}()")
-        raise InvalidConfig(f"verifier must be a Verifier, not {type(verifier).__name__}; CallableVerifier makes one of a function")
+            raise InvalidConfig(
+                f"verifier must be a Verifier, and {verifier.__name__} is a class of them: write "
+                f"{verifier.__name__}()"
+            )
+        raise InvalidConfig(
+            f"verifier must be a Verifier, not {type(verifier).__name__}; CallableVerifier makes "
+            "one of a function"
+        )
     if on_event is not None and not callable(on_event):
-        raise InvalidConfig(f"on_event must be a function of an event, not {type(on_event).__name__}")
+        raise InvalidConfig(
+            f"on_event must be a function of an event, not {type(on_event).__name__}"
+        )
 
 
-def _plain_breaker(given: CircuitBreaker | None, failure_threshold: int, cooldown_seconds: float) -> CircuitBreaker | None:
+def _plain_breaker(
+    given: CircuitBreaker | None, failure_threshold: int, cooldown_seconds: float
+) -> CircuitBreaker | None:
     """The plain breaker of the config, or one like it where a keyword overrides a setting of it."""
     if given is None or (failure_threshold is _UNSET and cooldown_seconds is _UNSET):
         return given
     return CircuitBreaker(
-        failure_threshold=given.failure_threshold if failure_threshold is _UNSET else failure_threshold,
+        failure_threshold=given.failure_threshold
+        if failure_threshold is _UNSET
+        else failure_threshold,
         cooldown_seconds=given.cooldown_seconds if cooldown_seconds is _UNSET else cooldown_seconds,
     )
 
@@ -384,47 +478,70 @@ def _plain_breaker(given: CircuitBreaker | None, failure_threshold: int, cooldow
 def _check_placement(pipeline: Pipeline) -> None:
     isolated = [step.name for step in pipeline.block if step.isolate is not None]
     if isolated:
-        raise InvalidConfig(f"step {isolated[0]!r}: isolate= needs worker processes; run it on a cluster")
-    placed = [step.name for step in pipeline.block if step.num_cpus or step.num_gpus or step.resources]
+        raise InvalidConfig(
+            f"step {isolated[0]!r}: isolate= needs worker processes; run it on a cluster"
+        )
+    placed = [
+        step.name for step in pipeline.block if step.num_cpus or step.num_gpus or step.resources
+    ]
     if placed:
         raise InvalidConfig(
-            f"num_cpus, num_gpus and resources must be left unset without a cluster, got them on step {placed[0]!r}. "
-            "Pass cluster= to wrap(), or remove them."
+            "num_cpus, num_gpus and resources must be left unset without a cluster, got them on "
+            f"step {placed[0]!r}. Pass cluster= to wrap(), or remove them."
         )
 
 
 def _with_retention(limits: Limits) -> Limits:
-    """Apply AGENTRAFT_RETENTION_S and AGENTRAFT_ARCHIVE_RETENTION_S, unless the limits set these fields."""
+    """Apply AGENTRAFT_RETENTION_S and AGENTRAFT_ARCHIVE_RETENTION_S, unless the limits set these
+    fields.
+    """
     for name in {"retention_s", "archive_retention_s"} - changed_limits(limits).keys():
         variable = f"AGENTRAFT_{name.upper()}"
         if text := os.environ.get(variable):
             if not text.isdecimal() or int(text) < 1:
-                raise InvalidConfig(f"{variable} must be a positive integer (seconds), got {text!r}.")
+                raise InvalidConfig(
+                    f"{variable} must be a positive integer (seconds), got {text!r}."
+                )
             limits = replace(limits, **{name: int(text)})
     return limits
 
 
 def _open_store(
-    store: CheckpointStore | str | Path | None, durability: str | None, limits: Limits, archive: str | Path | None
+    store: CheckpointStore | str | Path | None,
+    durability: str | None,
+    limits: Limits,
+    archive: str | Path | None,
 ) -> tuple[RunStore, Mirror | None]:
     if store is None:
         store = os.environ.get("REDIS_URL") or "memory"
-    if archive not in {None, "off"} and (not isinstance(store, str | Path) or str(store) == "memory"):
-        raise InvalidConfig("archive requires store='embedded', a directory or a URL. For a store object, pass it to the constructor.")
+    if archive not in {None, "off"} and (
+        not isinstance(store, str | Path) or str(store) == "memory"
+    ):
+        raise InvalidConfig(
+            "archive requires store='embedded', a directory or a URL. For a store object, pass it "
+            "to the constructor."
+        )
     if isinstance(store, RunStore):
         if durability is not None and durability != store.durability:
-            raise InvalidConfig(f"durability={durability!r} does not fit a store made with {store.durability!r}; set it there")
+            raise InvalidConfig(
+                f"durability={durability!r} does not fit a store made with {store.durability!r}; "
+                "set it there"
+            )
         return store, None
     if isinstance(store, CheckpointStore):
         if durability not in {None, "memory"}:
             raise InvalidConfig(
-                f"durability={durability!r} was asked for, but {type(store).__name__} is a checkpoint store of your own: it mirrors a log "
-                "that lies in memory. Pass store='embedded' or a server's URL for a durable log"
+                f"durability={durability!r} was asked for, but {type(store).__name__} is a "
+                "checkpoint store of your own: it mirrors a log that lies in memory. Pass "
+                "store='embedded' or a server's URL for a durable log"
             )
         return InMemoryCheckpointStore(limits=limits), Mirror(store)
     if str(store) == "memory":
         if durability not in {None, "memory"}:
-            raise InvalidConfig(f"durability={durability!r} needs a durable store: store='embedded' or a server's URL")
+            raise InvalidConfig(
+                f"durability={durability!r} needs a durable store: store='embedded' or a server's "
+                "URL"
+            )
         return InMemoryCheckpointStore(limits=limits), None
     from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415 - redis only where it is used
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415
@@ -440,4 +557,7 @@ def _open_store(
         return RedisCheckpointStore(str(store), **options), None
     if isinstance(store, Path):
         return RedisCheckpointStore.embedded(store, **options), None
-    raise InvalidConfig(f"store={redact(str(store))!r} is unknown; use a store, 'memory', 'embedded', a directory (Path) or a redis:// URL")
+    raise InvalidConfig(
+        f"store={redact(str(store))!r} is unknown; use a store, 'memory', 'embedded', a directory "
+        "(Path) or a redis:// URL"
+    )

@@ -1,4 +1,6 @@
-"""Costs as text, and tables as HTML for notebooks. Every value is escaped, because models and customers wrote them."""
+"""Costs as text, and tables as HTML for notebooks. Every value is escaped, because models and
+customers wrote them.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +36,18 @@ def html_table(columns: Sequence[str], rows: Iterable[Iterable[object]], caption
 
 def html_facts(facts: Iterable[tuple[str, object]]) -> str:
     """Return a table with one row for each name and value, without the values None and ""."""
-    shown = [(name, value) for name, value in facts if value is not None and not (isinstance(value, str) and not value)]
+    shown = [
+        (name, value)
+        for name, value in facts
+        if value is not None and not (isinstance(value, str) and not value)
+    ]
     return _table("", [_row([_cell("th", name), _cell("td", value)]) for name, value in shown])
 
 
 def _table(caption: str, rows: Iterable[str]) -> str:
     title = _cell("caption", caption) if caption else ""
-    return f'<table class="tex2jax_ignore mathjax_ignore">{title}{"".join(rows)}</table>'  # Jupyter would typeset the text between two $
+    # Jupyter would typeset the text between two $.
+    return f'<table class="tex2jax_ignore mathjax_ignore">{title}{"".join(rows)}</table>'
 
 
 def _row(cells: Iterable[str]) -> str:
@@ -50,4 +57,6 @@ def _row(cells: Iterable[str]) -> str:
 def _cell(tag: str, value: object) -> str:
     text = "" if value is None else str(value)
     shown = text if len(text) <= _MAX_CELL_CHARS else f"{text[:_MAX_CELL_CHARS]}…"
-    return f"<{tag} {_STYLE}>{html.escape(shown.encode(errors='backslashreplace').decode())}</{tag}>"
+    return (
+        f"<{tag} {_STYLE}>{html.escape(shown.encode(errors='backslashreplace').decode())}</{tag}>"
+    )

@@ -1,4 +1,6 @@
-"""Names of a package that are loaded when they are first used, so that a process never loads what it never names."""
+"""Names of a package that are loaded when they are first used, so that a process never loads what
+it never names.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +13,12 @@ from typing import Any
 __all__ = ["exports"]
 
 
-def exports(package: str, names: Mapping[str, str]) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
-    """The `__getattr__` and `__dir__` of `package`: `names` has, for each of its modules, the names that come from it. Modules are found
-    as well."""
+def exports(
+    package: str, names: Mapping[str, str]
+) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+    """The `__getattr__` and `__dir__` of `package`: `names` has, for each of its modules, the names
+    that come from it. Modules are found as well.
+    """
     homes = {name: module for module, of_module in names.items() for name in of_module.split()}
 
     def find(name: str) -> Any:

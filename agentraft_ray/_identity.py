@@ -1,4 +1,6 @@
-"""Identities: owner tokens, run ids, digests, idempotency keys. Pure functions of their arguments; nothing random here."""
+"""Identities: owner tokens, run ids, digests, idempotency keys. Pure functions of their arguments;
+nothing random here.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ GENESIS = bytes(_DIGEST_BYTES)
 
 
 class OwnerToken(NamedTuple):
-    """Who may append to a run. Compared whole: after a failover epochs can repeat, the random owner id cannot."""
+    """Who may append to a run. Compared whole: after a failover epochs can repeat, the random owner
+    id cannot.
+    """
 
     epoch: int
     owner: str
@@ -40,7 +44,9 @@ NO_OWNER = OwnerToken(0, "")
 
 
 def check_run_id(run_id: str) -> str:
-    """Return `run_id`. Raises InvalidConfig unless it matches ``[A-Za-z0-9._-]{1,128}`` (it becomes part of a key)."""
+    """Return `run_id`. Raises InvalidConfig unless it matches ``[A-Za-z0-9._-]{1,128}`` (it becomes
+    part of a key).
+    """
     if not isinstance(run_id, str) or not _RUN_ID.fullmatch(run_id):
         raise InvalidConfig(f"run id {run_id!r} is not allowed: use 1 to 128 of A-Z a-z 0-9 . _ -")
     return run_id
@@ -52,7 +58,9 @@ def check_run_ids(run_ids: list[str]) -> list[str]:
 
 
 def is_batch_run(run_id: str) -> bool:
-    """Return True for the run of a row of a batch, and for its child runs. They wait behind all others."""
+    """Return True for the run of a row of a batch, and for its child runs. They wait behind all
+    others.
+    """
     return _BATCH_RUN_ID.match(run_id) is not None
 
 
@@ -62,7 +70,9 @@ def digest(data: bytes | bytearray) -> bytes:
 
 
 def digest_of_parts(*parts: bytes) -> bytes:
-    """SHA-256 over length-prefixed parts, so that moving a byte from one part to the next changes the digest."""
+    """SHA-256 over length-prefixed parts, so that moving a byte from one part to the next changes
+    the digest.
+    """
     state = sha256()
     for part in parts:
         state.update(len(part).to_bytes(8, "big"))
@@ -76,6 +86,8 @@ def chain(head: bytes, stored: bytes) -> bytes:
 
 
 def idempotency_key(run_id: str, step: str, lineage: int, attempt: int | None = None) -> str:
-    """The key that a step passes to outside services, 32 hex digits; with `attempt`, one that differs for each correction."""
+    """The key that a step passes to outside services, 32 hex digits; with `attempt`, one that
+    differs for each correction.
+    """
     text = f"{run_id}\n{step}\n{lineage}" + ("" if attempt is None else f"\n{attempt}")
     return sha256(text.encode()).hexdigest()[:32]

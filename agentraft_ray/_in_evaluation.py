@@ -18,7 +18,9 @@ _is_evaluation_process = False
 
 @contextmanager
 def evaluation_process() -> Iterator[None]:
-    """Declare that this process runs nothing but an evaluation. This also covers threads that lack a step's context."""
+    """Declare that this process runs nothing but an evaluation. This also covers threads that lack
+    a step's context.
+    """
     global _is_evaluation_process  # noqa: PLW0603
     _is_evaluation_process = True
     try:
@@ -31,11 +33,14 @@ def reject_real_effect(name: str) -> None:
     """Raise NonRetryableError if an effect that no evaluation intercepts is requested during one."""
     if _is_evaluation_process or in_evaluation.get():
         raise NonRetryableError(
-            f"the effect {name!r} must not run during an evaluation. Pass the step's own context, and start other pipelines with ctx.run."
+            f"the effect {name!r} must not run during an evaluation. Pass the step's own context, "
+            "and start other pipelines with ctx.run."
         )
 
 
 def reject_in_evaluation(action: str) -> None:
     """Raise NonRetryableError if the calling code belongs to an evaluated step."""
     if in_evaluation.get():
-        raise NonRetryableError(f"an evaluated step must not {action}. Start other pipelines with ctx.run.")
+        raise NonRetryableError(
+            f"an evaluated step must not {action}. Start other pipelines with ctx.run."
+        )

@@ -78,7 +78,11 @@ class Location(ABC):
         with importing_extra("Reading Parquet files", "archive"):
             from pyarrow import fs  # noqa: PLC0415
 
-        return fs.FileSystem.from_uri(self.url) if self.url.startswith("s3://") else (fs.LocalFileSystem(), self.url)
+        return (
+            fs.FileSystem.from_uri(self.url)
+            if self.url.startswith("s3://")
+            else (fs.LocalFileSystem(), self.url)
+        )
 
 
 def open_location(url: str | os.PathLike[str]) -> Location:
@@ -92,9 +96,14 @@ def open_location(url: str | os.PathLike[str]) -> Location:
         bucket, _, prefix = text.removeprefix("s3://").partition("/")
         if bucket and "?" not in text and "@" not in bucket:
             return _S3Prefix(bucket, prefix.strip("/"))
-        raise InvalidConfig("An S3 URL must be s3://BUCKET/PREFIX, without credentials or options. Set those in the AWS_* variables.")
+        raise InvalidConfig(
+            "An S3 URL must be s3://BUCKET/PREFIX, without credentials or options. Set those in "
+            "the AWS_* variables."
+        )
     if not text or "://" in text:
-        raise InvalidConfig(f"A location must be a path or an s3:// URL, got {text.partition('://')[0]!r}.")
+        raise InvalidConfig(
+            f"A location must be a path or an s3:// URL, got {text.partition('://')[0]!r}."
+        )
     return _Directory(Path(text).expanduser().absolute())
 
 
@@ -151,7 +160,11 @@ class _Directory(Location):
             for path in (Path(parent, name) for name in names):
                 with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
                     status = path.stat()
-                    found.append(FileInfo(path.relative_to(self._path).as_posix(), status.st_size, status.st_mtime))
+                    found.append(
+                        FileInfo(
+                            path.relative_to(self._path).as_posix(), status.st_size, status.st_mtime
+                        )
+                    )
         return sorted(found)
 
 
@@ -181,7 +194,9 @@ class _S3Prefix(Location):
             from botocore.config import Config  # noqa: PLC0415
 
         retries = {"mode": "standard", "total_max_attempts": _S3_MAX_ATTEMPTS}
-        config = Config(connect_timeout=_S3_CONNECT_TIMEOUT_S, read_timeout=_S3_READ_TIMEOUT_S, retries=retries)
+        config = Config(
+            connect_timeout=_S3_CONNECT_TIMEOUT_S, read_timeout=_S3_READ_TIMEOUT_S, retries=retries
+        )
         return boto3.Session().client("s3", config=config)
 
     @contextlib.contextmanager
@@ -193,15 +208,23 @@ class _S3Prefix(Location):
         try:
             yield client
         except ClientError as error:
-            kinds = {"NoSuchKey": FileNotFoundError, "PreconditionFailed": FileExistsError, "AccessDenied": PermissionError}
-            raise kinds.get(error.response.get("Error", {}).get("Code"), OSError)(f"{self.url}/{name}: {error}") from error
+            kinds = {
+                "NoSuchKey": FileNotFoundError,
+                "PreconditionFailed": FileExistsError,
+                "AccessDenied": PermissionError,
+            }
+            raise kinds.get(error.response.get("Error", {}).get("Code"), OSError)(
+                f"{self.url}/{name}: {error}"
+            ) from error
         except BotoCoreError as error:
             raise OSError(f"{self.url}/{name}: {error}") from error
 
     def create(self, name: str, data: bytes) -> bool:
         try:
             with self._calling(name) as client:
-                client.put_object(Bucket=self._bucket, Key=self._prefix + name, Body=data, IfNoneMatch="*")
+                client.put_object(
+                    Bucket=self._bucket, Key=self._prefix + name, Body=data, IfNoneMatch="*"
+                )
         except FileExistsError:
             return False
         return True
@@ -216,7 +239,11 @@ class _S3Prefix(Location):
         last = "" if length is None else start + length - 1
         span = {"Range": f"bytes={start}-{last}"} if start or length else {}
         with self._calling(name) as client:
-            return bytes(client.get_object(Bucket=self._bucket, Key=self._prefix + name, **span)["Body"].read())
+            return bytes(
+                client.get_object(Bucket=self._bucket, Key=self._prefix + name, **span)[
+                    "Body"
+                ].read()
+            )
 
     def delete(self, name: str) -> None:
         with self._calling(name) as client:
@@ -225,6 +252,18 @@ class _S3Prefix(Location):
     def files(self, folder: str = "") -> list[FileInfo]:
         prefix = self._prefix + (f"{folder.rstrip('/')}/" if folder else "")
         with self._calling(folder) as client:
-            pages = client.get_paginator("list_objects_v2").paginate(Bucket=self._bucket, Prefix=prefix)
-            objects = [one for page in pages for one in page.get("Contents", ()) if not one["Key"].endswith("/")]
-        return sorted(FileInfo(one["Key"].removeprefix(self._prefix), one["Size"], one["LastModified"].timestamp()) for one in objects)
+            pages = client.get_paginator("list_objects_v2").paginate(
+                Bucket=self._bucket, Prefix=prefix
+            )
+            objects = [
+                one
+                for page in pages
+                for one in page.get("Contents", ())
+                if not one["Key"].endswith("/")
+            ]
+        return sorted(
+            FileInfo(
+                one["Key"].removeprefix(self._prefix), one["Size"], one["LastModified"].timestamp()
+            )
+            for one in objects
+        )

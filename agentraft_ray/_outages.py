@@ -1,7 +1,9 @@
-"""Outages: which exceptions mean that a service is unavailable, whether a request may have reached it, and when to ask again.
+"""Outages: which exceptions mean that a service is unavailable, whether a request may have reached
+it, and when to ask again.
 
-A failed request is known by the class of the standard library that it derives from, by the status and headers of its answer, and by what
-caused it. Packages are never imported for that: the classes of theirs that say more are known by name.
+A failed request is known by the class of the standard library that it derives from, by the status
+and headers of its answer, and by what caused it. Packages are never imported for that: the classes
+of theirs that say more are known by name.
 """
 
 from __future__ import annotations
@@ -21,18 +23,29 @@ import msgspec
 
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["SCOPE", "Outage", "causes_of", "duration_s", "endpoint_of", "http_response_of", "outage_of", "retry_after_s"]
+__all__ = [
+    "SCOPE",
+    "Outage",
+    "causes_of",
+    "duration_s",
+    "endpoint_of",
+    "http_response_of",
+    "outage_of",
+    "retry_after_s",
+]
 
 SCOPE = "outage:"
-"""What the scope begins with by which breakers let one run try a service for all that wait for it."""
+"""What the scope begins with by which breakers let one run try a service for all that wait for it.
+"""
 
 
 class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A service that a step needs is unavailable.
 
-    `is_harmless`: to repeat the step does no harm, because nothing was sent, or the service refused it. `endpoint` =
-    its host and port, "" where the exception does not say. `retry_after_s` = when it wants to be asked again. `has_answered` = the
-    step has worked before in this process, so that a mistyped address is unlikely; its host sets that.
+    `is_harmless`: to repeat the step does no harm, because nothing was sent, or the service refused
+    it. `endpoint` = its host and port, "" where the exception does not say. `retry_after_s` = when
+    it wants to be asked again. `has_answered` = the step has worked before in this process, so that
+    a mistyped address is unlikely; its host sets that.
     """
 
     kind: FaultKind
@@ -47,7 +60,8 @@ class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.kind in (FaultKind.AUTH, FaultKind.BAD_REQUEST)
 
 
-# What an exception says by its class: the kind of fault, and whether the request may have been sent. None: what caused it says more.
+# What an exception says by its class: the kind of fault, and whether the request may have been
+# sent. None: what caused it says more.
 _Meaning = tuple[FaultKind, bool | None]
 _UNSENT: _Meaning = (FaultKind.CONNECTION, False)
 _BROKEN: _Meaning = (FaultKind.CONNECTION, True)
@@ -104,17 +118,22 @@ _BY_NAME: dict[str, _Meaning] = {
     "AutoReconnect": _BROKEN,
     "ConnectionDoesNotExistError": _BROKEN,
 }
-_UNSENT_ERRNOS = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN})
-# Drivers of databases have one class for all that goes wrong at work; the words are those of the system and of libpq.
+_UNSENT_ERRNOS = frozenset(
+    {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN}
+)
+# Drivers of databases have one class for all that goes wrong at work; the words are those of the
+# system and of libpq.
 _DRIVERS = frozenset({"OperationalError", "InterfaceError", "ServiceUnavailable"})
 _UNSENT_WORDS = re.compile(
-    r"connection refused|no route to host|network is unreachable|host is (?:down|unreachable)|name or service not known"
-    r"|temporary failure in name resolution|nodename nor servname|could not translate host name|can't connect to"
-    r"|failed to connect to all addresses|the database system is (?:starting up|shutting down)|too many (?:clients|connections)",
+    r"connection refused|no route to host|network is unreachable|host is (?:down|unreachable)|"
+    r"name or service not known|temporary failure in name resolution|nodename nor servname|could "
+    r"not translate host name|can't connect to|failed to connect to all addresses|the database "
+    r"system is (?:starting up|shutting down)|too many (?:clients|connections)",
     re.IGNORECASE,
 )
 _BROKEN_WORDS = re.compile(
-    r"server closed the connection|connection (?:was )?(?:lost|reset|closed|timed out)|lost connection|gone away|terminating connection",
+    r"server closed the connection|connection (?:was )?(?:lost|reset|closed|timed out)|lost "
+    r"connection|gone away|terminating connection",
     re.IGNORECASE,
 )
 _GRPC = {
@@ -123,11 +142,20 @@ _GRPC = {
     "RESOURCE_EXHAUSTED": (FaultKind.RATE_LIMITED, False),
 }
 
-_REFUSED = {402: FaultKind.QUOTA, 429: FaultKind.RATE_LIMITED, 503: FaultKind.OVERLOADED, 529: FaultKind.OVERLOADED}
+_REFUSED = {
+    402: FaultKind.QUOTA,
+    429: FaultKind.RATE_LIMITED,
+    503: FaultKind.OVERLOADED,
+    529: FaultKind.OVERLOADED,
+}
 _LATE_STATUSES = frozenset({408, 504})
 _FOR_GOOD = frozenset({501, 505, 511})  # the server will never do it
 _QUOTA = re.compile(r"quota|billing|spend_limit", re.IGNORECASE)
-_THROTTLED = re.compile(r"throttl|too ?many ?requests|slow ?down|request ?limit ?exceeded|provisionedthroughputexceeded", re.IGNORECASE)
+_THROTTLED = re.compile(
+    r"throttl|too ?many ?requests|slow ?down|request ?limit ?exceeded|"
+    r"provisionedthroughputexceeded",
+    re.IGNORECASE,
+)
 
 # While one of these was raised, something else was handled; but the mistake is in the code.
 _MISTAKES = (
@@ -146,8 +174,8 @@ _RETRY_AFTER_S_MAX = 24 * 3600.0
 
 
 def outage_of(error: BaseException) -> Outage | None:
-    """The unavailable service, if that is why `error` was raised; None for everything else: a mistake in the code, a request that was
-    refused for good.
+    """The unavailable service, if that is why `error` was raised; None for everything else: a
+    mistake in the code, a request that was refused for good.
 
     >>> outage_of(ConnectionRefusedError(111, "Connection refused")).is_harmless
     True
@@ -193,13 +221,21 @@ def causes_of(error: BaseException) -> Iterator[BaseException]:
     """The exception and what led to it, the last one first."""
     seen: set[int] = set()
     following: Any = error
-    while isinstance(following, BaseException) and id(following) not in seen and len(seen) < _CAUSES_MAX:
+    while (
+        isinstance(following, BaseException)
+        and id(following) not in seen
+        and len(seen) < _CAUSES_MAX
+    ):
         seen.add(id(following))
         yield following
         # urllib and urllib3 keep it as `reason`, requests as the argument.
         inner = [following.__cause__, getattr(following, "reason", None), *following.args[:1]]
         cause = next((one for one in inner if isinstance(one, BaseException)), None)
-        if cause is None and not following.__suppress_context__ and not isinstance(following, _MISTAKES):
+        if (
+            cause is None
+            and not following.__suppress_context__
+            and not isinstance(following, _MISTAKES)
+        ):
             cause = following.__context__
         following = cause
 
@@ -243,10 +279,18 @@ def http_response_of(error: BaseException) -> tuple[int, Any] | None:
         about = response.get("ResponseMetadata") or {}
         status = about.get("HTTPStatusCode")
         return (int(status), about.get("HTTPHeaders")) if _is_status(status) else None
-    for holder, name in ((error, "status_code"), (response, "status_code"), (response, "status"), (error, "status"), (error, "code")):
+    for holder, name in (
+        (error, "status_code"),
+        (response, "status_code"),
+        (response, "status"),
+        (error, "status"),
+        (error, "code"),
+    ):
         status = _read(holder, name)
         headers = _read(response, "headers") or _read(error, "headers")
-        if _is_status(status) and (headers is not None or response is not None or name == "status_code"):
+        if _is_status(status) and (
+            headers is not None or response is not None or name == "status_code"
+        ):
             return int(status), headers
     return None
 
@@ -268,7 +312,9 @@ def _refusal(error: BaseException, status: int, headers: Any, endpoint: str) -> 
     wait_s = None
     if headers is not None:
         try:
-            wait_s = retry_after_s({str(name).lower(): str(value) for name, value in headers.items()})
+            wait_s = retry_after_s(
+                {str(name).lower(): str(value) for name, value in headers.items()}
+            )
         except (AttributeError, TypeError, ValueError):
             wait_s = None
     named_s = min(wait_s, _RETRY_AFTER_S_MAX) if wait_s else None
@@ -281,7 +327,12 @@ def _is_status(value: Any) -> TypeGuard[int]:
 
 def endpoint_of(error: BaseException) -> str:
     """Host and port that the request was for."""
-    holders = (_read(error, "request"), error, _read(error, "response"), _read(error, "request_info"))
+    holders = (
+        _read(error, "request"),
+        error,
+        _read(error, "response"),
+        _read(error, "request_info"),
+    )
     url = next(filter(None, (_read(one, "url") for one in holders)), None)
     if url is None and isinstance(_read(error, "kwargs"), Mapping):
         url = error.kwargs.get("endpoint_url")  # type: ignore[attr-defined]
@@ -306,20 +357,24 @@ def _read(holder: Any, name: str) -> Any:
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 _UNIT_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-# Anthropic and OpenAI say per kind of limit what is left and when it is full again. A limit with something left stops no request.
+# Anthropic and OpenAI say per kind of limit what is left and when it is full again. A limit with
+# something left stops no request.
 _ANTHROPIC_LIMITS = ("requests", "tokens", "input-tokens", "output-tokens")
 _OPENAI_LIMITS = ("requests", "tokens")
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float | None:
-    """What an answer's headers (names in lower case) say; None where they say nothing. Never negative."""
+    """What an answer's headers (names in lower case) say; None where they say nothing. Never
+    negative.
+    """
     for name, unit_s in (("retry-after-ms", 0.001), ("retry-after", 1.0)):
         number = _number(headers.get(name))
         if number is not None:
             return max(0.0, number * unit_s)
     date = _date(headers.get("retry-after"))
     if date is not None:
-        return max(0.0, date - (_date(headers.get("date")) or time.time()))  # by the server's own clock where it shows it
+        # By the server's own clock where it shows it.
+        return max(0.0, date - (_date(headers.get("date")) or time.time()))
     resets = [*_anthropic_resets(headers), *_openai_resets(headers)]
     return max(0.0, *resets) if resets else None
 
@@ -339,7 +394,10 @@ def _anthropic_resets(headers: Mapping[str, str]) -> list[float]:
         reset = headers.get(f"{prefix}-reset")
         if headers.get(f"{prefix}-remaining") == "0" and reset:
             try:
-                found.append(datetime.fromisoformat(reset).timestamp() - (_date(headers.get("date")) or time.time()))
+                found.append(
+                    datetime.fromisoformat(reset).timestamp()
+                    - (_date(headers.get("date")) or time.time())
+                )
             except ValueError:
                 continue
     return found

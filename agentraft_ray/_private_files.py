@@ -1,4 +1,6 @@
-"""Directories and files that only their owner can read, for everything that a run, a server or a command writes to a disk."""
+"""Directories and files that only their owner can read, for everything that a run, a server or a
+command writes to a disk.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +18,18 @@ FILE_UMASK = 0o077
 
 
 def private_folder(path: Path, *, alone: bool = False) -> Path:
-    """Make a folder, with those above it, which only its owner can enter. One that exists stays as it is.
+    """Make a folder, with those above it, which only its owner can enter. One that exists stays as
+    it is.
 
-    `alone`: others can write to the folder above, as to /tmp. Raises InvalidConfig where another user has made the folder, or can
-    enter it.
+    `alone`: others can write to the folder above, as to /tmp. Raises InvalidConfig where another
+    user has made the folder, or can enter it.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     path.mkdir(mode=0o700, exist_ok=True)
     found = path.lstat()
-    if alone and (not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077):
+    if alone and (
+        not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077
+    ):
         raise InvalidConfig(f"{path} belongs to another user or is open to others: remove it")
     return path
 

@@ -1,4 +1,6 @@
-"""A pool of daemon threads that grows on demand and shrinks when idle. Every blocking function runs in one; see decision 0045."""
+"""A pool of daemon threads that grows on demand and shrinks when idle. Every blocking function runs
+in one; see decision 0045.
+"""
 
 from __future__ import annotations
 
@@ -46,19 +48,29 @@ class _Inbox(SimpleQueue[_Job | None]):
 
 
 class ThreadPool(concurrent.futures.ThreadPoolExecutor):
-    """An executor that starts a thread whenever none is idle, and logs a warning when calls have to queue.
+    """An executor that starts a thread whenever none is idle, and logs a warning when calls have to
+    queue.
 
-    The threads are daemons, so a function that never returns does not keep the process alive. The base class is only there because
-    `loop.set_default_executor` requires it; none of its threads are started.
+    The threads are daemons, so a function that never returns does not keep the process alive. The
+    base class is only there because `loop.set_default_executor` requires it; none of its threads
+    are started.
 
     Args:
         name: The name of the threads.
-        max_threads: The maximum number of threads, or None for as many as the operating system allows.
+        max_threads: The maximum number of threads, or None for as many as the operating system
+            allows.
         advice: The end of the warning that is logged when `max_threads` is reached.
         idle_timeout_s: How long a thread waits for another call before it exits.
     """
 
-    def __init__(self, name: str, max_threads: int | None = None, advice: str = "", *, idle_timeout_s: float = _IDLE_TIMEOUT_S) -> None:
+    def __init__(
+        self,
+        name: str,
+        max_threads: int | None = None,
+        advice: str = "",
+        *,
+        idle_timeout_s: float = _IDLE_TIMEOUT_S,
+    ) -> None:
         super().__init__(max_workers=1)
         self._name = name
         self._max_threads = max_threads
@@ -71,7 +83,8 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._size = 0
-        self._idle: OrderedDict[_Inbox, float] = OrderedDict()  # with the time at which each became idle, oldest first
+        # With the time at which each became idle, oldest first.
+        self._idle: OrderedDict[_Inbox, float] = OrderedDict()
         self._backlog: deque[_Job] = deque()
 
     @property
@@ -80,17 +93,31 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
         return self._size
 
     async def run(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function in a thread, with a copy of the caller's context variables. Cancellation does not stop a running call."""
-        return await asyncio.wrap_future(self.submit(contextvars.copy_context().run, _call_for_loop, partial(fn, *args, **kwargs)))
+        """Call a function in a thread, with a copy of the caller's context variables. Cancellation
+        does not stop a running call.
+        """
+        return await asyncio.wrap_future(
+            self.submit(
+                contextvars.copy_context().run, _call_for_loop, partial(fn, *args, **kwargs)
+            )
+        )
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
+    def submit(
+        self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
         """Schedule a call and return its future. Raises RuntimeError as `start` does."""
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
-        self.start(lambda: fn(*args, **kwargs) if future.set_running_or_notify_cancel() else None, partial(_resolve, future))
+        self.start(
+            lambda: fn(*args, **kwargs) if future.set_running_or_notify_cancel() else None,
+            partial(_resolve, future),
+        )
         return future
 
-    def start(self, work: Callable[[], Any], on_done: Callable[[Any, BaseException | None], None]) -> None:
-        """Call `work()` in a thread, and then `on_done(result, error)` in the same thread. `on_done` must not block or raise.
+    def start(
+        self, work: Callable[[], Any], on_done: Callable[[Any, BaseException | None], None]
+    ) -> None:
+        """Call `work()` in a thread, and then `on_done(result, error)` in the same thread.
+        `on_done` must not block or raise.
 
         Raises:
             RuntimeError: The pool has no thread, and the operating system cannot start one.
@@ -106,12 +133,19 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             else:
                 self._size += 1
         if is_full:
-            self._queueing.log("Calls are waiting because all %d %s threads are busy. %s", self._size, self._name, self._advice)
+            self._queueing.log(
+                "Calls are waiting because all %d %s threads are busy. %s",
+                self._size,
+                self._name,
+                self._advice,
+            )
         else:
             self._start_thread(job)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Make each thread exit as soon as it is idle. This never waits, because a function may hang."""
+        """Make each thread exit as soon as it is idle. This never waits, because a function may
+        hang.
+        """
         with self._lock:
             self._idle_timeout_s = 0.0
             self._wake_oldest()
@@ -129,7 +163,9 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
     def _start_thread(self, job: _Job) -> None:
         inbox = _Inbox()
         inbox.put(job)
-        inbox.thread = threading.Thread(target=self._serve, args=(inbox,), name=self._name, daemon=True)
+        inbox.thread = threading.Thread(
+            target=self._serve, args=(inbox,), name=self._name, daemon=True
+        )
         try:
             inbox.thread.start()
         except RuntimeError:
@@ -137,8 +173,11 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
                 raise
 
     def _run_without_new_thread(self, job: _Job) -> bool:
-        """Find another way to run a job after a thread failed to start. Return False if there is none."""
-        is_exiting = not threading.main_thread().is_alive()  # from Python 3.12, exit handlers cannot start threads
+        """Find another way to run a job after a thread failed to start. Return False if there is
+        none.
+        """
+        # From Python 3.12, exit handlers cannot start threads.
+        is_exiting = not threading.main_thread().is_alive()
         with self._lock:
             self._size -= 1
             if self._idle:
@@ -147,13 +186,18 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             can_queue = self._size > 0 and not is_exiting
             if can_queue:
                 self._backlog.append(job)
-            stranded = [] if self._size else [self._backlog.popleft() for _ in range(len(self._backlog))]
+            stranded = (
+                [] if self._size else [self._backlog.popleft() for _ in range(len(self._backlog))]
+            )
         for other in stranded:  # they were queued for the thread that has failed to start
-            other.on_done(None, RuntimeError(f"the operating system cannot start a {self._name} thread"))
+            other.on_done(
+                None, RuntimeError(f"the operating system cannot start a {self._name} thread")
+            )
         if can_queue:
             self._queueing.log(
-                "Calls are waiting because the operating system allows no more than %d %s threads. "
-                "Raise its limit (ulimit -u, or the container's limit on processes), or lower Limits(max_step_threads=).",
+                "Calls are waiting because the operating system allows no more than %d %s "
+                "threads. Raise its limit (ulimit -u, or the container's limit on processes), or "
+                "lower Limits(max_step_threads=).",
                 self._size,
                 self._name,
             )
@@ -175,13 +219,18 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
     def _wait_for_job(self, inbox: _Inbox) -> _Job | None:
         """Return this thread's next job, or None if the thread must exit.
 
-        Only the oldest idle thread waits with a timeout, and wakes its successor when it exits. If thousands of threads woke up together,
-        their contention for the GIL would stall the event loop.
+        Only the oldest idle thread waits with a timeout, and wakes its successor when it exits. If
+        thousands of threads woke up together, their contention for the GIL would stall the event
+        loop.
         """
         while not inbox.is_retired:
             with self._lock:
                 is_oldest = next(iter(self._idle), None) is inbox
-                timeout_s = self._idle[inbox] + self._idle_timeout_s - time.monotonic() if is_oldest else None
+                timeout_s = (
+                    self._idle[inbox] + self._idle_timeout_s - time.monotonic()
+                    if is_oldest
+                    else None
+                )
                 if timeout_s is not None and timeout_s <= 0:
                     del self._idle[inbox]
                     self._size -= 1
@@ -197,7 +246,9 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             next(iter(self._idle)).put(None)
 
 
-def _resolve(future: concurrent.futures.Future[Any], result: Any, error: BaseException | None) -> None:
+def _resolve(
+    future: concurrent.futures.Future[Any], result: Any, error: BaseException | None
+) -> None:
     if future.cancelled():
         return
     if error is None:
@@ -207,7 +258,9 @@ def _resolve(future: concurrent.futures.Future[Any], result: Any, error: BaseExc
 
 
 def _call_for_loop(fn: Callable[[], T]) -> T:
-    """Call `fn`, converting the exceptions that would stop an event loop or that its futures reject."""
+    """Call `fn`, converting the exceptions that would stop an event loop or that its futures
+    reject.
+    """
     try:
         return fn()
     except (StopIteration, SystemExit, KeyboardInterrupt) as error:

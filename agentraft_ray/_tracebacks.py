@@ -1,4 +1,6 @@
-"""Exceptions as texts that a log can hold: the message, where it was raised and what caused it; bounded, and without keys in URLs."""
+"""Exceptions as texts that a log can hold: the message, where it was raised and what caused it;
+bounded, and without keys in URLs.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +41,11 @@ _Frame = tuple[str, int, str]  # file, line, function
 
 
 def described(error: BaseException, max_chars: int = DESCRIPTION_CHARS_MAX) -> str:
-    """Class and message of an exception, the place in the user's code that raised it, and what caused it.
+    """Class and message of an exception, the place in the user's code that raised it, and what
+    caused it.
 
-    ``KeyError: 'total' (/app/steps.py:12 in load); caused by ...``. A group with one exception is shown as that one.
+    ``KeyError: 'total' (/app/steps.py:12 in load); caused by ...``. A group with one exception is
+    shown as that one.
     """
     max_message_chars = max_chars // 2  # its place and what caused it need room, too
     causes = list(_causes(error))
@@ -57,7 +61,9 @@ def brief(problem: BaseException, max_chars: int = _BRIEF_CHARS_MAX) -> str:
 
 
 def text_of(error: BaseException) -> str:
-    """The traceback as Python prints it, without frames of this package; of a long one the begin and the end."""
+    """The traceback as Python prints it, without frames of this package; of a long one the begin
+    and the end.
+    """
     trace = traceback.TracebackException.from_exception(error, limit=-_FRAMES_MAX, compact=True)
     _leave_us_out(trace)
     text = _plain("".join(trace.format()).strip())
@@ -71,12 +77,16 @@ def text_of(error: BaseException) -> str:
 
 
 def without_secrets(text: str) -> str:
-    """`text` without what its URLs hold of passwords, keys and tokens, and without those of its HTTP headers."""
+    """`text` without what its URLs hold of passwords, keys and tokens, and without those of its
+    HTTP headers.
+    """
     return _BEARER.sub(r"\1 ***", _URL.sub(lambda found: found[1] + _address(found[2]), text))
 
 
 def chain_of(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception and all others whose text it may repeat: its causes, the members of groups, and even suppressed contexts."""
+    """Yield an exception and all others whose text it may repeat: its causes, the members of
+    groups, and even suppressed contexts.
+    """
     waiting, seen = [error], set[int]()
     while waiting and len(seen) < _CHAIN_MAX:
         one = waiting.pop()
@@ -84,7 +94,9 @@ def chain_of(error: BaseException) -> Iterator[BaseException]:
             seen.add(id(one))
             yield one
             members = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-            waiting += [other for other in (one.__context__, one.__cause__, *members) if other is not None]
+            waiting += [
+                other for other in (one.__context__, one.__cause__, *members) if other is not None
+            ]
 
 
 def place_of(error: BaseException) -> str:
@@ -131,21 +143,31 @@ def _one_line(error: BaseException, max_chars: int) -> str:
             [*(f"[{part}]" for part in parts), *[f"and {more} more"] * (more > 0)]
         )
     # Cut twice: looking for secrets takes its time, and one that is cut in two is not found.
-    message = _cut("".join(traceback.format_exception_only(error)).strip() + _last_words(error), 4 * max_chars)
+    message = _cut(
+        "".join(traceback.format_exception_only(error)).strip() + _last_words(error), 4 * max_chars
+    )
     message = _cut(without_secrets(message), max_chars)
     place = place_of(error)
     return f"{message} ({place})" if place else message
 
 
 def _last_words(error: BaseException) -> str:
-    """What a program that was called wrote to its standard error before it failed: the end of it, which says why."""
-    said = error.stderr if isinstance(error, (subprocess.CalledProcessError, subprocess.TimeoutExpired)) else None
+    """What a program that was called wrote to its standard error before it failed: the end of it,
+    which says why.
+    """
+    said = (
+        error.stderr
+        if isinstance(error, (subprocess.CalledProcessError, subprocess.TimeoutExpired))
+        else None
+    )
     text = said.decode(errors="replace") if isinstance(said, bytes) else str(said or "")
     return f" It said: {text.strip()[-_LAST_WORDS_CHARS_MAX:]}" if text.strip() else ""
 
 
 def at_work(coroutine: Any = None, thread: int | None = None) -> str:
-    """Where a suspended coroutine or a thread is now, in the user's code: ``/app/steps.py:12 in load``; "" if unknown."""
+    """Where a suspended coroutine or a thread is now, in the user's code:
+    ``/app/steps.py:12 in load``; "" if unknown.
+    """
     stack = None if thread is None else sys._current_frames().get(thread)
     if stack is not None:
         return _written(_innermost(_frames(traceback.walk_stack(stack))[::-1]))
@@ -165,7 +187,10 @@ def _frames(walked: Iterable[tuple[FrameType, int]]) -> list[_Frame]:
 def _place(error: BaseException) -> _Frame | None:
     frames = _frames(traceback.walk_tb(error.__traceback__))
     if type(error.__cause__).__name__ in _REMOTE:
-        frames += [(file, int(line), name) for file, line, name in _REMOTE_FRAME.findall(str(error.__cause__))]
+        frames += [
+            (file, int(line), name)
+            for file, line, name in _REMOTE_FRAME.findall(str(error.__cause__))
+        ]
     return _innermost(frames)
 
 
@@ -174,9 +199,15 @@ def _written(place: _Frame | None) -> str:
 
 
 def _innermost(frames: list[_Frame]) -> _Frame | None:
-    """The innermost frame in the user's own code, else the innermost one of a library that it called."""
+    """The innermost frame in the user's own code, else the innermost one of a library that it
+    called.
+    """
     theirs = [frame for frame in frames if not frame[0].startswith((_OURS, "<frozen "))]
-    own = [frame for frame in theirs if not frame[0].startswith(_LIBRARIES) and not _INSTALLED.search(frame[0])]
+    own = [
+        frame
+        for frame in theirs
+        if not frame[0].startswith(_LIBRARIES) and not _INSTALLED.search(frame[0])
+    ]
     return next(reversed(own or theirs), None)
 
 
@@ -188,7 +219,11 @@ def _leave_us_out(trace: traceback.TracebackException) -> None:
         theirs = [frame for frame in one.stack if not frame.filename.startswith(_OURS)]
         if theirs:
             one.stack = traceback.StackSummary.from_list(theirs)
-        waiting += [other for other in (one.__cause__, one.__context__, *(one.exceptions or ())) if other is not None]
+        waiting += [
+            other
+            for other in (one.__cause__, one.__context__, *(one.exceptions or ()))
+            if other is not None
+        ]
 
 
 def _plain(text: str) -> str:

@@ -16,13 +16,15 @@ __all__ = ["AgentRaftConfig", "Limits", "RetryPolicy"]
 
 @dataclass
 class AgentRaftConfig:
-    """A reusable subset of the arguments of `wrap`. Keyword arguments of `wrap` override these fields.
+    """A reusable subset of the arguments of `wrap`. Keyword arguments of `wrap` override these
+    fields.
 
     Attributes:
         verifier: The verifier. None selects the default of `wrap`.
         store: The store. None selects the default of `wrap`. It must be None on a cluster.
         retry: The number of retries for each step, and the delay between them.
-        breaker: One breaker for all steps, instead of one for each step. It must be None on a cluster.
+        breaker: One breaker for all steps, instead of one for each step. It must be None on a
+            cluster.
         on_event: A sync or async function that receives every `Event`.
         rollback_on_failure: Whether to roll back to a checkpoint before a retry.
         limits: See `Limits`.

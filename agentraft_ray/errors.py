@@ -1,8 +1,9 @@
 """Every exception that a caller can see; error classes and verdicts are importable from here, too.
 
-Exceptions are for the caller's mistakes, for lost infrastructure and for `run_or_raise`; a failed step or a bad output is a value
-(`VerificationResult`, `RunResult`). Each exception carries typed fields, survives a pickle round trip, and its message says what
-happened, to what, and what to do next.
+Exceptions are for the caller's mistakes, for lost infrastructure and for `run_or_raise`; a failed
+step or a bad output is a value (`VerificationResult`, `RunResult`). Each exception carries typed
+fields, survives a pickle round trip, and its message says what happened, to what, and what to do
+next.
 """
 
 from __future__ import annotations
@@ -53,7 +54,9 @@ __all__ = [
 
 
 class AgentRaftError(Exception):
-    """The root of all our exceptions. `fields` holds the typed details, also readable as attributes."""
+    """The root of all our exceptions. `fields` holds the typed details, also readable as
+    attributes.
+    """
 
     def __init__(self, message: str = "", **fields: Any) -> None:
         super().__init__(message)
@@ -73,11 +76,13 @@ def _restore(kind: type[AgentRaftError], message: str, fields: dict[str, Any]) -
     return kind(message, **fields)
 
 
-# --- the caller's mistakes -------------------------------------------------------------------------------------------------
+# --- the caller's mistakes ---
 
 
 class InvalidPipeline(AgentRaftError, ValueError):
-    """A pipeline that cannot run: no steps, duplicate names, an unknown or cyclic `after`, a bad limit."""
+    """A pipeline that cannot run: no steps, duplicate names, an unknown or cyclic `after`, a bad
+    limit.
+    """
 
 
 class InvalidConfig(AgentRaftError, ValueError):
@@ -85,15 +90,21 @@ class InvalidConfig(AgentRaftError, ValueError):
 
 
 class MissingExtra(InvalidConfig, ImportError):
-    """A feature requires an optional dependency that is not installed. The message contains the install command."""
+    """A feature requires an optional dependency that is not installed. The message contains the
+    install command.
+    """
 
 
 class RunIdConflict(AgentRaftError):
-    """This run id was admitted before with another task or pipeline. Fields: run_id, changed (what differs, as text)."""
+    """This run id was admitted before with another task or pipeline. Fields: run_id, changed (what
+    differs, as text).
+    """
 
 
 class FingerprintMismatch(AgentRaftError):
-    """The pipeline is not the one that the run was admitted with. Fields: run_id, changed (names of what differs)."""
+    """The pipeline is not the one that the run was admitted with. Fields: run_id, changed (names of
+    what differs).
+    """
 
 
 class RunNotFound(AgentRaftError, KeyError):
@@ -109,17 +120,23 @@ class BatchNotFound(AgentRaftError, KeyError):
 
 
 class RunExpired(AgentRaftError):
-    """The run finished and its log has passed its retention; only a tombstone is left. Fields: run_id, outcome."""
+    """The run finished and its log has passed its retention; only a tombstone is left. Fields:
+    run_id, outcome.
+    """
 
 
 class OutputNotEncodable(AgentRaftError, TypeError):
-    """A step returned something, or a task was given it, that cannot be kept. Fields: field (path to the offending value)."""
+    """A step returned something, or a task was given it, that cannot be kept. Fields: field (path
+    to the offending value).
+    """
 
 
 class OutputMismatch(AgentRaftError):
-    """A logged output does not fit the class that its step declares now: another release has written it, say. The log is unharmed.
+    """A logged output does not fit the class that its step declares now: another release has
+    written it, say. The log is unharmed.
 
-    Not raised for an output that a step has just returned: that is rejected as FORMAT. Fields: step, type, flaws (each with its place).
+    Not raised for an output that a step has just returned: that is rejected as FORMAT. Fields:
+    step, type, flaws (each with its place).
     """
 
 
@@ -127,17 +144,20 @@ class PayloadTooLarge(AgentRaftError, ValueError):
     """A value is over the store's size limit. Fields: step or document, size_bytes, limit_bytes."""
 
 
-# --- inside of a step ------------------------------------------------------------------------------------------------------
+# --- inside of a step ---
 
 
 class NonRetryableError(AgentRaftError):
-    """An error that fails the step immediately, without retries. Raise it when another attempt cannot succeed."""
+    """An error that fails the step immediately, without retries. Raise it when another attempt
+    cannot succeed.
+    """
 
 
 class CallFailed(AgentRaftError):
     """A function called with `ctx.call` or `ctx.once`, or a child run, failed.
 
-    `__cause__` is the original exception. On replay it has the same class, text and plain attributes, but no traceback.
+    `__cause__` is the original exception. On replay it has the same class, text and plain
+    attributes, but no traceback.
 
     Attributes:
         call: The name of the call.
@@ -146,11 +166,14 @@ class CallFailed(AgentRaftError):
 
 
 class CallRejected(CallFailed):
-    """The verifier of a call does not pass what it returned. Fields: call, error_type (its class, as text), hint (for the next try)."""
+    """The verifier of a call does not pass what it returned. Fields: call, error_type (its class,
+    as text), hint (for the next try).
+    """
 
 
 class ActionBlocked(CallFailed):
-    """A guard blocked an effect, or a human refused it. The effect has not run, so it may be requested again with other arguments.
+    """A guard blocked an effect, or a human refused it. The effect has not run, so it may be
+    requested again with other arguments.
 
     Attributes:
         call: The name of the tool.
@@ -159,11 +182,13 @@ class ActionBlocked(CallFailed):
     """
 
 
-# --- how a run can end badly (raised by run_or_raise only) -----------------------------------------------------------------
+# --- how a run can end badly (raised by run_or_raise only) ---
 
 
 class MaxRetriesExceeded(AgentRaftError):
-    """A step used up its retries. Fields: step, attempts (really made), error_type (of the last rejection, or None)."""
+    """A step used up its retries. Fields: step, attempts (really made), error_type (of the last
+    rejection, or None).
+    """
 
     @property
     def step_name(self) -> str:
@@ -172,9 +197,15 @@ class MaxRetriesExceeded(AgentRaftError):
 
     @property
     def last(self) -> VerificationResult | None:
-        """The last rejection, with this message as its reasoning; None where the last attempt had no output."""
+        """The last rejection, with this message as its reasoning; None where the last attempt had
+        no output.
+        """
         error_type = self.fields.get("error_type")
-        return VerificationResult.fail(ErrorType(error_type), reasoning=str(self)) if error_type else None
+        return (
+            VerificationResult.fail(ErrorType(error_type), reasoning=str(self))
+            if error_type
+            else None
+        )
 
 
 class CircuitBreakerOpen(AgentRaftError):
@@ -198,18 +229,22 @@ class ApprovalDenied(AgentRaftError):
 
 
 class OutputUndecided(AgentRaftError):
-    """Verifiers could not settle on an output, and the pipeline has no people (on_undecided="fail"). Fields: step, verifier."""
+    """Verifiers could not settle on an output, and the pipeline has no people
+    (on_undecided="fail"). Fields: step, verifier.
+    """
 
 
 class RunWaiting(AgentRaftError):
     """The run is parked on an outside condition and can be resumed. Fields: run_id, reason."""
 
 
-# --- the store -------------------------------------------------------------------------------------------------------------
+# --- the store ---
 
 
 class StoreError(AgentRaftError):
-    """The store failed or refused. The run's log is as it was; nothing that was acknowledged is lost."""
+    """The store failed or refused. The run's log is as it was; nothing that was acknowledged is
+    lost.
+    """
 
 
 class StoreUnavailable(StoreError):
@@ -225,20 +260,30 @@ class ArchiveFileMissing(StoreError):
 
 
 class ForeignKey(StoreError):
-    """A key of ours holds a value of a type that is not ours; another program uses the same name. Fields: key."""
+    """A key of ours holds a value of a type that is not ours; another program uses the same name.
+    Fields: key.
+    """
 
 
 class DurabilityUnverified(StoreError):
-    """The server does not keep the durability that was asked for, or does not let us check. Fields: wanted, found."""
+    """The server does not keep the durability that was asked for, or does not let us check. Fields:
+    wanted, found.
+    """
 
 
 class LogCorrupted(StoreError):
-    """A log cannot be what was written: broken hash chain, missing record or blob, unknown record. Fields: run_id, index."""
+    """A log cannot be what was written: broken hash chain, missing record or blob, unknown record.
+    Fields: run_id, index.
+    """
 
 
 class LogRewound(StoreError):
-    """After a failover the log is shorter or other than what was acknowledged. Fields: run_id, acknowledged, found."""
+    """After a failover the log is shorter or other than what was acknowledged. Fields: run_id,
+    acknowledged, found.
+    """
 
 
 class OwnershipLost(StoreError):
-    """Another coordinator owns the run now; this one must stop working on it. Fields: run_id, owner."""
+    """Another coordinator owns the run now; this one must stop working on it. Fields: run_id,
+    owner.
+    """

@@ -1,5 +1,6 @@
-"""The events that observers of a run receive. Events that derive from the log carry its position, so that none is missed after a
-reconnect."""
+"""The events that observers of a run receive. Events that derive from the log carry its position,
+so that none is missed after a reconnect.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +23,12 @@ _NO_REMARKS = Remarks()
 
 
 class EventType(str, Enum):
-    """Kinds of events; values in lower snake case. STEP_WAITING means that a service of the step is unavailable. STEP_START,
-    STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are live only, the others derive from the log. ACTION_BLOCKED names
-    the tool and the rules of a blocked or refused call. STEP_CALL reports
-    the end of a call inside a step, and the start of an effect or child run."""
+    """Kinds of events; values in lower snake case. STEP_WAITING means that a service of the step is
+    unavailable. STEP_START, STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are
+    live only, the others derive from the log. ACTION_BLOCKED names the tool and the rules of a
+    blocked or refused call. STEP_CALL reports the end of a call inside a step, and the start of an
+    effect or child run.
+    """
 
     RUN_START = "run_start"
     STEP_START = "step_start"
@@ -49,10 +52,11 @@ class EventType(str, Enum):
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One event. `step_index` is -1 and `step_name` "" for events of the whole run; `at` is in seconds since the epoch.
+    """One event. `step_index` is -1 and `step_name` "" for events of the whole run; `at` is in
+    seconds since the epoch.
 
-    `position` and `n` name the event within the log of `run_id` (position -1: live only); `task_id` is the run id.
-    For STEP_CALL, `call` has the kind, name and status of the call.
+    `position` and `n` name the event within the log of `run_id` (position -1: live only); `task_id`
+    is the run id. For STEP_CALL, `call` has the kind, name and status of the call.
     """
 
     type: EventType

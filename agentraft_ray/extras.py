@@ -1,4 +1,6 @@
-"""Optional dependencies: the modules that each extra provides, and the error for an extra that is not installed."""
+"""Optional dependencies: the modules that each extra provides, and the error for an extra that is
+not installed.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,14 @@ from contextlib import contextmanager
 
 from agentraft_ray.errors import MissingExtra
 
-__all__ = ["EXTRAS", "describe_missing", "importing_extra", "install_command", "missing_modules", "require_extra"]
+__all__ = [
+    "EXTRAS",
+    "describe_missing",
+    "importing_extra",
+    "install_command",
+    "missing_modules",
+    "require_extra",
+]
 
 _GROUNDING = ("babel", "pint", "simplemma", "text_to_num")
 
@@ -50,11 +59,15 @@ def missing_modules(extra: str) -> list[str]:
 
 
 def describe_missing(feature: str, *extras: str) -> str:
-    """Return a message with the command that installs the missing extras, or an empty string if all are installed."""
+    """Return a message with the command that installs the missing extras, or an empty string if all
+    are installed.
+    """
     missing = {extra: modules for extra in extras if (modules := missing_modules(extra))}
     if not missing:
         return ""
-    return _message(feature, ", ".join(module for modules in missing.values() for module in modules), *missing)
+    return _message(
+        feature, ", ".join(module for modules in missing.values() for module in modules), *missing
+    )
 
 
 def require_extra(feature: str, *extras: str) -> None:
@@ -81,7 +94,10 @@ def importing_extra(feature: str, extra: str) -> Iterator[None]:
 
 
 def _message(feature: str, modules: str, *extras: str) -> str:
-    return f"{feature} requires packages that are not installed ({modules}). Run: {install_command(*extras)}"
+    return (
+        f"{feature} requires packages that are not installed ({modules}). Run: "
+        f"{install_command(*extras)}"
+    )
 
 
 def _is_installed(module: str) -> bool:

@@ -1,4 +1,6 @@
-"""The limits, budgets and prices that users can set, with their validation. Internal limits are constants next to their code."""
+"""The limits, budgets and prices that users can set, with their validation. Internal limits are
+constants next to their code.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,17 @@ from typing import Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Budget", "FreshCalibration", "Limits", "OnBreakerOpen", "OnUndecided", "Price", "ProviderLimits", "RateLimit", "RetryPolicy"]
+__all__ = [
+    "Budget",
+    "FreshCalibration",
+    "Limits",
+    "OnBreakerOpen",
+    "OnUndecided",
+    "Price",
+    "ProviderLimits",
+    "RateLimit",
+    "RetryPolicy",
+]
 
 OnBreakerOpen = Literal["park", "fail"]
 OnUndecided = Literal["ask", "fail"]
@@ -20,7 +32,8 @@ OnUndecided = Literal["ask", "fail"]
 class RetryPolicy:
     """How often a step is tried again, and after what delay (seconds).
 
-    The default is 2 retries, 3 is the advised maximum: retries never lower the share of wrong outputs among what is committed.
+    The default is 2 retries, 3 is the advised maximum: retries never lower the share of wrong
+    outputs among what is committed.
     """
 
     max_retries: int = 2
@@ -33,7 +46,9 @@ class RetryPolicy:
             raise InvalidConfig(f"a retry policy takes numbers from 0 up, not {self!r}")
 
     def delay_for(self, attempt: int) -> float:
-        """Seconds to wait before `attempt`: 0 for attempt 0, then base_delay * 2^(attempt-1), capped at max_delay."""
+        """Seconds to wait before `attempt`: 0 for attempt 0, then base_delay * 2^(attempt-1),
+        capped at max_delay.
+        """
         if attempt <= 0 or self.base_delay == 0:
             return 0.0
         return min(self.max_delay, self.base_delay * 2.0 ** min(attempt - 1, 62))
@@ -41,11 +56,14 @@ class RetryPolicy:
 
 @dataclass(frozen=True)
 class Budget:
-    """What one run may use over all its attempts, verdicts, crashes and resumes; None = not limited.
+    """What one run may use over all its attempts, verdicts, crashes and resumes; None = not
+    limited.
 
-    `seconds` counts from admission, less the time in which the run was parked. `reserve` is what an attempt and its verdicts may cost at
-    the most; it is reserved before each dispatch, so that a crash cannot hide spending. Tokens and money overshoot only by what the
-    attempts in progress cost beyond their reserves. Runs that a step begins share all but `attempts`, which is for each run.
+    `seconds` counts from admission, less the time in which the run was parked. `reserve` is what an
+    attempt and its verdicts may cost at the most; it is reserved before each dispatch, so that a
+    crash cannot hide spending. Tokens and money overshoot only by what the attempts in progress
+    cost beyond their reserves. Runs that a step begins share all but `attempts`, which is for each
+    run.
     """
 
     attempts: int | None = None
@@ -58,18 +76,25 @@ class Budget:
         for name in ("attempts", "tokens", "usd", "seconds"):
             value = getattr(self, name)
             if value is not None and math.isnan(value):
-                raise InvalidConfig(f"Budget.{name} must be a number, got nan. Leave it out for no limit.")
+                raise InvalidConfig(
+                    f"Budget.{name} must be a number, got nan. Leave it out for no limit."
+                )
             if value is not None and value < 0:
                 raise InvalidConfig(f"budget {name}={value} is negative; leave it out for no limit")
         if self.usd is not None and self.reserve.usd is None:
-            raise InvalidConfig("a budget in usd needs a reserve whose price is known: Budget(usd=..., reserve=Cost(usd=...))")
+            raise InvalidConfig(
+                "a budget in usd needs a reserve whose price is known: Budget(usd=..., "
+                "reserve=Cost(usd=...))"
+            )
 
 
 @dataclass(frozen=True)
 class FreshCalibration:
-    """The requirements for the calibration of a model that may judge HIGH steps; see `wrap(require_calibration=)`.
+    """The requirements for the calibration of a model that may judge HIGH steps; see
+    `wrap(require_calibration=)`.
 
-    `min_cases` and `min_recall` apply to each HIGH step. The lower bound of the measured recall must reach `min_recall`.
+    `min_cases` and `min_recall` apply to each HIGH step. The lower bound of the measured recall
+    must reach `min_recall`.
     """
 
     max_age_days: float = 30.0
@@ -78,10 +103,18 @@ class FreshCalibration:
 
     def __post_init__(self) -> None:
         if self.max_age_days <= 0 or self.min_cases < 1 or not 0 <= self.min_recall <= 1:
-            raise InvalidConfig(f"a calibration has an age and cases over 0 and a recall from 0 to 1, not {self!r}")
+            raise InvalidConfig(
+                f"a calibration has an age and cases over 0 and a recall from 0 to 1, not {self!r}"
+            )
 
 
-DEPLOYMENT_LIMITS = ("retention_s", "archive_retention_s", "idempotency_ttl_s", "store_wait_s", "lease_ttl_s")
+DEPLOYMENT_LIMITS = (
+    "retention_s",
+    "archive_retention_s",
+    "idempotency_ttl_s",
+    "store_wait_s",
+    "lease_ttl_s",
+)
 """The fields of `Limits` that configure a store. They are not part of a pipeline's definition."""
 
 MAX_RETENTION_S = 100 * 366 * 24 * 3600  # Redis rejects expiry times that are far longer
@@ -92,32 +125,48 @@ _MAX_PAYLOAD_BYTES = 512 * 1024 * 1024  # the largest string that Redis stores
 class Limits:
     """Limits on the runs of a pipeline, given as `wrap(limits=)`. All times are in seconds.
 
-    The policy fields belong to the pipeline, and have the same effect in one process and on a cluster.
+    The policy fields belong to the pipeline, and have the same effect in one process and on a
+    cluster.
 
-    The last five fields configure the deployment. They apply to a store that `wrap` opens, or to the store whose constructor receives
-    them. On a cluster, pass them to `Cluster.launch` instead. `wrap` rejects a value that it cannot apply.
+    The last five fields configure the deployment. They apply to a store that `wrap` opens, or to
+    the store whose constructor receives them. On a cluster, pass them to `Cluster.launch` instead.
+    `wrap` rejects a value that it cannot apply.
 
     Attributes:
-        max_payload_bytes: The maximum encoded size of a task's inputs, a step's output, a call's result or a question.
+        max_payload_bytes: The maximum encoded size of a task's inputs, a step's output, a call's
+            result or a question.
         max_step_calls: The maximum number of recorded calls in one attempt.
-        max_step_blocks: The maximum number of blocked or denied calls over all attempts of a step. One more fails the step.
-        max_step_threads: The maximum number of concurrent sync steps of the pipeline in each process or worker.
+        max_step_blocks: The maximum number of blocked or denied calls over all attempts of a step.
+            One more fails the step.
+        max_step_threads: The maximum number of concurrent sync steps of the pipeline in each
+            process or worker.
         max_rollbacks: The maximum number of rollbacks to an earlier step in one run.
-        max_worker_losses: How often an attempt may lose its worker before the loss counts as an error of the step.
-        max_claims: How often a run may be taken over without progress before it waits for an operator.
-        max_verifier_faults: The number of consecutive verifier failures on one output after which the run waits.
+        max_worker_losses: How often an attempt may lose its worker before the loss counts as an
+            error of the step.
+        max_claims: How often a run may be taken over without progress before it waits for an
+            operator.
+        max_verifier_faults: The number of consecutive verifier failures on one output after which
+            the run waits.
         verifier_timeout_s: The time limit for one verdict.
-        verifier_retry_delay_s: The delay after a verifier's first failure. It doubles after each further failure.
-        verifier_wait_s: The longest pause requested by a verifier that `run` waits through. It returns a waiting result for longer ones.
-        verifier_park_retry_s: The interval at which a submitted run that waits for a verifier calls it again.
-        outage_retry_s: How long a call retries an unavailable service in place before its step is suspended.
-        replay_idle_s: How long a replay waits for the step to request the next recorded call before skipping it.
+        verifier_retry_delay_s: The delay after a verifier's first failure. It doubles after each
+            further failure.
+        verifier_wait_s: The longest pause requested by a verifier that `run` waits through. It
+            returns a waiting result for longer ones.
+        verifier_park_retry_s: The interval at which a submitted run that waits for a verifier calls
+            it again.
+        outage_retry_s: How long a call retries an unavailable service in place before its step is
+            suspended.
+        replay_idle_s: How long a replay waits for the step to request the next recorded call before
+            skipping it.
         retention_s: How long finished runs stay in the store.
-        archive_retention_s: How long finished runs are kept if the store has an archive. 0 means a year for an archive
-            that `archive=` names, and `retention_s` for the default archive of an embedded store.
-        idempotency_ttl_s: How long the id of a finished run stays reserved. It is never shorter than the retention.
+        archive_retention_s: How long finished runs are kept if the store has an archive. 0 means a
+            year for an archive that `archive=` names, and `retention_s` for the default archive of
+            an embedded store.
+        idempotency_ttl_s: How long the id of a finished run stays reserved. It is never shorter
+            than the retention.
         store_wait_s: How long to keep retrying when the store is unavailable.
-        lease_ttl_s: How long after a coordinator's last heartbeat another coordinator may take over its runs.
+        lease_ttl_s: How long after a coordinator's last heartbeat another coordinator may take over
+            its runs.
 
     Raises:
         InvalidConfig: A value is out of range.
@@ -146,17 +195,34 @@ class Limits:
 
     def __post_init__(self) -> None:
         counts = ("max_step_blocks", "max_rollbacks", "max_worker_losses")
-        _check_numbers(self, may_be_zero={*counts, "verifier_retry_delay_s", "verifier_wait_s", "outage_retry_s", "archive_retention_s"})
-        ceilings = dict.fromkeys(("retention_s", "archive_retention_s", "idempotency_ttl_s"), MAX_RETENTION_S)
+        _check_numbers(
+            self,
+            may_be_zero={
+                *counts,
+                "verifier_retry_delay_s",
+                "verifier_wait_s",
+                "outage_retry_s",
+                "archive_retention_s",
+            },
+        )
+        ceilings = dict.fromkeys(
+            ("retention_s", "archive_retention_s", "idempotency_ttl_s"), MAX_RETENTION_S
+        )
         ceilings["max_payload_bytes"] = _MAX_PAYLOAD_BYTES
         for name, ceiling in ceilings.items():
             if getattr(self, name) > ceiling:
-                raise InvalidConfig(f"Limits.{name} must be at most {ceiling:,}, got {getattr(self, name):,}.")
+                raise InvalidConfig(
+                    f"Limits.{name} must be at most {ceiling:,}, got {getattr(self, name):,}."
+                )
 
 
 def changed_limits(limits: Limits) -> dict[str, int | float]:
     """Return the fields that differ from their defaults."""
-    return {field.name: value for field in fields(limits) if (value := getattr(limits, field.name)) != field.default}
+    return {
+        field.name: value
+        for field in fields(limits)
+        if (value := getattr(limits, field.name)) != field.default
+    }
 
 
 def policy_of(limits: Limits) -> Limits:
@@ -169,7 +235,8 @@ class RateLimit:
     """A limit that all runs of a process or cluster share, given as `wrap(rate_limits=)`.
 
     Attributes:
-        requests_per_minute: The maximum number of requests in any 60 seconds. They are spaced evenly.
+        requests_per_minute: The maximum number of requests in any 60 seconds. They are spaced
+            evenly.
         tokens_per_minute: The maximum number of input and output tokens in any 60 seconds. Requests
             in flight count with an estimate.
         max_concurrency: The maximum number of calls in flight.
@@ -183,9 +250,16 @@ class RateLimit:
     max_concurrency: int | None = None
 
     def __post_init__(self) -> None:
-        given = {field.name: value for field in fields(self) if (value := getattr(self, field.name)) is not None}
+        given = {
+            field.name: value
+            for field in fields(self)
+            if (value := getattr(self, field.name)) is not None
+        }
         if not given:
-            raise InvalidConfig("RateLimit must set requests_per_minute, tokens_per_minute or max_concurrency, got none of them.")
+            raise InvalidConfig(
+                "RateLimit must set requests_per_minute, tokens_per_minute or max_concurrency, "
+                "got none of them."
+            )
         for name, value in given.items():
             if isinstance(value, bool) or not isinstance(value, int) or value < 1:
                 raise InvalidConfig(f"RateLimit.{name} must be a positive integer, got {value!r}.")
@@ -197,11 +271,14 @@ class ProviderLimits:
 
     Attributes:
         max_connections: The size of each process's pool of connections to the model.
-        max_waiting: The maximum number of requests that wait for a connection. Further requests are retried later.
+        max_waiting: The maximum number of requests that wait for a connection. Further requests are
+            retried later.
         call_timeout_s: The time limit for one request, in seconds.
         connect_timeout_s: The time limit for opening a connection, in seconds.
-        thinking_tokens: Output tokens added to `max_tokens` for a model whose reasoning cannot be disabled.
-        failure_threshold: The number of consecutive failed requests that opens the model's breaker. A cluster shares this breaker.
+        thinking_tokens: Output tokens added to `max_tokens` for a model whose reasoning cannot be
+            disabled.
+        failure_threshold: The number of consecutive failed requests that opens the model's breaker.
+            A cluster shares this breaker.
         cooldown_s: How long the breaker stays open, in seconds.
 
     Raises:
@@ -223,11 +300,21 @@ class ProviderLimits:
 def _check_numbers(limits: Limits | ProviderLimits, may_be_zero: Container[str]) -> None:
     for field in fields(limits):
         value, is_integer = getattr(limits, field.name), field.type == "int"
-        is_number = isinstance(value, int if is_integer else (int, float)) and not isinstance(value, bool)
-        if not is_number or not 0 <= value < math.inf or (value == 0 and field.name not in may_be_zero):
+        is_number = isinstance(value, int if is_integer else (int, float)) and not isinstance(
+            value, bool
+        )
+        if (
+            not is_number
+            or not 0 <= value < math.inf
+            or (value == 0 and field.name not in may_be_zero)
+        ):
             sign = "non-negative" if field.name in may_be_zero else "positive"
-            kind = ("integer" if is_integer else "number") + (" (seconds)" if field.name.endswith("_s") else "")
-            raise InvalidConfig(f"{type(limits).__name__}.{field.name} must be a {sign} {kind}, got {value!r}.")
+            kind = ("integer" if is_integer else "number") + (
+                " (seconds)" if field.name.endswith("_s") else ""
+            )
+            raise InvalidConfig(
+                f"{type(limits).__name__}.{field.name} must be a {sign} {kind}, got {value!r}."
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,8 +324,10 @@ class Price:
     Attributes:
         input: The price of input tokens.
         output: The price of output tokens, including reasoning tokens.
-        cached_input: The price of input tokens read from the provider's prompt cache. Defaults to `input`.
-        cache_write: The price of input tokens written to the provider's prompt cache. Defaults to `input`.
+        cached_input: The price of input tokens read from the provider's prompt cache. Defaults to
+            `input`.
+        cache_write: The price of input tokens written to the provider's prompt cache. Defaults to
+            `input`.
 
     >>> Price(input=1.0, output=5.0).of(1_000_000, 100_000)
     1.5
@@ -254,13 +343,33 @@ class Price:
             value = getattr(self, name)
             if value is None and name.startswith("cache"):
                 continue
-            if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 <= value < float("inf"):
-                raise InvalidConfig(f"Price.{name} must be a non-negative number (US dollars per million tokens), got {value!r}.")
+            if (
+                isinstance(value, bool)
+                or not isinstance(value, (int, float))
+                or not 0 <= value < float("inf")
+            ):
+                raise InvalidConfig(
+                    f"Price.{name} must be a non-negative number (US dollars per million tokens), "
+                    f"got {value!r}."
+                )
             object.__setattr__(self, name, float(value))
 
-    def of(self, input_tokens: int, output_tokens: int, cache_read_tokens: int = 0, cache_write_tokens: int = 0) -> float:
-        """Return the cost of one call in US dollars. `input_tokens` includes the cache reads and writes."""
+    def of(
+        self,
+        input_tokens: int,
+        output_tokens: int,
+        cache_read_tokens: int = 0,
+        cache_write_tokens: int = 0,
+    ) -> float:
+        """Return the cost of one call in US dollars. `input_tokens` includes the cache reads and
+        writes.
+        """
         read = self.input if self.cached_input is None else self.cached_input
         write = self.input if self.cache_write is None else self.cache_write
         uncached = max(0, input_tokens - cache_read_tokens - cache_write_tokens)
-        return (uncached * self.input + cache_read_tokens * read + cache_write_tokens * write + output_tokens * self.output) / 1_000_000
+        return (
+            uncached * self.input
+            + cache_read_tokens * read
+            + cache_write_tokens * write
+            + output_tokens * self.output
+        ) / 1_000_000

@@ -1,4 +1,6 @@
-"""What a user writes: tasks, steps and pipelines. Values and their validation only; running them is `runtime`'s business."""
+"""What a user writes: tasks, steps and pipelines. Values and their validation only; running them is
+`runtime`'s business.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,19 @@ from dataclasses import dataclass, field
 from dataclasses import replace as dataclass_replace
 from enum import Enum
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal, Never, Protocol, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    Never,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    TypeVarTuple,
+    Unpack,
+    cast,
+    overload,
+)
 
 from agentraft_ray._identity import idempotency_key
 from agentraft_ray._in_evaluation import reject_real_effect
@@ -22,7 +36,18 @@ from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.limits import OnUndecided, Price
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "SyncStepContext", "Task", "Vote", "step"]
+__all__ = [
+    "Criticality",
+    "Pipeline",
+    "Step",
+    "StepContext",
+    "StepFn",
+    "StepFunction",
+    "SyncStepContext",
+    "Task",
+    "Vote",
+    "step",
+]
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -37,7 +62,9 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
 class Criticality(str, Enum):
-    """How far a step's output is escalated: LOW stops at the rules, MEDIUM asks the small model, HIGH the large one."""
+    """How far a step's output is escalated: LOW stops at the rules, MEDIUM asks the small model,
+    HIGH the large one.
+    """
 
     LOW = "low"
     MEDIUM = "medium"
@@ -59,10 +86,12 @@ class Task:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vote:
-    """A vote among several samples of one step. The first output that leads all others by `margin` votes wins, and is then verified.
+    """A vote among several samples of one step. The first output that leads all others by `margin`
+    votes wins, and is then verified.
 
-    This is first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030). The order of keys in a dict does not
-    matter. Samples that raise or cannot be stored are discarded. A vote does not help if most samples make the same mistake.
+    This is first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030). The
+    order of keys in a dict does not matter. Samples that raise or cannot be stored are discarded. A
+    vote does not help if most samples make the same mistake.
 
     Attributes:
         margin: The lead that an output needs, and the number of samples that start concurrently.
@@ -79,7 +108,10 @@ class Vote:
         if not isinstance(self.margin, int) or self.margin < 1:
             raise InvalidPipeline(f"Vote.margin must be a positive integer, got {self.margin!r}.")
         if not isinstance(self.max_samples, int) or self.max_samples < self.margin:
-            raise InvalidPipeline(f"Vote.max_samples must be an integer of at least margin={self.margin}, got {self.max_samples!r}.")
+            raise InvalidPipeline(
+                f"Vote.max_samples must be an integer of at least margin={self.margin}, got "
+                f"{self.max_samples!r}."
+            )
 
 
 class _Keyed(Protocol[*Ts, T_co]):
@@ -92,13 +124,20 @@ class EffectGuard(Protocol):
     """An `agentraft_ray.Guard`. Guards depend on steps, so this module cannot import the class."""
 
     async def run_unrecorded(
-        self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], task: Task
+        self,
+        name: str,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        task: Task,
     ) -> Any:
         """Check and run an effect of a step that is called outside a run."""
 
 
 class JournalOperations(Protocol):
-    """The operations that a step's context delegates to the runtime. `StepContext` documents them and declares their result types."""
+    """The operations that a step's context delegates to the runtime. `StepContext` documents them
+    and declares their result types.
+    """
 
     def call(
         self,
@@ -116,10 +155,25 @@ class JournalOperations(Protocol):
     ) -> Any: ...
 
     def once(
-        self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool, guard: EffectGuard | None
+        self,
+        name: str,
+        fn: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        *,
+        keyed: bool,
+        guard: EffectGuard | None,
     ) -> Any: ...
 
-    def ask(self, text: str, options: Sequence[str], schema: Any, default: str | None, timeout_s: float | None, key: str | None) -> Any: ...
+    def ask(
+        self,
+        text: str,
+        options: Sequence[str],
+        schema: Any,
+        default: str | None,
+        timeout_s: float | None,
+        key: str | None,
+    ) -> Any: ...
 
     def run(self, pipeline: Pipeline, task: Task, returns: object) -> Any: ...
 
@@ -150,7 +204,8 @@ class _BaseContext:
     cost: Cost = FREE
     keys_of: str = field(default="", repr=False)
     host: AttemptHost | None = field(default=None, repr=False, compare=False)
-    prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)  # the table of `wrap(prices=)`
+    # The table of `wrap(prices=)`.
+    prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)
 
     @property
     def is_retry(self) -> bool:
@@ -159,7 +214,9 @@ class _BaseContext:
 
     @property
     def idempotency_key(self) -> str:
-        """A key for this step that stays the same across crashes, retries and forks. A rollback or `new_keys=True` changes it."""
+        """A key for this step that stays the same across crashes, retries and forks. A rollback or
+        `new_keys=True` changes it.
+        """
         return idempotency_key(self.keys_of or self.run_id, self.step_name, self.lineage)
 
     @property
@@ -170,8 +227,8 @@ class _BaseContext:
     def spend(self, *, tokens: int = 0, usd: float | None = 0.0) -> None:
         """Charge usage to the run's budget and result.
 
-        Call this inside the function that you pass to `call`, so that a replay does not charge it again. Usage that is charged after the
-        attempt has timed out or been cancelled is lost.
+        Call this inside the function that you pass to `call`, so that a replay does not charge it
+        again. Usage that is charged after the attempt has timed out or been cancelled is lost.
 
         Args:
             tokens: The number of tokens.
@@ -193,18 +250,20 @@ class _BaseContext:
 
 @dataclass
 class StepContext(_BaseContext):
-    """The argument of a step function: the step's inputs, and the operations that its journal records.
+    """The argument of a step function: the step's inputs, and the operations that its journal
+    records.
 
-    After an interruption the step function runs again from the top, and recorded operations return their recorded outcomes. The code
-    between them must therefore be deterministic, given the step's inputs and those outcomes.
+    After an interruption the step function runs again from the top, and recorded operations return
+    their recorded outcomes. The code between them must therefore be deterministic, given the step's
+    inputs and those outcomes.
 
-    In an `async def` step, await the operations. In a `def` step they block and return the value; annotate its argument as
-    `SyncStepContext`.
+    In an `async def` step, await the operations. In a `def` step they block and return the value;
+    annotate its argument as `SyncStepContext`.
 
     Attributes:
         task: The run's task.
-        outputs: Copies of the outputs of all committed ancestors, by step name. Reading an output that is not in `after=` may block
-            while it is loaded from the store.
+        outputs: Copies of the outputs of all committed ancestors, by step name. Reading an output
+            that is not in `after=` may block while it is loaded from the store.
         attempt: The number of this attempt, starting at 0.
         hint: The feedback on the previous attempt, or None.
         run_id: The id of the run.
@@ -289,32 +348,37 @@ class StepContext(_BaseContext):
         rate_limit: str | None = None,
         **unknown: Never,
     ) -> Any:
-        """Call `fn(*args, **kwargs)` and record the outcome, or return the outcome that is already recorded.
+        """Call `fn(*args, **kwargs)` and record the outcome, or return the outcome that is already
+        recorded.
 
-        Use this for work that is safe to repeat, such as a model request or a search. The call is identified by the enclosing call, its
-        name, its arguments and its order among equal calls.
+        Use this for work that is safe to repeat, such as a model request or a search. The call is
+        identified by the enclosing call, its name, its arguments and its order among equal calls.
 
         Args:
-            fn: A sync or async function. Its result must be a value that a step can return. In an async step, a sync function runs in
-                a thread.
+            fn: A sync or async function. Its result must be a value that a step can return. In an
+                async step, a sync function runs in a thread.
             *args: The positional arguments for `fn`.
-            kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check any argument of `fn`.
+            kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check
+                any argument of `fn`.
             verify: A verifier that must pass the result.
             timeout_s: The time limit for each run of `fn`, in seconds.
             name: The name of the call. Required for a lambda, closure, partial or bound method.
             key: Distinguishes equal calls whose order can vary.
-            on_outage: With "wait", `fn` runs again after a refused connection or HTTP 429, 503 or 529. With "raise", such an error is
-                recorded and raised like any other.
-            kind: Pass "model" if a model generates the result, so that verifiers do not treat it as a source. A call that spends tokens
-                or contains a model call is never a source either.
-            rate_limit: A key of ``wrap(rate_limits=)``. Each run of `fn` waits for that limit, which
-                counts toward neither `timeout_s` nor the step's timeout. Report tokens with `spend`.
+            on_outage: With "wait", `fn` runs again after a refused connection or HTTP 429, 503 or
+                529. With "raise", such an error is recorded and raised like any other.
+            kind: Pass "model" if a model generates the result, so that verifiers do not treat it as
+                a source. A call that spends tokens or contains a model call is never a source
+                either.
+            rate_limit: A key of ``wrap(rate_limits=)``. Each run of `fn` waits for that limit,
+                which counts toward neither `timeout_s` nor the step's timeout. Report tokens with
+                `spend`.
 
         Returns:
             The result of `fn`.
 
         Raises:
-            CallFailed: `fn` raised an exception (the `__cause__`), timed out, or returned a value that cannot be stored.
+            CallFailed: `fn` raised an exception (the `__cause__`), timed out, or returned a value
+                that cannot be stored.
             CallRejected: `verify` did not pass the result.
             OutputNotEncodable: An argument cannot be stored, so it cannot identify the call.
             TypeError: The call needs `name`, or an option is invalid.
@@ -412,34 +476,44 @@ class StepContext(_BaseContext):
         guard: EffectGuard | None = None,
         **unknown: Never,
     ) -> Any:
-        """Perform an effect, such as a payment, once in the run. Later requests for it return the recorded outcome.
+        """Perform an effect, such as a payment, once in the run. Later requests for it return the
+        recorded outcome.
 
-        The start is recorded before `fn` runs. After a crash, a timeout or another ambiguous failure, a keyed effect runs again with the
-        same key. For an effect without a key, a human is asked whether it happened.
+        The start is recorded before `fn` runs. After a crash, a timeout or another ambiguous
+        failure, a keyed effect runs again with the same key. For an effect without a key, a human
+        is asked whether it happened.
 
         Args:
             name: Identifies the effect across attempts, rollbacks and forks.
             fn: A sync or async function. Without `keyed`, it should make only one request.
             *args: The positional arguments for `fn`.
-            kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check any argument of `fn`.
-            keyed: Whether to pass `idempotency_key=` to `fn`, which must send it to a service that deduplicates requests.
-            guard: A guard whose rules must pass first. It must list `fn` or `name` among its effects.
+            kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check
+                any argument of `fn`.
+            keyed: Whether to pass `idempotency_key=` to `fn`, which must send it to a service that
+                deduplicates requests.
+            guard: A guard whose rules must pass first. It must list `fn` or `name` among its
+                effects.
 
         Returns:
-            The result of `fn`. **If a human confirms an unkeyed effect whose result was lost, the result is None**, although the
-            static type does not include None. Declare `fn` as returning `T | None` to make your type checker enforce that case.
+            The result of `fn`. **If a human confirms an unkeyed effect whose result was lost, the
+            result is None**, although the static type does not include None. Declare `fn` as
+            returning `T | None` to make your type checker enforce that case.
 
         Raises:
-            ActionBlocked: The guard blocked the effect. The name may be used again with other arguments.
-            CallFailed: `fn` raised an exception, or the name was already used with other arguments. An unkeyed effect that has failed
-                raises the same error in later attempts.
+            ActionBlocked: The guard blocked the effect. The name may be used again with other
+                arguments.
+            CallFailed: `fn` raised an exception, or the name was already used with other arguments.
+                An unkeyed effect that has failed raises the same error in later attempts.
             InvalidPipeline: The step votes.
             TypeError: The name or an option is invalid.
         """
         _reject_keywords("once", unknown)
         if self.host is None:
             reject_real_effect(name)
-            keywords = {**(kwargs or {}), **({"idempotency_key": self.idempotency_key} if keyed else {})}
+            keywords = {
+                **(kwargs or {}),
+                **({"idempotency_key": self.idempotency_key} if keyed else {}),
+            }
             if guard is not None:
                 return _by_hand(guard.run_unrecorded, (name, fn, args, keywords, self.task))
             return _by_hand(partial(fn, **keywords), args)
@@ -458,11 +532,23 @@ class StepContext(_BaseContext):
     ) -> Coroutine[Any, Any, str]: ...
     @overload
     def ask(
-        self, question: str, *, schema: type[T], default: str | None = None, timeout_s: float | None = None, key: str | None = None
+        self,
+        question: str,
+        *,
+        schema: type[T],
+        default: str | None = None,
+        timeout_s: float | None = None,
+        key: str | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def ask(
-        self, question: str, *, schema: object, default: str | None = None, timeout_s: float | None = None, key: str | None = None
+        self,
+        question: str,
+        *,
+        schema: object,
+        default: str | None = None,
+        timeout_s: float | None = None,
+        key: str | None = None,
     ) -> Coroutine[Any, Any, Any]: ...
     def ask(
         self,
@@ -476,14 +562,16 @@ class StepContext(_BaseContext):
     ) -> Any:
         """Ask a human a question and return the answer.
 
-        The step is suspended when its other calls have finished, and holds no worker while it waits. Answer with `Coordinator.answer`,
-        `agentraft answer`, the HTTP API or the monitor. After a rejection the question is asked again, unless an effect followed it.
+        The step is suspended when its other calls have finished, and holds no worker while it
+        waits. Answer with `Coordinator.answer`, `agentraft answer`, the HTTP API or the monitor.
+        After a rejection the question is asked again, unless an effect followed it.
 
         Args:
             question: The text. It is shown in full, and the answer applies to exactly this text.
-            options: The allowed answers. By default, any text of up to 100,000 characters is allowed.
-            schema: The type of the answer, such as `int`, `list[str]`, an Enum, a dataclass or a pydantic model. After an invalid
-                answer, the question is asked again.
+            options: The allowed answers. By default, any text of up to 100,000 characters is
+                allowed.
+            schema: The type of the answer, such as `int`, `list[str]`, an Enum, a dataclass or a
+                pydantic model. After an invalid answer, the question is asked again.
             default: The answer to use after `timeout_s`, as a human would type it.
             timeout_s: How long to wait for an answer, in seconds. Requires `default`.
             key: Distinguishes equal questions whose order can vary.
@@ -493,26 +581,33 @@ class StepContext(_BaseContext):
 
         Raises:
             InvalidPipeline: The step votes.
-            TypeError: An argument is invalid, or the question is longer than `Limits.max_payload_bytes`.
+            TypeError: An argument is invalid, or the question is longer than
+                `Limits.max_payload_bytes`.
         """
         if self.host is None:
             raise AgentRaftError(f"{question!r:.200} cannot be asked outside of a run")
         return self.host.journal.ask(question, options, schema, default, timeout_s, key)
 
     @overload
-    def run(self, pipeline: Pipeline, task: Task, *, returns: type[T]) -> Coroutine[Any, Any, T]: ...
+    def run(
+        self, pipeline: Pipeline, task: Task, *, returns: type[T]
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
-    def run(self, pipeline: Pipeline, task: Task, *, returns: object = Any) -> Coroutine[Any, Any, Any]: ...
+    def run(
+        self, pipeline: Pipeline, task: Task, *, returns: object = Any
+    ) -> Coroutine[Any, Any, Any]: ...
     def run(self, pipeline: Pipeline, task: Task, *, returns: object = Any) -> Any:
         """Run another pipeline as a child run and return its output.
 
-        A finished child never runs again, and a failed child is retried with its parent's step. While the child waits for a human, the
-        parent is suspended. The child uses the parent's verifier and remaining budget, and is cancelled when the parent ends.
+        A finished child never runs again, and a failed child is retried with its parent's step.
+        While the child waits for a human, the parent is suspended. The child uses the parent's
+        verifier and remaining budget, and is cancelled when the parent ends.
 
         Args:
             pipeline: The child's pipeline.
             task: The child's task. Its id is ignored: the child's id is derived from the parent's.
-            returns: The type of the output. The output is validated against it like a step's return annotation.
+            returns: The type of the output. The output is validated against it like a step's return
+                annotation.
 
         Returns:
             The output of the child's last step. Its static type is `returns`, or `Any` by default.
@@ -527,7 +622,9 @@ class StepContext(_BaseContext):
         return self.host.journal.run(pipeline, task, returns)
 
     def now(self) -> Coroutine[Any, Any, float]:
-        """Return the time in seconds since the epoch. It is recorded, so a replay returns the same time."""
+        """Return the time in seconds since the epoch. It is recorded, so a replay returns the same
+        time.
+        """
         return self.call(time.time, name="now")
 
     def random(self) -> Coroutine[Any, Any, float]:
@@ -539,7 +636,8 @@ if TYPE_CHECKING:
 
     @dataclass
     class SyncStepContext(_BaseContext):
-        """The annotation for the argument of a `def` step, in which the operations of `StepContext` block and return their value.
+        """The annotation for the argument of a `def` step, in which the operations of `StepContext`
+        block and return their value.
 
         At run time this is the same class as `StepContext`. Do not use it for an `async def` step.
         """
@@ -687,11 +785,23 @@ if TYPE_CHECKING:
         ) -> str: ...
         @overload
         def ask(
-            self, question: str, *, schema: type[T], default: str | None = None, timeout_s: float | None = None, key: str | None = None
+            self,
+            question: str,
+            *,
+            schema: type[T],
+            default: str | None = None,
+            timeout_s: float | None = None,
+            key: str | None = None,
         ) -> T: ...
         @overload
         def ask(
-            self, question: str, *, schema: object, default: str | None = None, timeout_s: float | None = None, key: str | None = None
+            self,
+            question: str,
+            *,
+            schema: object,
+            default: str | None = None,
+            timeout_s: float | None = None,
+            key: str | None = None,
         ) -> Any: ...
         def ask(self, *_: Any, **__: Any) -> Any: ...
 
@@ -714,11 +824,16 @@ AnyStepFunction = StepFunction | Callable[[SyncStepContext], Any]
 def _reject_keywords(method: str, unknown: Mapping[str, object]) -> None:
     if unknown:
         pairs = ", ".join(f"{name!r}: ..." for name in unknown)
-        raise TypeError(f"ctx.{method}() has no option {next(iter(unknown))!r}. To pass it to the function, use kwargs={{{pairs}}}.")
+        raise TypeError(
+            f"ctx.{method}() has no option {next(iter(unknown))!r}. To pass it to the function, "
+            f"use kwargs={{{pairs}}}."
+        )
 
 
 def _by_hand(fn: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    """The call of a step without a host: something to await where an event loop runs, and else the result."""
+    """The call of a step without a host: something to await where an event loop runs, and else the
+    result.
+    """
 
     async def called() -> Any:
         output = fn(*args)
@@ -742,15 +857,18 @@ class AnyVerifier(Protocol):
 
 @dataclass
 class Step:
-    """One step: a function of a `StepContext` (sync or async), and how it is judged, retried and placed.
+    """One step: a function of a `StepContext` (sync or async), and how it is judged, retried and
+    placed.
 
-    `verifier` judges this step beside the pipeline's verifier; both must pass. `needs_approval`: a person must approve the output
-    before it is committed; a function of the output says for which ones. `may_be_empty`: an empty output, such as a list without items, can
-    be right; else verifiers reject it.
+    `verifier` judges this step beside the pipeline's verifier; both must pass. `needs_approval`: a
+    person must approve the output before it is committed; a function of the output says for which
+    ones. `may_be_empty`: an empty output, such as a list without items, can be right; else
+    verifiers reject it.
 
-    `after` names the steps it needs (default: the one listed before it; `()`: none). `max_errors` gives raises and time-outs a budget of
-    their own. `version` is the part of the fingerprint that you change when the function changes its meaning. `vote` runs several
-    samples of each attempt, and verifies the output that wins.
+    `after` names the steps it needs (default: the one listed before it; `()`: none). `max_errors`
+    gives raises and time-outs a budget of their own. `version` is the part of the fingerprint that
+    you change when the function changes its meaning. `vote` runs several samples of each attempt,
+    and verifies the output that wins.
     """
 
     name: str
@@ -774,21 +892,42 @@ class Step:
 
     def __post_init__(self) -> None:
         if callable(self.name):
-            raise InvalidPipeline(f"a step has its name first: write Step({_name_of(self.name)!r}, {_name_of(self.name)})")
-        if not isinstance(self.name, str) or not self.name or len(self.name) > _STEP_NAME_CHARS_MAX or _CONTROL.search(self.name):
-            raise InvalidPipeline(f"step name {self.name!r} must be 1 to {_STEP_NAME_CHARS_MAX} printable characters")
+            raise InvalidPipeline(
+                f"a step has its name first: write Step({_name_of(self.name)!r}, "
+                f"{_name_of(self.name)})"
+            )
+        if (
+            not isinstance(self.name, str)
+            or not self.name
+            or len(self.name) > _STEP_NAME_CHARS_MAX
+            or _CONTROL.search(self.name)
+        ):
+            raise InvalidPipeline(
+                f"step name {self.name!r} must be 1 to {_STEP_NAME_CHARS_MAX} printable characters"
+            )
         if not callable(self.fn):
-            raise InvalidPipeline(f"step {self.name!r}: fn must be a function of the step context, not {type(self.fn).__name__}")
+            raise InvalidPipeline(
+                f"step {self.name!r}: fn must be a function of the step context, not "
+                f"{type(self.fn).__name__}"
+            )
         if not _takes_context(self.fn):
-            raise InvalidPipeline(f"step {self.name!r}: its function is called with one argument, the step context")
+            raise InvalidPipeline(
+                f"step {self.name!r}: its function is called with one argument, the step context"
+            )
         for name in ("max_retries", "max_errors", "timeout_s"):
             value = getattr(self, name)
             if value is not None and value < 0:
                 raise InvalidPipeline(f"step {self.name!r}: {name}={value} must not be negative")
         if self.timeout_s == 0:
-            raise InvalidPipeline(f"step {self.name!r}: timeout_s=0 leaves no time to run; leave it out for no time-out")
+            raise InvalidPipeline(
+                f"step {self.name!r}: timeout_s=0 leaves no time to run; leave it out for no "
+                "time-out"
+            )
         if self.vote is not None and not isinstance(self.vote, Vote):
-            raise InvalidPipeline(f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write vote=Vote(margin=3), for example.")
+            raise InvalidPipeline(
+                f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write "
+                "vote=Vote(margin=3), for example."
+            )
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
             self.after = (self.after,)
@@ -826,9 +965,12 @@ class StepOptions(TypedDict, total=False):
 @overload
 def step(name: AnyStepFunction, **options: Unpack[StepOptions]) -> Step: ...
 @overload
-def step(name: str | None = None, **options: Unpack[StepOptions]) -> Callable[[AnyStepFunction], Step]: ...
+def step(
+    name: str | None = None, **options: Unpack[StepOptions]
+) -> Callable[[AnyStepFunction], Step]: ...
 def step(name: Any = None, **options: Unpack[StepOptions]) -> Any:
-    """Make a `Step` of a function: ``@step``, ``@step()`` or ``@step("name", goal=..., criticality=...)``.
+    """Make a `Step` of a function:
+    ``@step``, ``@step()`` or ``@step("name", goal=..., criticality=...)``.
 
     >>> @step(goal="Say hello")
     ... def greet(ctx): return "Hello."
@@ -844,7 +986,8 @@ def _name_of(fn: Any) -> str:
     return str(getattr(fn, "__name__", type(fn).__name__))
 
 
-_builtin_signature = lru_cache(maxsize=16)(inspect.signature)  # it is parsed from text, with a copy of `sys.modules`
+# It is parsed from text, with a copy of `sys.modules`.
+_builtin_signature = lru_cache(maxsize=16)(inspect.signature)
 
 
 def _takes_context(fn: Any) -> bool:
@@ -869,9 +1012,11 @@ class OutputCodec(Protocol):
 
 
 class Pipeline:
-    """Steps in the order of their edges: a chain, or a DAG where steps say `after=`. The output of a run is that of the step listed last.
+    """Steps in the order of their edges: a chain, or a DAG where steps say `after=`. The output of
+    a run is that of the step listed last.
 
-    `on_undecided` = what happens to an output that verifiers cannot settle: "ask" a person, or "fail" at once if no person is available.
+    `on_undecided` = what happens to an output that verifiers cannot settle: "ask" a person, or
+    "fail" at once if no person is available.
 
     Raises InvalidPipeline for no steps, duplicate names, an unknown `after`, or a cycle.
 
@@ -879,12 +1024,21 @@ class Pipeline:
     (0,)
     """
 
-    def __init__(self, steps: Sequence[Step | AnyStepFunction], name: str = "pipeline", *, on_undecided: OnUndecided = "ask") -> None:
+    def __init__(
+        self,
+        steps: Sequence[Step | AnyStepFunction],
+        name: str = "pipeline",
+        *,
+        on_undecided: OnUndecided = "ask",
+    ) -> None:
         self.name = name
         self.on_undecided = on_undecided
         self.repeats = 1
-        self.output_types: Sequence[OutputCodec] | None = None  # cached by `runtime.outputs.output_types`, and never pickled
-        self._block = tuple(item if isinstance(item, Step) else Step(_name_of(item), item) for item in steps)
+        # Cached by `runtime.outputs.output_types`, and never pickled.
+        self.output_types: Sequence[OutputCodec] | None = None
+        self._block = tuple(
+            item if isinstance(item, Step) else Step(_name_of(item), item) for item in steps
+        )
         if not self._block:
             raise InvalidPipeline(f"pipeline {name!r} has no steps")
         self._index = self._index_names()
@@ -893,13 +1047,24 @@ class Pipeline:
         self._refuse_cycles()
 
     @classmethod
-    def repeat(cls, steps: Step | Sequence[Step], times: int, name: str = "pipeline", *, on_undecided: OnUndecided = "ask") -> Pipeline:
-        """A chain of `times` copies of a step or of a block of steps, named ``name[0]``, ``name[1]`` ..., generated, not listed."""
+    def repeat(
+        cls,
+        steps: Step | Sequence[Step],
+        times: int,
+        name: str = "pipeline",
+        *,
+        on_undecided: OnUndecided = "ask",
+    ) -> Pipeline:
+        """A chain of `times` copies of a step or of a block of steps, named
+        ``name[0]``, ``name[1]`` ..., generated, not listed.
+        """
         block = [steps] if isinstance(steps, Step) else list(steps)
         if times < 1:
             raise InvalidPipeline(f"pipeline {name!r}: times={times} must be at least 1")
         if any(item.after is not None for item in block):
-            raise InvalidPipeline(f"pipeline {name!r}: a repeated block is a chain; its steps take no after=")
+            raise InvalidPipeline(
+                f"pipeline {name!r}: a repeated block is a chain; its steps take no after="
+            )
         made = cls(block, name, on_undecided=on_undecided)
         made.repeats = times
         return made
@@ -924,7 +1089,9 @@ class Pipeline:
         return self._block if self.repeats == 1 else _Repeated(self)
 
     def step_at(self, index: int) -> Step:
-        """The step as given for position `index`; in a repeated pipeline its name lacks the ``[k]``, see `step_name`."""
+        """The step as given for position `index`; in a repeated pipeline its name lacks the
+        ``[k]``, see `step_name`.
+        """
         return self._block[index % len(self._block)]
 
     def step_name(self, index: int) -> str:
@@ -948,7 +1115,10 @@ class Pipeline:
         index: dict[str, int] = {}
         for position, item in enumerate(self._block):
             if item.name in index:
-                raise InvalidPipeline(f"pipeline {self.name!r} has two steps named {item.name!r}; give each a unique name")
+                raise InvalidPipeline(
+                    f"pipeline {self.name!r} has two steps named {item.name!r}; give each a "
+                    "unique name"
+                )
             index[item.name] = position
         return index
 
@@ -958,7 +1128,10 @@ class Pipeline:
             return (position - 1,) if position else ()
         unknown = [name for name in item.after if name not in self._index]
         if unknown:
-            raise InvalidPipeline(f"step {item.name!r} is after {unknown[0]!r}, which is no step of pipeline {self.name!r}")
+            raise InvalidPipeline(
+                f"step {item.name!r} is after {unknown[0]!r}, which is no step of pipeline "
+                f"{self.name!r}"
+            )
         return tuple(dict.fromkeys(self._index[name] for name in item.after))
 
     def _invert(self) -> tuple[tuple[int, ...], ...]:
@@ -979,8 +1152,12 @@ class Pipeline:
                 if missing[child] == 0:
                     free.append(child)
         if seen < len(self._block):
-            stuck = ", ".join(repr(self._block[position].name) for position, count in enumerate(missing) if count)
-            raise InvalidPipeline(f"pipeline {self.name!r} has a cycle among {stuck}; remove one `after`")
+            stuck = ", ".join(
+                repr(self._block[position].name) for position, count in enumerate(missing) if count
+            )
+            raise InvalidPipeline(
+                f"pipeline {self.name!r} has a cycle among {stuck}; remove one `after`"
+            )
 
 
 class _Repeated(Sequence[Step]):
@@ -996,7 +1173,9 @@ class _Repeated(Sequence[Step]):
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
         position = range(len(self))[index]
-        return dataclass_replace(self._pipeline.step_at(position), name=self._pipeline.step_name(position))
+        return dataclass_replace(
+            self._pipeline.step_at(position), name=self._pipeline.step_name(position)
+        )
 
     def __iter__(self) -> Iterator[Step]:
         return (self[position] for position in range(len(self)))

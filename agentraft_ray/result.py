@@ -1,4 +1,6 @@
-"""The result of a run: `RunResult`, one `StepRun` per step, and how both follow from the state of its log."""
+"""The result of a run: `RunResult`, one `StepRun` per step, and how both follow from the state of
+its log.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,16 @@ from typing import Any, Literal, Protocol
 from agentraft_ray import errors
 from agentraft_ray._display import cost_text, html_facts, html_table
 from agentraft_ray._protocol.history import StepHistory
-from agentraft_ray._protocol.records import Certificate, Record, RolledBack, RunAdmitted, StepCommitted, Wait, WaitKind, in_words
+from agentraft_ray._protocol.records import (
+    Certificate,
+    Record,
+    RolledBack,
+    RunAdmitted,
+    StepCommitted,
+    Wait,
+    WaitKind,
+    in_words,
+)
 from agentraft_ray._protocol.state import REOPENED, RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._values.instances import json_value
@@ -46,14 +57,27 @@ _MAX_HTML_ROWS = 20
 
 
 class StepRun:
-    """How one step went. `attempts` = the number really made; `elapsed_ms` of the attempt that was committed, its verdict included.
+    """How one step went. `attempts` = the number really made; `elapsed_ms` of the attempt that was
+    committed, its verdict included.
 
-    `output` is decoded at each access, so that changes of one copy stay there; None if nothing is committed.
-    `error` = why the last attempt of a step that is not committed failed, with file and line where it raised; `traceback` is that of
-    what it raised, cut to a bounded length. Both are "" where nothing failed.
+    `output` is decoded at each access, so that changes of one copy stay there; None if nothing is
+    committed. `error` = why the last attempt of a step that is not committed failed, with file and
+    line where it raised; `traceback` is that of what it raised, cut to a bounded length. Both are
+    "" where nothing failed.
     """
 
-    __slots__ = ("_judged", "_load", "attempts", "cost", "elapsed_ms", "error", "index", "name", "status", "traceback")
+    __slots__ = (
+        "_judged",
+        "_load",
+        "attempts",
+        "cost",
+        "elapsed_ms",
+        "error",
+        "index",
+        "name",
+        "status",
+        "traceback",
+    )
 
     def __init__(
         self,
@@ -81,7 +105,9 @@ class StepRun:
 
     @property
     def verification(self) -> VerificationResult | None:
-        """The last verdict: the passing one of a committed step, the last rejection of a failed one, what a person is to decide about."""
+        """The last verdict: the passing one of a committed step, the last rejection of a failed
+        one, what a person is to decide about.
+        """
         return self._judged() if self._judged is not None else None
 
     @property
@@ -104,14 +130,30 @@ class StepRun:
         }
 
     def __reduce__(self) -> Any:
-        """A copy, also one for another process, holds the verdict and the output themselves, not where to read them."""
+        """A copy, also one for another process, holds the verdict and the output themselves, not
+        where to read them.
+        """
         judged, load = partial(_itself, self.verification), partial(_itself, self.output)
-        values = (self.index, self.name, self.status, self.attempts, judged, self.elapsed_ms, self.cost, load, self.error, self.traceback)
+        values = (
+            self.index,
+            self.name,
+            self.status,
+            self.attempts,
+            judged,
+            self.elapsed_ms,
+            self.cost,
+            load,
+            self.error,
+            self.traceback,
+        )
         return StepRun, values
 
     def __repr__(self) -> str:
         error = f", error={self.error!r}" if self.error else ""
-        return f"StepRun({self.index}, {self.name!r}, {self.status!r}, attempts={self.attempts}{error})"
+        return (
+            f"StepRun({self.index}, {self.name!r}, {self.status!r}, "
+            f"attempts={self.attempts}{error})"
+        )
 
 
 def _itself(value: Any) -> Any:
@@ -124,17 +166,20 @@ def _cost(cost: Cost) -> dict[str, Any]:
 
 @dataclass
 class RunResult:
-    """The outcome of a run. `status` "waiting" = parked on `waiting_for`, to be resumed; "running" = not at an end yet, seen from
-    outside while its owner works or after that died; every other status is final.
+    """The outcome of a run. `status` "waiting" = parked on `waiting_for`, to be resumed; "running"
+    = not at an end yet, seen from outside while its owner works or after that died; every other
+    status is final.
 
-    `output` is that of the step listed last, also where the pipeline is a graph with several ends; the others are in `steps`. `error` is
-    "ErrorClass: message" or None. `rollbacks` counts how often a rejected output was discarded and the run went back to a checkpoint.
-    `reliability` = committed steps / steps of the pipeline. `resume_at` = seconds since the epoch when the wait may be over, None if
-    unknown; a submitted run then resumes by itself.
+    `output` is that of the step listed last, also where the pipeline is a graph with several ends;
+    the others are in `steps`. `error` is "ErrorClass: message" or None. `rollbacks` counts how
+    often a rejected output was discarded and the run went back to a checkpoint. `reliability` =
+    committed steps / steps of the pipeline. `resume_at` = seconds since the epoch when the wait may
+    be over, None if unknown; a submitted run then resumes by itself.
 
-    `effects` lists the effects that the run and its child runs have started, whatever the status of the run. An effect with the status
-    "unknown" may have happened. `blocked` lists their calls that a guard blocked or a human refused, and those that a guard in shadow
-    mode would have blocked. `is_generated` is set if a step has made a model call. `totals` is for internal use.
+    `effects` lists the effects that the run and its child runs have started, whatever the status of
+    the run. An effect with the status "unknown" may have happened. `blocked` lists their calls that
+    a guard blocked or a human refused, and those that a guard in shadow mode would have blocked.
+    `is_generated` is set if a step has made a model call. `totals` is for internal use.
     """
 
     task_id: str
@@ -181,7 +226,9 @@ class RunResult:
 
     @property
     def failed_step(self) -> StepRun | None:
-        """The step at which the run failed: rejected, raised, refused by a person, or short of budget. None for a run that did not fail."""
+        """The step at which the run failed: rejected, raised, refused by a person, or short of
+        budget. None for a run that did not fail.
+        """
         index = self.error_fields.get("step_index") if self.status == "failed" else None
         if index is not None and index < len(self.steps):
             step: StepRun = self.steps[index]
@@ -201,7 +248,8 @@ class RunResult:
         }
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the result as plain data for JSON, including the committed output of every step, whatever its class.
+        """Return the result as plain data for JSON, including the committed output of every step,
+        whatever its class.
 
         >>> import json
         >>> json.dumps(RunResult("tides", True, output=b"\\x00").to_dict()["output"])
@@ -228,15 +276,33 @@ class RunResult:
 
     def _repr_html_(self) -> str:
         """Return the outcome, the first steps and the first actions as tables for a notebook."""
-        facts = [("run", self.run_id), ("status", self.status), ("output", self.output), ("error", self.error)]
+        facts = [
+            ("run", self.run_id),
+            ("status", self.status),
+            ("output", self.output),
+            ("error", self.error),
+        ]
         facts += [("waiting for", "\n".join(self.waiting_for)), ("cost", cost_text(self.cost))]
         first = itertools.islice(self.steps, _MAX_HTML_ROWS)
-        steps = [(step.name, step.status, step.attempts, cost_text(step.cost), step.error) for step in first]
+        steps = [
+            (step.name, step.status, step.attempts, cost_text(step.cost), step.error)
+            for step in first
+        ]
         title = f"{self.verified_count:,} of {self.steps_total:,} steps verified"
-        tables = [html_facts(facts), html_table(("step", "status", "attempts", "cost", "error"), steps, title)]
+        tables = [
+            html_facts(facts),
+            html_table(("step", "status", "attempts", "cost", "error"), steps, title),
+        ]
         for name, actions in (("Effects", self.effects), ("Blocked calls", self.blocked)):
-            rows = [(action.name, action.step, dict(action.arguments), action.status) for action in actions[:_MAX_HTML_ROWS]]
-            tables.append(html_table(("name", "step", "arguments", "status"), rows, f"{name}: {len(actions):,}"))
+            rows = [
+                (action.name, action.step, dict(action.arguments), action.status)
+                for action in actions[:_MAX_HTML_ROWS]
+            ]
+            tables.append(
+                html_table(
+                    ("name", "step", "arguments", "status"), rows, f"{name}: {len(actions):,}"
+                )
+            )
         return "".join(tables)
 
     @property
@@ -248,10 +314,12 @@ class RunResult:
         """Raise what `error` names, with its fields; nothing for a run that succeeded."""
         if self.success:
             return
-        raise self._error_class(self.error or f"run {self.task_id} did not succeed", **self.error_fields)
+        raise self._error_class(
+            self.error or f"run {self.task_id} did not succeed", **self.error_fields
+        )
 
 
-# --- from the state of a run to its result ------------------------------------------------------------------------------------------
+# --- from the state of a run to its result ---
 
 
 class ReadableOutputs(Protocol):
@@ -269,7 +337,9 @@ class ReadableOutputs(Protocol):
 
 
 class Commits:
-    """The verdict and cost of every present commit of a run, gathered record by record; nothing for very long runs."""
+    """The verdict and cost of every present commit of a run, gathered record by record; nothing for
+    very long runs.
+    """
 
     def __init__(self) -> None:
         self._by_step: dict[int, tuple[Certificate, Cost]] | None = {}
@@ -293,21 +363,40 @@ class Commits:
 
     @property
     def by_step(self) -> dict[int, tuple[Certificate, Cost]] | None:
-        """step -> (certificate, cost), or None for a run too long to keep."""
+        """Step -> (certificate, cost), or None for a run too long to keep."""
         return self._by_step
 
 
-async def result_of(state: RunState, outputs: ReadableOutputs, commits: Commits, started: float) -> RunResult:
+async def result_of(
+    state: RunState, outputs: ReadableOutputs, commits: Commits, started: float
+) -> RunResult:
     """The result of a run by its current log; `started` = `time.perf_counter()` at its start."""
-    last, has_output = state.plan.size - 1, state.finished is not None and state.finished.outcome == "succeeded"
-    result = result_with(state, outputs, commits, started, (await outputs.fetch((last,)))[last] if has_output else None)
+    last, has_output = (
+        state.plan.size - 1,
+        state.finished is not None and state.finished.outcome == "succeeded",
+    )
+    result = result_with(
+        state,
+        outputs,
+        commits,
+        started,
+        (await outputs.fetch((last,)))[last] if has_output else None,
+    )
     if state.may_have_actions:
         add_actions(result, await outputs.actions())
     return result
 
 
-def result_with(state: RunState, outputs: ReadableOutputs, commits: Commits, started: float, output: bytes | None) -> RunResult:
-    """Return `result_of` without the effects, which need the store. `output` is the encoded output of a run that has succeeded."""
+def result_with(
+    state: RunState,
+    outputs: ReadableOutputs,
+    commits: Commits,
+    started: float,
+    output: bytes | None,
+) -> RunResult:
+    """Return `result_of` without the effects, which need the store. `output` is the encoded output
+    of a run that has succeeded.
+    """
     result = standing_of(state)
     result.totals = RunTotals.of(state).with_output(output)
     result.elapsed_ms = (time.perf_counter() - started) * 1000.0
@@ -318,14 +407,24 @@ def result_with(state: RunState, outputs: ReadableOutputs, commits: Commits, sta
 
 
 def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
-    """Set the effects and blocked calls of a result. The error of a failed or cancelled run then mentions the effects that stand."""
+    """Set the effects and blocked calls of a result. The error of a failed or cancelled run then
+    mentions the effects that stand.
+    """
     result.effects = tuple(action for action in actions if not isinstance(action, BlockedAction))
     result.blocked = tuple(action for action in actions if isinstance(action, BlockedAction))
     standing = [effect.name for effect in result.effects if effect.status != "failed"]
     if standing and result.status in ("failed", "cancelled"):
         names = ", ".join(map(repr, standing[:_MAX_NAMED_EFFECTS]))
-        more = f" and {len(standing) - _MAX_NAMED_EFFECTS} more" if len(standing) > _MAX_NAMED_EFFECTS else ""
-        verb = "may have happened" if any(effect.status == "unknown" for effect in result.effects) else "have happened"
+        more = (
+            f" and {len(standing) - _MAX_NAMED_EFFECTS} more"
+            if len(standing) > _MAX_NAMED_EFFECTS
+            else ""
+        )
+        verb = (
+            "may have happened"
+            if any(effect.status == "unknown" for effect in result.effects)
+            else "have happened"
+        )
         result.error = f"{result.error} [Effects that {verb} and are not undone: {names}{more}]"
 
 
@@ -333,7 +432,10 @@ def steps_of(state: RunState, outputs: ReadableOutputs, commits: Commits) -> Seq
     """How each step went; those of a run too long to hold are read from the log on access."""
     if commits.by_step is None:
         return _LoggedSteps(state, outputs)
-    return [_step_run(state, outputs, step, commits.by_step.get(step)) for step in range(state.plan.size)]
+    return [
+        _step_run(state, outputs, step, commits.by_step.get(step))
+        for step in range(state.plan.size)
+    ]
 
 
 def standing_of(state: RunState) -> RunResult:
@@ -349,28 +451,49 @@ def standing_of(state: RunState) -> RunResult:
         is_generated=state.has_generated,
     )
     if finished is None and state.parked is None:
-        result.status, result.error_kind, result.error_fields = "running", "RunWaiting", {"run_id": state.run_id, "reason": "running"}
+        result.status, result.error_kind, result.error_fields = (
+            "running",
+            "RunWaiting",
+            {"run_id": state.run_id, "reason": "running"},
+        )
     elif finished is None:
         reasons = "; ".join(map(str, state.parked or ()))
         result.status = "waiting"
         result.waiting_for = tuple(map(str, state.parked or ()))
         result.error_kind = _waiting_kind({wait.kind for wait in state.parked or ()})
-        result.error_fields = {"run_id": state.run_id, "reason": reasons, "since": state.waits_since}
+        result.error_fields = {
+            "run_id": state.run_id,
+            "reason": reasons,
+            "since": state.waits_since,
+        }
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(state.waits_since))
         more = "" if state.parked == REOPENED else "; resume it when that has changed"
-        result.error = f"{result.error_kind}: the run waits since {since} for {in_words(result.waiting_for)}{more}"
+        result.error = (
+            f"{result.error_kind}: the run waits since {since} for "
+            f"{in_words(result.waiting_for)}{more}"
+        )
     elif not result.success:
         result.status = "cancelled" if finished.outcome == "cancelled" else "failed"
         result.error_kind = finished.error.kind if finished.error else "AgentRaftError"
-        result.error = f"{result.error_kind}: {finished.error.message}" if finished.error else finished.outcome
+        result.error = (
+            f"{result.error_kind}: {finished.error.message}" if finished.error else finished.outcome
+        )
         result.error_fields = dict(finished.error.fields) if finished.error else {}
         if result.error_fields.get("error_type"):
             result.error_fields["error_type"] = ErrorType(result.error_fields["error_type"])
     return result
 
 
-def error_result(run_id: str, error: AgentRaftError, steps_total: int, started: float, commits: Commits | None = None) -> RunResult:
-    """The result of an epoch that ended without the log saying how: the store was lost. `commits` = the known ones of its log."""
+def error_result(
+    run_id: str,
+    error: AgentRaftError,
+    steps_total: int,
+    started: float,
+    commits: Commits | None = None,
+) -> RunResult:
+    """The result of an epoch that ended without the log saying how: the store was lost. `commits` =
+    the known ones of its log.
+    """
     return RunResult(
         task_id=run_id,
         success=False,
@@ -393,7 +516,9 @@ def _waiting_kind(kinds: set[WaitKind]) -> str:
     return "LogRewound" if "rewound" in kinds else "RunWaiting"
 
 
-def _step_run(state: RunState, outputs: ReadableOutputs, step: int, commit: tuple[Certificate, Cost] | None) -> StepRun:
+def _step_run(
+    state: RunState, outputs: ReadableOutputs, step: int, commit: tuple[Certificate, Cost] | None
+) -> StepRun:
     history = state.history(step)
     name = state.plan.name(step)
     if commit is not None:
@@ -436,7 +561,9 @@ def _step_run(state: RunState, outputs: ReadableOutputs, step: int, commit: tupl
 
 
 def last_error(history: StepHistory) -> str:
-    """Why the last attempt of a step failed: the class and the reason of a rejection, or what was raised and where; "" for none."""
+    """Why the last attempt of a step failed: the class and the reason of a rejection, or what was
+    raised and where; "" for none.
+    """
     return ": ".join(filter(None, [history.error_type, history.message])) if history.made else ""
 
 

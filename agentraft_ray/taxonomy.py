@@ -1,4 +1,6 @@
-"""The values that describe outcomes: verdicts, costs, causes of failure. No behaviour beyond building and printing them."""
+"""The values that describe outcomes: verdicts, costs, causes of failure. No behaviour beyond
+building and printing them.
+"""
 
 from __future__ import annotations
 
@@ -52,12 +54,30 @@ class ErrorType(str, Enum):
 
 
 CORRECTION_HINTS: dict[ErrorType, str] = {
-    ErrorType.GOAL_DRIFT: "The output left the goal of this step. Re-read the goal and answer it alone, without side topics.",
-    ErrorType.CONTRADICTION: "The output contradicts earlier outputs. Re-read the earlier outputs and stay consistent with them.",
-    ErrorType.HALLUCINATION: "The output states things that were not given. Use only what was given: the task and the earlier outputs.",
-    ErrorType.INCOMPLETE: "The output is incomplete: something that the goal asks for is missing. Say what is missing and add it.",
-    ErrorType.SCOPE_CREEP: "The output does more than was asked. Keep to the scope of this step and leave everything else out.",
-    ErrorType.FORMAT: "The output does not have the required form. Return exactly the form that the step asks for, and nothing around it.",
+    ErrorType.GOAL_DRIFT: (
+        "The output left the goal of this step. Re-read the goal and answer it alone, without "
+        "side topics."
+    ),
+    ErrorType.CONTRADICTION: (
+        "The output contradicts earlier outputs. Re-read the earlier outputs and stay consistent "
+        "with them."
+    ),
+    ErrorType.HALLUCINATION: (
+        "The output states things that were not given. Use only what was given: the task and the "
+        "earlier outputs."
+    ),
+    ErrorType.INCOMPLETE: (
+        "The output is incomplete: something that the goal asks for is missing. Say what is "
+        "missing and add it."
+    ),
+    ErrorType.SCOPE_CREEP: (
+        "The output does more than was asked. Keep to the scope of this step and leave everything "
+        "else out."
+    ),
+    ErrorType.FORMAT: (
+        "The output does not have the required form. Return exactly the form that the step asks "
+        "for, and nothing around it."
+    ),
 }
 """The typed hint that a retry gets, for every failing class."""
 
@@ -70,14 +90,16 @@ def hint_for(error_type: ErrorType) -> str | None:
     return CORRECTION_HINTS.get(error_type)
 
 
-_AMOUNT_MAX = 2**53  # of tokens, dollars or seconds in one cost; sums of a run's costs then fit where they are stored
+# Of tokens, dollars or seconds in one cost; sums of a run's costs then fit where they are stored.
+_AMOUNT_MAX = 2**53
 
 
 class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What something cost: model tokens, US dollars and seconds of wall time.
 
-    `usd` is None where a price is unknown, also that of a part of a sum; it is never a silent 0. `known_usd` is then the sum of the
-    prices that are known, and 0 otherwise; `usd_at_least` is what to show.
+    `usd` is None where a price is unknown, also that of a part of a sum; it is never a silent 0.
+    `known_usd` is then the sum of the prices that are known, and 0 otherwise; `usd_at_least` is
+    what to show.
     """
 
     tokens: int = 0
@@ -87,12 +109,23 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, tokens: Any, usd: Any, seconds: Any = 0.0, known_usd: Any = 0) -> Cost:
-        """A cost from any numbers of a caller, numpy's too. Raises TypeError or ValueError for what nothing can cost."""
+        """A cost from any numbers of a caller, numpy's too. Raises TypeError or ValueError for what
+        nothing can cost.
+        """
         known = float(known_usd) if usd is None and known_usd else 0
-        cost = cls(int(operator.index(tokens)), None if usd is None else float(usd), float(seconds), known)
-        if 0 <= cost.tokens <= _AMOUNT_MAX and 0 <= cost.usd_at_least <= _AMOUNT_MAX and 0 <= cost.seconds <= _AMOUNT_MAX:
+        cost = cls(
+            int(operator.index(tokens)), None if usd is None else float(usd), float(seconds), known
+        )
+        if (
+            0 <= cost.tokens <= _AMOUNT_MAX
+            and 0 <= cost.usd_at_least <= _AMOUNT_MAX
+            and 0 <= cost.seconds <= _AMOUNT_MAX
+        ):
             return cost
-        raise ValueError(f"a cost takes finite numbers from 0 up, not {tokens!r} tokens, {usd!r} dollars and {seconds!r} seconds")
+        raise ValueError(
+            f"a cost takes finite numbers from 0 up, not {tokens!r} tokens, {usd!r} dollars and "
+            f"{seconds!r} seconds"
+        )
 
     @property
     def usd_at_least(self) -> float:
@@ -122,13 +155,16 @@ FREE = Cost()
 
 APPROVAL_NEEDED = "needed"
 APPROVAL_NOT_NEEDED = "not needed"
-"""What `Step(needs_approval=)` says of an output, where it is a function. Any other text says why a person is asked all the same."""
+"""What `Step(needs_approval=)` says of an output, where it is a function. Any other text says why a
+person is asked all the same.
+"""
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What may still be spent, of tokens and of US dollars; None = not limited.
 
-    An unknown price could be any, so it is refused, unless something was reserved for it (`unpriced`): then it counts as known.
+    An unknown price could be any, so it is refused, unless something was reserved for it
+    (`unpriced`): then it counts as known.
     """
 
     tokens: int | None = None
@@ -136,7 +172,9 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unpriced: bool = False
 
     def short_of(self, cost: Cost) -> str:
-        """The first resource ("tokens", "usd") of which `cost` takes more than there is, "" if none."""
+        """The first resource ("tokens", "usd") of which `cost` takes more than there is, "" if
+        none.
+        """
         if self.tokens is not None and cost.tokens > self.tokens:
             return "tokens"
         if self.usd is None or (cost.usd is None and self.unpriced and cost.known_usd <= self.usd):
@@ -145,7 +183,9 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class VerdictKind(str, Enum):
-    """PASS and REJECT judge the output; ABSTAIN means that this verifier cannot decide; FAULT that it failed to answer."""
+    """PASS and REJECT judge the output; ABSTAIN means that this verifier cannot decide; FAULT that
+    it failed to answer.
+    """
 
     PASS = "pass"
     REJECT = "reject"
@@ -175,7 +215,9 @@ class Advice(str, Enum):
 
 
 class FaultKind(str, Enum):
-    """Why a model gave no verdict. Closed: a new kind only where something would treat it differently."""
+    """Why a model gave no verdict. Closed: a new kind only where something would treat it
+    differently.
+    """
 
     TIMEOUT = "timeout"  # no whole answer in time; it may have been made, and is paid for then
     CONNECTION = "connection"  # no connection, or one that broke off
@@ -192,7 +234,8 @@ class FaultKind(str, Enum):
     TRUNCATED = "truncated"  # the answer did not fit max_tokens
     MALFORMED = "malformed"  # the answer is no verdict, or empty
     CLOSED = "closed"  # the breaker of this provider and model is open: nothing was sent
-    BUSY = "busy"  # there was no room among the requests to this provider and model: nothing was sent
+    # There was no room among the requests to this provider and model: nothing was sent.
+    BUSY = "busy"
     OTHER = "other"
 
     @property
@@ -238,9 +281,10 @@ _OUTAGES = frozenset(
 class VerifierFault(msgspec.Struct, frozen=True, gc=False):
     """Why a verifier gave no verdict, and when it makes sense to ask it again.
 
-    `source` names what failed (``provider:model``). `retry_after_s` = seconds from now before which asking is pointless, None if unknown.
-    `status` is that of the HTTP answer, 0 where there was none. `has_answered` = the verifier has given a verdict before in this process;
-    its host sets that.
+    `source` names what failed (``provider:model``). `retry_after_s` = seconds from now before which
+    asking is pointless, None if unknown. `status` is that of the HTTP answer, 0 where there was
+    none. `has_answered` = the verifier has given a verdict before in this process; its host sets
+    that.
     """
 
     kind: FaultKind
@@ -260,15 +304,19 @@ class VerifierFault(msgspec.Struct, frozen=True, gc=False):
 class VerificationResult:
     """One verdict about one output.
 
-    `confidence` is in [0, 1]. `blame` names the earlier step that the verifier suspects. `evidence` lists what it saw (offending
-    values, places). `prompt` and `calibration` are the versions that the verdict was made with, "" where there are none. `failure`
-    says of a FAULT, or of an abstention, what went wrong with the model that was asked; `short_of` of a FAULT, that the run's budget
-    of "tokens" or "usd" does not allow the call. `cached`: it was given before about exactly the same, and is repeated.
+    `confidence` is in [0, 1]. `blame` names the earlier step that the verifier suspects. `evidence`
+    lists what it saw (offending values, places). `prompt` and `calibration` are the versions that
+    the verdict was made with, "" where there are none. `failure` says of a FAULT, or of an
+    abstention, what went wrong with the model that was asked; `short_of` of a FAULT, that the run's
+    budget of "tokens" or "usd" does not allow the call. `cached`: it was given before about exactly
+    the same, and is repeated.
 
-    `is_fact` of a rejection: no judge and no person could see it otherwise (a field is missing, a sum is wrong). All other rejections
-    are opinions: a step that insists on what was rejected goes to a person, who may let it pass.
+    `is_fact` of a rejection: no judge and no person could see it otherwise (a field is missing, a
+    sum is wrong). All other rejections are opinions: a step that insists on what was rejected goes
+    to a person, who may let it pass.
 
-    `score` is how suspect the output is, from 0 to 1, for calibration. By default it is ``1 - confidence`` for a pass, else `confidence`.
+    `score` is how suspect the output is, from 0 to 1, for calibration. By default it is
+    ``1 - confidence`` for a pass, else `confidence`.
     """
 
     passed: bool
@@ -292,12 +340,24 @@ class VerificationResult:
 
     def __post_init__(self) -> None:
         if self.kind is None:
-            object.__setattr__(self, "kind", VerdictKind.PASS if self.passed else VerdictKind.REJECT)
+            object.__setattr__(
+                self, "kind", VerdictKind.PASS if self.passed else VerdictKind.REJECT
+            )
 
     @classmethod
-    def ok(cls, *, confidence: float = 1.0, hint: str | None = None, reasoning: str = "", verifier: str = "", **more: Any) -> Self:
+    def ok(
+        cls,
+        *,
+        confidence: float = 1.0,
+        hint: str | None = None,
+        reasoning: str = "",
+        verifier: str = "",
+        **more: Any,
+    ) -> Self:
         """A passing verdict."""
-        return cls(True, ErrorType.NONE, confidence, hint, reasoning, verifier, VerdictKind.PASS, **more)
+        return cls(
+            True, ErrorType.NONE, confidence, hint, reasoning, verifier, VerdictKind.PASS, **more
+        )
 
     @classmethod
     def fail(
@@ -312,15 +372,38 @@ class VerificationResult:
     ) -> Self:
         """A rejection; without `hint`, the correction hint of its class."""
         hint = hint if hint is not None else CORRECTION_HINTS.get(error_type)
-        return cls(False, error_type, confidence, hint, reasoning, verifier, VerdictKind.REJECT, **more)
+        return cls(
+            False, error_type, confidence, hint, reasoning, verifier, VerdictKind.REJECT, **more
+        )
 
     @classmethod
-    def abstain(cls, reasoning: str = "", *, confidence: float = 0.0, hint: str | None = None, verifier: str = "", **more: Any) -> Self:
-        """This verifier cannot decide: neither a pass nor billed to the agent. `reasoning` and `hint` reach the person who decides."""
-        return cls(False, ErrorType.NONE, confidence, hint, reasoning, verifier, VerdictKind.ABSTAIN, **more)
+    def abstain(
+        cls,
+        reasoning: str = "",
+        *,
+        confidence: float = 0.0,
+        hint: str | None = None,
+        verifier: str = "",
+        **more: Any,
+    ) -> Self:
+        """This verifier cannot decide: neither a pass nor billed to the agent. `reasoning` and
+        `hint` reach the person who decides.
+        """
+        return cls(
+            False,
+            ErrorType.NONE,
+            confidence,
+            hint,
+            reasoning,
+            verifier,
+            VerdictKind.ABSTAIN,
+            **more,
+        )
 
     @classmethod
-    def fault(cls, reasoning: str, *, hint: str | None = None, verifier: str = "", **more: Any) -> Self:
+    def fault(
+        cls, reasoning: str, *, hint: str | None = None, verifier: str = "", **more: Any
+    ) -> Self:
         """The verifier failed to answer: neither a pass nor billed to the agent."""
         return cls(False, ErrorType.NONE, 0.0, hint, reasoning, verifier, VerdictKind.FAULT, **more)
 

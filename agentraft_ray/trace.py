@@ -1,4 +1,6 @@
-"""The trace of a step: the calls that it made, in the form that verifiers, guards and reviewers read."""
+"""The trace of a step: the calls that it made, in the form that verifiers, guards and reviewers
+read.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
 CallStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
 
 Redact = Callable[[str, dict[str, Any]], Mapping[str, Any]]
-"""A function that takes the name of a call and a copy of its arguments, and returns the arguments to record."""
+"""A function that takes the name of a call and a copy of its arguments, and returns the arguments
+to record.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,16 +28,21 @@ class TracedCall:
     Attributes:
         kind: The kind of call. A tool that is declared as an effect has the kind "effect".
         name: The name of the function, tool, model or child pipeline.
-        arguments: The arguments by parameter name, as plain data. For an agent's model call this is ``{"messages": [...]}`` with the
-            system and user messages that are new since its previous model call, each as ``{"role": ..., "content": text}``. Tool
-            results and earlier responses are not repeated, because they are calls of their own. For a question it is
-            ``{"question": text}``.
-        result: The result as plain data, or None. For an agent's model call this is
-            ``{"content": text, "tool_calls": [{"name": ..., "arguments": {...}}]}``. For a question it is the answer.
-        status: "blocked" if a guard stopped the call, "refused" if a human did, and "unknown" if an effect started but its result was lost.
+        arguments: The arguments by parameter name, as plain data. For an agent's model call this is
+            ``{"messages": [...]}`` with the system and user messages that are new since its
+            previous model call, each as ``{"role": ..., "content": text}``. Tool results and
+            earlier responses are not repeated, because they are calls of their own. For a question
+            it is ``{"question": text}``.
+        result: The result as plain data, or None. For an agent's model call this is ``{"content":
+            text, "tool_calls": [{"name": ..., "arguments": {...}}]}``. For a question it is the
+            answer.
+        status: "blocked" if a guard stopped the call, "refused" if a human did, and "unknown" if an
+            effect started but its result was lost.
         error: The error text of a failed call, or the reason why it was blocked or refused.
-        is_generated: Whether a model produced the result: the call is a model call, contains one, or spent tokens.
-        is_repeat: Whether an effect was not run again because an earlier one had the same name and arguments.
+        is_generated: Whether a model produced the result: the call is a model call, contains one,
+            or spent tokens.
+        is_repeat: Whether an effect was not run again because an earlier one had the same name and
+            arguments.
         depth: The number of calls that enclose this one.
         started_at: The start, in seconds since the Unix epoch, or 0 if it is not known.
         seconds: The duration.
@@ -55,13 +64,20 @@ class TracedCall:
 
     @property
     def is_source(self) -> bool:
-        """Whether the result counts as evidence for the step's output. Text that a model generated never does."""
+        """Whether the result counts as evidence for the step's output. Text that a model generated
+        never does.
+        """
         return self.status == "succeeded" and self.kind != "model" and not self.is_generated
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the fields as a dict. `arguments` and `result` are not converted, so they may contain dates or bytes."""
+        """Return the fields as a dict. `arguments` and `result` are not converted, so they may
+        contain dates or bytes.
+        """
         cost = {"tokens": self.cost.tokens, "usd": self.cost.usd}
-        return {one.name: getattr(self, one.name) for one in fields(self)} | {"arguments": dict(self.arguments), "cost": cost}
+        return {one.name: getattr(self, one.name) for one in fields(self)} | {
+            "arguments": dict(self.arguments),
+            "cost": cost,
+        }
 
     @staticmethod
     def from_dict(data: object) -> TracedCall:
@@ -72,7 +88,9 @@ class TracedCall:
             ValueError: The kind, the status or the cost is invalid.
         """
         if not isinstance(data, Mapping):
-            raise TypeError(f'a call must be an object with "kind" and "name", got {type(data).__name__}')
+            raise TypeError(
+                f'a call must be an object with "kind" and "name", got {type(data).__name__}'
+            )
         for key, value in data.items():
             if not isinstance(value, _FIELD_TYPES.get(key, object)):
                 raise TypeError(f"the {key} of a call has the wrong type: {type(value).__name__}")
@@ -80,7 +98,10 @@ class TracedCall:
         call = TracedCall(**{**data, "cost": Cost.of(cost.get("tokens", 0), cost.get("usd", 0.0))})
         for key, allowed in (("kind", get_args(TraceKind)), ("status", get_args(CallStatus))):
             if getattr(call, key) not in allowed:
-                raise ValueError(f"the {key} of a call must be one of {', '.join(allowed)}, got {getattr(call, key)!r:.50}")
+                raise ValueError(
+                    f"the {key} of a call must be one of {', '.join(allowed)}, got "
+                    f"{getattr(call, key)!r:.50}"
+                )
         return call
 
 
@@ -99,7 +120,8 @@ _FIELD_TYPES: dict[str, type | tuple[type, ...]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Action(TracedCall):
-    """An effect in the result of a run. If the log of a child run has expired, an entry of the kind "child_run" stands for its effects.
+    """An effect in the result of a run. If the log of a child run has expired, an entry of the kind
+    "child_run" stands for its effects.
 
     Attributes:
         run_id: The run that requested the effect, which may be a child run.
@@ -115,7 +137,8 @@ class BlockedAction(Action):
     """A call that a guard blocked (the status is "blocked") or a human refused ("refused").
 
     Attributes:
-        rule: The name of the first rule that did not pass, or "" for an approval that the agent's framework requested.
+        rule: The name of the first rule that did not pass, or "" for an approval that the agent's
+            framework requested.
         hint: The reasons of all rules that did not pass.
         is_shadow: Whether the guard was in shadow mode, so that the call ran anyway.
     """

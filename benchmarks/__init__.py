@@ -1,7 +1,9 @@
-"""Programs that measure and prove: each prints what it found, also when it hurts. `python -m benchmarks` lists them.
+"""Programs that measure and prove: each prints what it found, also when it hurts.
+`python -m benchmarks` lists them.
 
-Of what they are made of, `evaluate` and its values are for use in other programs as well; they are imported when they are asked for,
-since some of the programs run where this project's own packages are not installed.
+Of what they are made of, `evaluate` and its values are for use in other programs as well; they are
+imported when they are asked for, since some of the programs run where this project's own packages
+are not installed.
 """
 
 from __future__ import annotations
@@ -21,4 +23,9 @@ _IN_SCENARIO = {"FaultConfig", "Outcome", "Scenario"}
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"benchmarks.faults.{'scenario' if name in _IN_SCENARIO else 'measure'}"), name)
+    return getattr(
+        importlib.import_module(
+            f"benchmarks.faults.{'scenario' if name in _IN_SCENARIO else 'measure'}"
+        ),
+        name,
+    )

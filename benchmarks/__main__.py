@@ -1,4 +1,6 @@
-"""The command line of the benchmarks: each program answers one question, and is imported only when it is chosen."""
+"""The command line of the benchmarks: each program answers one question, and is imported only when
+it is chosen.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,9 @@ examples:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the chosen program with the words after its name, `DEFAULT` where the first word is an option; its exit code."""
+    """Run the chosen program with the words after its name, `DEFAULT` where the first word is an
+    option; its exit code.
+    """
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words and words[0] in {"-h", "--help"}:
         print(_usage())
@@ -69,7 +73,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return USAGE_ERROR
     try:
         require_extra(f"python -m benchmarks {name}", *_EXTRAS.get(name, ()))
-        return int(importlib.import_module(f"benchmarks.{name.replace('-', '_')}.command").main(rest))
+        return int(
+            importlib.import_module(f"benchmarks.{name.replace('-', '_')}.command").main(rest)
+        )
     except MissingExtra as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return USAGE_ERROR
@@ -82,7 +88,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _usage() -> str:
-    return _USAGE.format(programs="\n".join(f"  {name:<13}{question}" for name, question in PROGRAMS.items()))
+    return _USAGE.format(
+        programs="\n".join(f"  {name:<13}{question}" for name, question in PROGRAMS.items())
+    )
 
 
 if __name__ == "__main__":

@@ -49,15 +49,22 @@ class Checkout(NamedTuple):
             return
         archive = _git(_ROOT, "archive", "--end-of-options", str(version))
         if not archive:
-            raise FileNotFoundError(f"--against must be the root of a checkout or a commit of this repository, got {str(version)!r}.")
+            raise FileNotFoundError(
+                "--against must be the root of a checkout or a commit of this repository, got "
+                f"{str(version)!r}."
+            )
         with tempfile.TemporaryDirectory(prefix="checkout-") as directory:
-            subprocess.run(["/usr/bin/env", "tar", "-x", "-C", directory], input=archive, check=True)  # noqa: S603 - no shell
+            subprocess.run(  # noqa: S603
+                ["/usr/bin/env", "tar", "-x", "-C", directory], input=archive, check=True
+            )
             yield cls(Path(directory), f"commit {version}")
 
 
 def _git(root: Path, *arguments: str) -> bytes:
     """Return the output of a git command, or b"" if it fails."""
-    done = subprocess.run(["/usr/bin/env", "git", "-C", str(root), *arguments], capture_output=True, check=False)  # noqa: S603 - no shell
+    done = subprocess.run(  # noqa: S603
+        ["/usr/bin/env", "git", "-C", str(root), *arguments], capture_output=True, check=False
+    )
     return b"" if done.returncode else done.stdout
 
 
@@ -81,13 +88,19 @@ class Probe:
             Path(directory, "benchmarks").symlink_to(_ROOT / "benchmarks")
             environment = {**os.environ, "PYTHONPATH": directory}
             with subprocess.Popen(  # noqa: S603 - our own arguments, no shell
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment, cwd=directory
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+                env=environment,
+                cwd=directory,
             ) as process:
                 try:
                     yield cls(process)
                 finally:
                     try:
-                        process.communicate(timeout=_STOP_TIMEOUT_S)  # the probe exits when its input ends
+                        # The probe exits when its input ends.
+                        process.communicate(timeout=_STOP_TIMEOUT_S)
                     except subprocess.TimeoutExpired:
                         process.kill()
 
@@ -104,10 +117,14 @@ class Probe:
         for line in self._process.stdout or ():
             if line.startswith(_REPLY):
                 return msgspec.json.decode(line.removeprefix(_REPLY), type=result)
-        raise RuntimeError(f"A probe exited with status {self._process.wait()}. See its output above.")
+        raise RuntimeError(
+            f"A probe exited with status {self._process.wait()}. See its output above."
+        )
 
 
-def interleaved(probes: Mapping[str, Probe], request: msgspec.Struct, result: type[T], repetitions: int) -> dict[str, list[T]]:
+def interleaved(
+    probes: Mapping[str, Probe], request: msgspec.Struct, result: type[T], repetitions: int
+) -> dict[str, list[T]]:
     """Let the probes measure one after another, and reverse their order after each repetition."""
     samples: dict[str, list[T]] = {name: [] for name in probes}
     for repetition in range(repetitions):
@@ -116,7 +133,9 @@ def interleaved(probes: Mapping[str, Probe], request: msgspec.Struct, result: ty
     return samples
 
 
-async def serve_turns(request: type[T], measure: Callable[[T], Awaitable[msgspec.Struct]], description: str = "") -> None:
+async def serve_turns(
+    request: type[T], measure: Callable[[T], Awaitable[msgspec.Struct]], description: str = ""
+) -> None:
     """Report that this process is ready, then answer each request on standard input."""
     print(_REPLY + msgspec.json.encode(description).decode(), flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):

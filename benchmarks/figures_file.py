@@ -11,7 +11,9 @@ __all__ = ["write_figures"]
 
 
 def write_figures(found: Any, file: str | None) -> None:
-    """Write what was found as JSON into `file` and say so; without one, print it on one line. Raises OSError."""
+    """Write what was found as JSON into `file` and say so; without one, print it on one line.
+    Raises OSError.
+    """
     text = msgspec.json.encode(found)
     if file:
         Path(file).write_bytes(msgspec.json.format(text, indent=2) + b"\n")

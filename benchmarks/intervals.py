@@ -25,7 +25,11 @@ class Rate(NamedTuple):
 
     def __str__(self) -> str:
         estimate, low, high = (100 * value for value in self.interval)
-        return f"{self.hits}/{self.total} = {estimate:.1f}% [{low:.0f}, {high:.0f}]" if self.total else "-"
+        return (
+            f"{self.hits}/{self.total} = {estimate:.1f}% [{low:.0f}, {high:.0f}]"
+            if self.total
+            else "-"
+        )
 
 
 def grouped(pairs: Iterable[tuple[str, T]]) -> dict[str, list[T]]:
@@ -36,8 +40,12 @@ def grouped(pairs: Iterable[tuple[str, T]]) -> dict[str, list[T]]:
     return dict(sorted(groups.items()))
 
 
-def bootstrap(statistic: Callable[[Sequence[T]], float], groups: Sequence[T], resamples: int = 1_000) -> Interval:
-    """Return a statistic of the groups with its percentile interval. Resamples on which it is NaN are left out."""
+def bootstrap(
+    statistic: Callable[[Sequence[T]], float], groups: Sequence[T], resamples: int = 1_000
+) -> Interval:
+    """Return a statistic of the groups with its percentile interval. Resamples on which it is NaN
+    are left out.
+    """
     if not groups or math.isnan(estimate := statistic(groups)):
         return Interval(math.nan, math.nan, math.nan)
     generator = random.Random(0)
@@ -48,11 +56,21 @@ def bootstrap(statistic: Callable[[Sequence[T]], float], groups: Sequence[T], re
 
 
 def rate(cases: Iterable[tuple[str, bool]]) -> Rate:
-    """Return the rate of ``(group, is_hit)`` cases. The interval covers both Wilson's and a bootstrap that resamples whole groups."""
+    """Return the rate of ``(group, is_hit)`` cases. The interval covers both Wilson's and a
+    bootstrap that resamples whole groups.
+    """
     counts = [(sum(hits), len(hits)) for hits in grouped(cases).values()]
     hits, total = sum(count for count, _ in counts), sum(size for _, size in counts)
     interval = wilson(hits, total)
     if not total:
         return Rate(0, 0, interval)
-    clustered = bootstrap(lambda sample: sum(count for count, _ in sample) / sum(size for _, size in sample), counts)
-    return Rate(hits, total, Interval(interval.estimate, min(interval.low, clustered.low), max(interval.high, clustered.high)))
+    clustered = bootstrap(
+        lambda sample: sum(count for count, _ in sample) / sum(size for _, size in sample), counts
+    )
+    return Rate(
+        hits,
+        total,
+        Interval(
+            interval.estimate, min(interval.low, clustered.low), max(interval.high, clustered.high)
+        ),
+    )

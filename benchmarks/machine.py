@@ -17,7 +17,9 @@ _SYNCS = 50
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """The machine and its state when the measurement began. `load` = runnable processes in the last minute, ours excluded."""
+    """The machine and its state when the measurement began. `load` = runnable processes in the last
+    minute, ours excluded.
+    """
 
     cores: int
     load: float
@@ -48,7 +50,10 @@ def _cpu_name() -> str:
 
 def _file_system(directory: Path) -> str:
     said = subprocess.run(  # noqa: S603 - our own arguments, no shell
-        ["/usr/bin/env", "stat", "--file-system", "--format=%T", str(directory)], capture_output=True, text=True, check=False
+        ["/usr/bin/env", "stat", "--file-system", "--format=%T", str(directory)],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     return said.stdout.strip() or "unknown"
 

@@ -1,7 +1,12 @@
-"""Start, join and use a cluster; imported only as ``agentraft_ray.cluster``, so that no class ever exists twice."""
+"""Start, join and use a cluster; imported only as ``agentraft_ray.cluster``, so that no class ever
+exists twice.
+"""
 
 if not __name__.startswith("agentraft_ray."):
-    raise ImportError("import agentraft_ray.cluster instead of cluster: under two names every class in it would exist twice")
+    raise ImportError(
+        "import agentraft_ray.cluster instead of cluster: under two names every class in it would "
+        "exist twice"
+    )
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

@@ -19,7 +19,9 @@ __all__ = ["Demand", "GroupSize", "Groups", "resize"]
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """What a group has to do now: requests that no worker has room for, and workers that have something to do."""
+    """What a group has to do now: requests that no worker has room for, and workers that have
+    something to do.
+    """
 
     waiting: int
     busy: int
@@ -27,8 +29,9 @@ class Demand:
 
 @dataclass(frozen=True, slots=True)
 class GroupSize:
-    """Workers of a group, those included that are still to come. `spare_since_s`: since when not all of them have had work at a time;
-    `busiest` = the most that had since then."""
+    """Workers of a group, those included that are still to come. `spare_since_s`: since when not
+    all of them have had work at a time; `busiest` = the most that had since then.
+    """
 
     count: int
     count_min: int
@@ -38,7 +41,9 @@ class GroupSize:
 
 
 def resize(size: GroupSize, demand: Demand, now_s: float, idle_s: float) -> GroupSize:
-    """The size after this round. One worker more for every request that waits; those go that were not needed for `idle_s`."""
+    """The size after this round. One worker more for every request that waits; those go that were
+    not needed for `idle_s`.
+    """
     if demand.waiting:
         count = min(size.max_count, size.count + demand.waiting)
         return replace(size, count=count, spare_since_s=None, busiest=0)
@@ -53,7 +58,8 @@ def resize(size: GroupSize, demand: Demand, now_s: float, idle_s: float) -> Grou
 
 _log = logging.getLogger("agentraft_ray")
 _EVERY_S = 1.0
-_WAITING = "waiting:"  # prefix of the figures in which a coordinator reports the requests that wait for a group
+# Prefix of the figures in which a coordinator reports the requests that wait for a group.
+_WAITING = "waiting:"
 
 Figures = Mapping[str, float | int | str]
 
@@ -62,7 +68,9 @@ class ActorOperations(Protocol):
     """The autoscaler's operations on actors; `cluster.deployment` implements them on Ray."""
 
     async def start_worker(self, name: str, group: str) -> None:
-        """Start a worker for the steps of a group, unless it is there; it may take its time to come."""
+        """Start a worker for the steps of a group, unless it is there; it may take its time to
+        come.
+        """
 
     async def stop_actor(self, name: str) -> None:
         """End a worker that has nothing to do."""
@@ -82,14 +90,17 @@ class _Group:
     size: GroupSize
     coming: set[str]
     here: list[str] = field(default_factory=list)  # coordinators know them
-    leaving: set[str] = field(default_factory=set)  # coordinators do not know them any more; they finish what they have
+    # Coordinators do not know them any more; they finish what they have.
+    leaving: set[str] = field(default_factory=set)
 
 
 class Groups:
-    """The groups of one deployment. `plain` = the workers for steps without resources of their own; their number is fixed.
+    """The groups of one deployment. `plain` = the workers for steps without resources of their own;
+    their number is fixed.
 
-    A group has `count_min` workers at first, and up to `max_count` while requests wait for one. A program that wraps a pipeline here waits
-    until they have started; where runs came another way (by `resume_all`), their steps wait, which `look` sees.
+    A group has `count_min` workers at first, and up to `max_count` while requests wait for one. A
+    program that wraps a pipeline here waits until they have started; where runs came another way
+    (by `resume_all`), their steps wait, which `look` sees.
     """
 
     def __init__(
@@ -119,16 +130,26 @@ class Groups:
     @property
     def workers(self) -> dict[str, list[str]]:
         """The workers that coordinators are to know, by group."""
-        return {"": self._plain} | {name: list(group.here) for name, group in self._groups.items() if group.here}
+        return {"": self._plain} | {
+            name: list(group.here) for name, group in self._groups.items() if group.here
+        }
 
-    async def make(self, steps: list[Step], has_started: Callable[[Step, list[str]], Awaitable[None]]) -> None:
-        """Start the groups that these steps need and that are not there; `has_started` returns when the first workers of one have.
+    async def make(
+        self, steps: list[Step], has_started: Callable[[Step, list[str]], Awaitable[None]]
+    ) -> None:
+        """Start the groups that these steps need and that are not there; `has_started` returns when
+        the first workers of one have.
 
         Raises what `has_started` raises; the group is not made then.
         """
         wanted: dict[str, Step] = {}
         for step in steps:
-            wanted.setdefault(names.group_of(step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate), step)
+            wanted.setdefault(
+                names.group_of(
+                    step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate
+                ),
+                step,
+            )
         if wanted.keys() <= self.workers.keys():  # without waiting for those that start others
             return
         async with self._turn:
@@ -139,7 +160,9 @@ class Groups:
             finally:
                 await self._tell()
 
-    async def _make(self, name: str, step: Step, has_started: Callable[[Step, list[str]], Awaitable[None]]) -> None:
+    async def _make(
+        self, name: str, step: Step, has_started: Callable[[Step, list[str]], Awaitable[None]]
+    ) -> None:
         group = self._groups.get(name) or await self._begin(name)
         try:
             await has_started(step, self._first(name))
@@ -152,7 +175,9 @@ class Groups:
 
     async def _begin(self, name: str) -> _Group:
         workers = self._first(name)
-        group = self._groups[name] = _Group(GroupSize(len(workers), self._count_min, self._max_count), set(workers))
+        group = self._groups[name] = _Group(
+            GroupSize(len(workers), self._count_min, self._max_count), set(workers)
+        )
         for worker in workers:
             await self._operations.start_worker(worker, name)
         return group
@@ -171,7 +196,11 @@ class Groups:
         async with self._turn:
             waiting = await self._waiting()
             for name in waiting.keys() - self._groups.keys():
-                _log.info("steps wait for workers %r and there are none; starting %d", name, self._count_min)
+                _log.info(
+                    "steps wait for workers %r and there are none; starting %d",
+                    name,
+                    self._count_min,
+                )
                 await self._begin(name)
             for name, group in self._groups.items():
                 await self._add_started(group)
@@ -181,7 +210,9 @@ class Groups:
             await self._tell()
 
     async def _waiting(self) -> Counter[str]:
-        """How many requests wait for a worker of each group; without the groups for which none does."""
+        """How many requests wait for a worker of each group; without the groups for which none
+        does.
+        """
         waiting: Counter[str] = Counter()
         for name in self._coordinators:
             for figure, count in (await self._operations.figures(name) or {}).items():
@@ -212,7 +243,12 @@ class Groups:
 
     async def _resize(self, name: str, group: _Group, waiting: int) -> None:
         busy = sum([_has_work(await self._operations.figures(worker)) for worker in group.here])
-        size = resize(group.size, Demand(max(0, waiting - len(group.coming)), busy), self._clock(), self._idle_s)
+        size = resize(
+            group.size,
+            Demand(max(0, waiting - len(group.coming)), busy),
+            self._clock(),
+            self._idle_s,
+        )
         more = size.count - group.size.count
         group.size = size
         if more > 0:
@@ -229,7 +265,11 @@ class Groups:
         number = 0
         while more > len(back):
             worker = self._name(name, number)
-            if worker not in group.here and worker not in group.coming and worker not in group.leaving:
+            if (
+                worker not in group.here
+                and worker not in group.coming
+                and worker not in group.leaving
+            ):
                 group.coming.add(worker)
                 await self._operations.start_worker(worker, name)
                 more -= 1
@@ -251,4 +291,7 @@ class Groups:
 
 
 def _has_work(figures: Figures | None) -> bool:
-    return figures is not None and float(figures.get("running", 0)) + float(figures.get("queued", 0)) > 0
+    return (
+        figures is not None
+        and float(figures.get("running", 0)) + float(figures.get("queued", 0)) > 0
+    )

@@ -1,4 +1,6 @@
-"""Checks of what a run needs on this machine. Each check says what it found and, if that is not well, what to do."""
+"""Checks of what a run needs on this machine. Each check says what it found and, if that is not
+well, what to do.
+"""
 
 from __future__ import annotations
 
@@ -78,13 +80,20 @@ def _disk(settings: ClusterSettings) -> Iterator[Check]:
         fix = "give this user the directory, or name another one: --directory, AGENTRAFT_HOME"
         yield Check(what="data", state="missing", found=f"{directory} cannot be written", fix=fix)
     elif free < _DISK_BYTES_MIN:
-        yield Check(what="data", state="warning", found=text, fix="make room: `agentraft prune` removes logs of finished runs")
+        yield Check(
+            what="data",
+            state="warning",
+            found=text,
+            fix="make room: `agentraft prune` removes logs of finished runs",
+        )
     else:
         yield Check(what="data", state="ok", found=text)
     try:
         binary = find_server(directory)
     except InvalidConfig as error:
-        yield Check(what="server", state="missing", found="no Redis or Valkey program", fix=str(error))
+        yield Check(
+            what="server", state="missing", found="no Redis or Valkey program", fix=str(error)
+        )
     else:
         yield Check(what="server", state="ok", found=str(binary))
 
@@ -96,12 +105,26 @@ async def _store(settings: ClusterSettings) -> list[Check]:
         await store.open()
         opened_ms = (time.perf_counter() - started) * 1e3
         found = [
-            Check(what="store", state="ok", found=f"{redact(store.url)} answers ({opened_ms:.0f} ms), durability {store.durability!r}")
+            Check(
+                what="store",
+                state="ok",
+                found=(
+                    f"{redact(store.url)} answers ({opened_ms:.0f} ms), durability "
+                    f"{store.durability!r}"
+                ),
+            )
         ]
         found += [*_server(store), await _speed(store), *await _runs(store)]
         return found
     except DurabilityUnverified as error:
-        return [Check(what="store", state="missing", found=f"{redact(store.url)} does not keep its promise", fix=str(error))]
+        return [
+            Check(
+                what="store",
+                state="missing",
+                found=f"{redact(store.url)} does not keep its promise",
+                fix=str(error),
+            )
+        ]
     except AgentRaftError as error:
         fix = "start it, or name another one: --store, AGENTRAFT_STORE, REDIS_URL"
         if isinstance(error, InvalidConfig):
@@ -119,7 +142,11 @@ def _server(store: RedisCheckpointStore) -> Iterator[Check]:
         version = info.get("valkey_version") or info.get("redis_version") or "unknown"
         name = "Valkey" if "valkey_version" in info else "Redis"
         role = info.get("role", "unknown")
-        yield Check(what="server", state="ok", found=f"{name} {version}, role {role}, {info.get('connected_clients', '?')} clients")
+        yield Check(
+            what="server",
+            state="ok",
+            found=f"{name} {version}, role {role}, {info.get('connected_clients', '?')} clients",
+        )
         yield from _memory(info)
         yield from _appendonly(_asked(lambda: client.config_get("append*")) or {})
         clock = _asked(client.time)
@@ -130,13 +157,27 @@ def _server(store: RedisCheckpointStore) -> Iterator[Check]:
 
 
 def _memory(info: dict[str, Any]) -> Iterator[Check]:
-    policy, limit, used = info.get("maxmemory_policy"), info.get("maxmemory", 0), info.get("used_memory", 0)
+    policy, limit, used = (
+        info.get("maxmemory_policy"),
+        info.get("maxmemory", 0),
+        info.get("used_memory", 0),
+    )
     if policy not in {None, "noeviction"}:
         fix = "CONFIG SET maxmemory-policy noeviction, or use a separate server for AgentRaft"
-        yield Check(what="eviction", state="missing", found=f"maxmemory-policy {policy}: it may delete logs", fix=fix)
+        yield Check(
+            what="eviction",
+            state="missing",
+            found=f"maxmemory-policy {policy}: it may delete logs",
+            fix=fix,
+        )
     elif limit and used > 0.8 * limit:
         fix = "raise maxmemory, or `agentraft prune`"
-        yield Check(what="memory", state="warning", found=f"{used / 1e6:,.0f} of {limit / 1e6:,.0f} MB used", fix=fix)
+        yield Check(
+            what="memory",
+            state="warning",
+            found=f"{used / 1e6:,.0f} of {limit / 1e6:,.0f} MB used",
+            fix=fix,
+        )
     elif policy is not None:
         yield Check(what="eviction", state="ok", found=f"{policy}, {used / 1e6:,.0f} MB used")
 
@@ -149,15 +190,30 @@ def _appendonly(settings: dict[str, str]) -> Iterator[Check]:
         yield Check(what="durability", state="ok", found="appendonly yes, appendfsync always")
     else:
         loses = "everything since its last snapshot" if aof != "yes" else "the last second"
-        fix = "set appendonly yes and appendfsync always; docs/guarantees.md says what each level can lose"
-        yield Check(what="durability", state="warning", found=f"appendonly {aof}, appendfsync {fsync}: a crash loses {loses}", fix=fix)
+        fix = (
+            "set appendonly yes and appendfsync always; docs/guarantees.md says what each level "
+            "can lose"
+        )
+        yield Check(
+            what="durability",
+            state="warning",
+            found=f"appendonly {aof}, appendfsync {fsync}: a crash loses {loses}",
+            fix=fix,
+        )
 
 
 def _clock(offset_s: float) -> Check:
     if abs(offset_s) <= _CLOCK_S_MAX:
-        return Check(what="clock", state="ok", found=f"within {abs(offset_s) * 1e3:.0f} ms of the store's")
-    fix = "run a time service (chrony, systemd-timesyncd) on both machines; leases go by the store's clock, budgets by this one"
-    return Check(what="clock", state="warning", found=f"{offset_s:+.1f} s from the store's", fix=fix)
+        return Check(
+            what="clock", state="ok", found=f"within {abs(offset_s) * 1e3:.0f} ms of the store's"
+        )
+    fix = (
+        "run a time service (chrony, systemd-timesyncd) on both machines; leases go by the "
+        "store's clock, budgets by this one"
+    )
+    return Check(
+        what="clock", state="warning", found=f"{offset_s:+.1f} s from the store's", fix=fix
+    )
 
 
 async def _speed(store: RedisCheckpointStore) -> Check:
@@ -171,21 +227,36 @@ async def _speed(store: RedisCheckpointStore) -> Check:
     if middle <= _FSYNC_MS_SLOW:
         return Check(what="writes", state="ok", found=f"a durable write takes {middle:.1f} ms")
     fix = "every step waits for one; move the store's files to a faster disk"
-    return Check(what="writes", state="warning", found=f"a durable write takes {middle:.0f} ms", fix=fix)
+    return Check(
+        what="writes", state="warning", found=f"a durable write takes {middle:.0f} ms", fix=fix
+    )
 
 
 async def _runs(store: RedisCheckpointStore) -> list[Check]:
     places = await store.list_runs("unfinished", _LOOKED_AT_MAX)
-    metas = [meta for meta in await store.metas([place.run_id for place in places]) if isinstance(meta, RunMeta)]
+    metas = [
+        meta
+        for meta in await store.metas([place.run_id for place in places])
+        if isinstance(meta, RunMeta)
+    ]
     parked = sum(meta.status == "parked" for meta in metas)
     working = [meta for meta in metas if meta.status == "open"]
-    owners = {owner: await store.lease_alive(owner) for owner in {meta.token.owner for meta in working}}
+    owners = {
+        owner: await store.lease_alive(owner) for owner in {meta.token.owner for meta in working}
+    }
     alone = sum(not owners[meta.token.owner] for meta in working)
     text = f"{len(working)} running, {parked} waiting"
     if not alone:
         return [Check(what="runs", state="ok", found=text)]
     fix = "`agentraft resume RUN` or `agentraft serve` resumes them"
-    return [Check(what="runs", state="warning", found=f"{text}; {alone} of the running ones have no owner", fix=fix)]
+    return [
+        Check(
+            what="runs",
+            state="warning",
+            found=f"{text}; {alone} of the running ones have no owner",
+            fix=fix,
+        )
+    ]
 
 
 def _credentials() -> Iterator[Check]:
@@ -193,23 +264,47 @@ def _credentials() -> Iterator[Check]:
     for name in found:
         provider = PROVIDERS[name]
         if provider.is_installed():
-            yield Check(what="model", state="ok", found=f"credentials of {name} and its package {provider.package}")
+            yield Check(
+                what="model",
+                state="ok",
+                found=f"credentials of {name} and its package {provider.package}",
+            )
         else:
             yield Check(
-                what="model", state="warning", found=f"credentials of {name}, no package {provider.package}", fix=provider.install_hint()
+                what="model",
+                state="warning",
+                found=f"credentials of {name}, no package {provider.package}",
+                fix=provider.install_hint(),
             )
     if not found:
-        fix = "set OPENAI_API_KEY, ANTHROPIC_API_KEY, GOOGLE_API_KEY or AWS credentials if a model is to judge as well"
-        yield Check(what="model", state="warning", found="no credentials of a model provider: rules judge alone", fix=fix)
+        fix = (
+            "set OPENAI_API_KEY, ANTHROPIC_API_KEY, GOOGLE_API_KEY or AWS credentials if a model "
+            "is to judge as well"
+        )
+        yield Check(
+            what="model",
+            state="warning",
+            found="no credentials of a model provider: rules judge alone",
+            fix=fix,
+        )
 
 
 def _gpus() -> Check:
     if shutil.which(_SMI[0]) is None:
-        return Check(what="gpu", state="ok", found="none; only a vLLM verifier and steps with num_gpus need one")
+        return Check(
+            what="gpu",
+            state="ok",
+            found="none; only a vLLM verifier and steps with num_gpus need one",
+        )
     try:
         listed = subprocess.run(_SMI, capture_output=True, text=True, timeout=10, check=True).stdout  # noqa: S603 - a fixed command
     except (OSError, subprocess.SubprocessError) as error:
-        return Check(what="gpu", state="warning", found=f"nvidia-smi fails: {error}", fix="check the driver: nvidia-smi")
+        return Check(
+            what="gpu",
+            state="warning",
+            found=f"nvidia-smi fails: {error}",
+            fix="check the driver: nvidia-smi",
+        )
     names = [line.strip() for line in listed.splitlines() if line.strip()]
     return Check(what="gpu", state="ok", found=f"{len(names)}: {'; '.join(dict.fromkeys(names))}")
 
@@ -218,19 +313,40 @@ def _ray() -> Check:
     address = os.environ.get("RAY_ADDRESS", "")
     if fix := describe_missing("A cluster", "cluster"):
         if address:  # commands then use a cluster by default
-            return Check(what="ray", state="missing", found=f"not installed, but RAY_ADDRESS={address}", fix=fix)
-        return Check(what="ray", state="ok", found=f"not installed; only a cluster needs it: {install_command('cluster')}")
+            return Check(
+                what="ray",
+                state="missing",
+                found=f"not installed, but RAY_ADDRESS={address}",
+                fix=fix,
+            )
+        return Check(
+            what="ray",
+            state="ok",
+            found=f"not installed; only a cluster needs it: {install_command('cluster')}",
+        )
     if address.startswith("ray://"):
         fix = "submit the program as a job: ray job submit --working-dir . -- agentraft run ..."
-        return Check(what="ray", state="warning", found=f"RAY_ADDRESS={address} is a Ray Client address, which is refused", fix=fix)
+        return Check(
+            what="ray",
+            state="warning",
+            found=f"RAY_ADDRESS={address} is a Ray Client address, which is refused",
+            fix=fix,
+        )
     cpus = os.cpu_count()
-    return Check(what="ray", state="ok", found=f"{_version('ray')}, " + (f"RAY_ADDRESS={address}" if address else f"{cpus} CPUs here"))
+    return Check(
+        what="ray",
+        state="ok",
+        found=f"{_version('ray')}, "
+        + (f"RAY_ADDRESS={address}" if address else f"{cpus} CPUs here"),
+    )
 
 
 def _extras() -> Check:
     absent = [extra for extra in EXTRAS if missing_modules(extra)]
     installed = [extra for extra in EXTRAS if extra not in absent]
-    text = f"installed: {', '.join(installed) or 'none'}; not installed: {', '.join(absent) or 'none'}"
+    text = (
+        f"installed: {', '.join(installed) or 'none'}; not installed: {', '.join(absent) or 'none'}"
+    )
     fix = describe_missing("The monitor", "serve")
     return Check(what="extras", state="warning" if fix else "ok", found=text, fix=fix)
 

@@ -1,8 +1,10 @@
-"""A program's client of a deployment: it submits tasks in batches, gets notifications, and submits again when a coordinator dies.
+"""A program's client of a deployment: it submits tasks in batches, gets notifications, and submits
+again when a coordinator dies.
 
-Everything here runs on one event loop. Submissions are idempotent, so that after a loss all that is unfinished is simply submitted
-again: what has finished meanwhile is answered from its log. Coordinators push notifications over a channel; when that channel
-breaks, notifications may have been lost, and the same recovery applies.
+Everything here runs on one event loop. Submissions are idempotent, so that after a loss all that is
+unfinished is simply submitted again: what has finished meanwhile is answered from its log.
+Coordinators push notifications over a channel; when that channel breaks, notifications may have
+been lost, and the same recovery applies.
 """
 
 from __future__ import annotations
@@ -69,17 +71,22 @@ _ACKNOWLEDGEMENT = b""
 _NOTIFICATIONS = list[Notification]
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)
 _LOST_S_MAX = 120.0  # a coordinator that is gone for longer than this is not coming back
-CLOSED = "the cluster was closed in this program; continue with resume_all, or the same tasks, on another one over the same store"
+CLOSED = (
+    "the cluster was closed in this program; continue with resume_all, or the same tasks, on "
+    "another one over the same store"
+)
 
 
 @dataclass(eq=False)
 class Subscription:
-    """A run that this program follows. `ended` becomes its outcome; `waiting` is called whenever it is parked.
+    """A run that this program follows. `ended` becomes its outcome; `waiting` is called whenever it
+    is parked.
 
-    `definition` = what its pipeline was loaded from, for a coordinator that does not know it. `on_event` and `on_attached` get the
-    notifications about its events. `is_submitted` = its notifications come on the current channel. `is_unknown` = the
-    coordinator has asked for the definition, also where the run exists. `is_attached` = the coordinator sends this program the events of
-    the run: it will repeat any earlier notification of its end.
+    `definition` = what its pipeline was loaded from, for a coordinator that does not know it.
+    `on_event` and `on_attached` get the notifications about its events. `is_submitted` = its
+    notifications come on the current channel. `is_unknown` = the coordinator has asked for the
+    definition, also where the run exists. `is_attached` = the coordinator sends this program the
+    events of the run: it will repeat any earlier notification of its end.
     """
 
     submission: RunSubmission
@@ -88,20 +95,29 @@ class Subscription:
     on_waiting: Callable[[Outcome], None] | None = None
     on_event: Callable[[EventNotification], None] | None = None
     on_attached: Callable[[SubscriptionStarted], None] | None = None
-    accepted: asyncio.Future[SubmissionAccepted] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    accepted: asyncio.Future[SubmissionAccepted] = field(
+        default_factory=lambda: asyncio.get_running_loop().create_future()
+    )
     is_submitted: bool = False
     is_unknown: bool = False
     is_attached: bool = False
 
     def hears(self, notification: Notification) -> bool:
-        """Whether a notification is for this one: subscribers to events get no event, end or pause before they are attached."""
-        return self.is_attached or not self.submission.listening or not isinstance(notification, Outcome | EventNotification)
+        """Whether a notification is for this one: subscribers to events get no event, end or pause
+        before they are attached.
+        """
+        return (
+            self.is_attached
+            or not self.submission.listening
+            or not isinstance(notification, Outcome | EventNotification)
+        )
 
 
 class CoordinatorClient:
     """One coordinator, as seen from a program.
 
-    `pauses_s` = between calls to a lost coordinator, the last one repeats; after `max_lost_s` it is given up.
+    `pauses_s` = between calls to a lost coordinator, the last one repeats; after `max_lost_s` it is
+    given up.
     """
 
     def __init__(
@@ -123,10 +139,12 @@ class CoordinatorClient:
         self._flusher: asyncio.Task[None] | None = None
         self._is_closed = False
 
-    # --- what a cluster does ---------------------------------------------------------------------------------------------------
+    # --- what a cluster does ---
 
     def follow(self, subscription: Subscription) -> None:
-        """Submit a task and follow its run, or follow one that exists. Fails at once if the client is closed."""
+        """Submit a task and follow its run, or follow one that exists. Fails at once if the client
+        is closed.
+        """
         if self._is_closed:
             self._fail(subscription, StoreUnavailable(CLOSED))
             return
@@ -146,8 +164,9 @@ class CoordinatorClient:
             self._subscriptions.pop(run_id, None)
 
     async def call(self, method: str, *args: Any) -> Any:
-        """Call the coordinator; one that is being restarted is waited for. Only for calls that may be made twice. Raises
-        StoreUnavailable."""
+        """Call the coordinator; one that is being restarted is waited for. Only for calls that may
+        be made twice. Raises StoreUnavailable.
+        """
         return await self._with_retries(lambda: self._peer.call(method, *args))
 
     async def register(self, identity: bytes, definition: bytes) -> Loaded:
@@ -156,13 +175,18 @@ class CoordinatorClient:
         if loaded.error:
             return loaded
         if loaded.identity != identity:
-            why = "the cluster imports another pipeline under that name than this program has; its files differ"
+            why = (
+                "the cluster imports another pipeline under that name than this program has; its "
+                "files differ"
+            )
             return Loaded(loaded.identity, "FingerprintMismatch", why)
         self._registered.add(identity)
         return loaded
 
     async def close(self) -> None:
-        """Stop listening; the runs continue. The futures of all that is still followed fail with StoreUnavailable."""
+        """Stop listening; the runs continue. The futures of all that is still followed fail with
+        StoreUnavailable.
+        """
         self._is_closed = True
         if self._channel is not None:
             self._channel.close()
@@ -172,7 +196,7 @@ class CoordinatorClient:
         for subscription in self._everyone():
             self._fail(subscription, StoreUnavailable(CLOSED))
 
-    # --- going out -------------------------------------------------------------------------------------------------------------
+    # --- going out ---
 
     def _send(self, *subscriptions: Subscription) -> None:
         self._queue += subscriptions
@@ -183,9 +207,13 @@ class CoordinatorClient:
         while self._queue:
             batch, self._queue = self._queue[:_BATCH_MAX], self._queue[_BATCH_MAX:]
             try:
-                await self._submit([one for one in await self._with_definitions(batch) if self._is_followed(one)])
+                await self._submit(
+                    [one for one in await self._with_definitions(batch) if self._is_followed(one)]
+                )
             except AgentRaftError as error:
-                if self._channel is None:  # the coordinator is unreachable, so the other batches would only wait as long again
+                # The coordinator is unreachable, so the other batches would only wait as long
+                # again.
+                if self._channel is None:
                     batch, self._queue = self._everyone(), []
                 for one in batch:
                     self._fail(one, error)
@@ -197,8 +225,14 @@ class CoordinatorClient:
         return [one for others in self._subscriptions.values() for one in others]
 
     async def _with_definitions(self, batch: Sequence[Subscription]) -> Sequence[Subscription]:
-        """A batch, once the coordinator knows its pipelines. Tasks of a refused pipeline fail; runs that exist may do without it."""
-        wanted = {one.submission.definition: one.definition for one in batch if one.submission.task is not None or one.is_unknown}
+        """A batch, once the coordinator knows its pipelines. Tasks of a refused pipeline fail; runs
+        that exist may do without it.
+        """
+        wanted = {
+            one.submission.definition: one.definition
+            for one in batch
+            if one.submission.task is not None or one.is_unknown
+        }
         for identity in wanted.keys() - self._registered:
             loaded = await self.register(identity, wanted[identity])
             if loaded.error:
@@ -207,7 +241,10 @@ class CoordinatorClient:
                     if one.submission.task is not None:
                         self._fail(one, error)
                     else:
-                        one.submission, one.is_unknown = msgspec.structs.replace(one.submission, definition=b""), False
+                        one.submission, one.is_unknown = (
+                            msgspec.structs.replace(one.submission, definition=b""),
+                            False,
+                        )
         return batch
 
     async def _submit(self, batch: Sequence[Subscription]) -> None:
@@ -217,7 +254,8 @@ class CoordinatorClient:
         channel, answers = await self._with_retries(lambda: self._call_submit(data))
         again: list[Subscription] = []
         for one, accepted in zip(batch, answers, strict=True):
-            if accepted.error == UNKNOWN_DEFINITION:  # never registered, or before the coordinator restarted
+            # Never registered, or before the coordinator restarted.
+            if accepted.error == UNKNOWN_DEFINITION:
                 self._registered.discard(one.submission.definition)
                 one.is_unknown = True
                 again.append(one)
@@ -240,17 +278,21 @@ class CoordinatorClient:
         channel = self._channel
         if channel is None:
             channel = self._channel = await self._peer.open_channel(self, self._client)
-            channel.send(_ACKNOWLEDGEMENT)  # of the notifications that arrived while it was being opened
-        return channel, decode(await self._peer.call("submit", self._client, data), list[SubmissionAccepted])
+            # Of the notifications that arrived while it was being opened.
+            channel.send(_ACKNOWLEDGEMENT)
+        return channel, decode(
+            await self._peer.call("submit", self._client, data), list[SubmissionAccepted]
+        )
 
     def _fail(self, subscription: Subscription, error: AgentRaftError) -> None:
         self.forget(subscription)
         for future in (subscription.accepted, subscription.ended):
             if not future.done():
-                future.set_exception(type(error)(str(error), **error.fields))  # each caller raises its own
+                # Each caller raises its own.
+                future.set_exception(type(error)(str(error), **error.fields))
                 future.exception()  # raised where one of them is awaited
 
-    # --- coming in -------------------------------------------------------------------------------------------------------------
+    # --- coming in ---
 
     @property
     def is_waiting(self) -> bool:
@@ -276,7 +318,11 @@ class CoordinatorClient:
             self._send(*again)
 
     def _take(self, notification: Notification) -> None:
-        for subscription in [one for one in self._subscriptions.get(notification.run_id, ()) if one.hears(notification)]:
+        for subscription in [
+            one
+            for one in self._subscriptions.get(notification.run_id, ())
+            if one.hears(notification)
+        ]:
             match notification:
                 case EventNotification():
                     if subscription.on_event is not None:
@@ -300,14 +346,23 @@ class CoordinatorClient:
                             future.set_result(value)  # type: ignore[arg-type]
 
     def _failed(self, subscription: Subscription, notification: Failed) -> None:
-        """A coordinator cannot continue a run. A task whose run the store has lost, as after a failover, is submitted again."""
+        """A coordinator cannot continue a run. A task whose run the store has lost, as after a
+        failover, is submitted again.
+        """
         if notification.error == "RunNotFound" and subscription.submission.task is not None:
             run_id = notification.run_id
-            _log.warning("run %s: the store has lost it; it is submitted again", run_id, extra={"run_id": run_id})
+            _log.warning(
+                "run %s: the store has lost it; it is submitted again",
+                run_id,
+                extra={"run_id": run_id},
+            )
             subscription.is_submitted = False
             self._send(subscription)
         else:
-            self._fail(subscription, error_of(notification.error, notification.message, dict(notification.fields)))
+            self._fail(
+                subscription,
+                error_of(notification.error, notification.message, dict(notification.fields)),
+            )
 
     async def _with_retries(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         pauses: Iterator[float] = iter(self._pauses_s)
@@ -320,7 +375,10 @@ class CoordinatorClient:
                 lost_since = lost_since or loop.time()
                 lost_s = loop.time() - lost_since
                 if lost_s > self._max_lost_s:
-                    message = f"{self._peer.name} has been gone for {lost_s:.0f} s ({error}); runs can be resumed on another cluster"
+                    message = (
+                        f"{self._peer.name} has been gone for {lost_s:.0f} s ({error}); runs can "
+                        "be resumed on another cluster"
+                    )
                     raise StoreUnavailable(message) from None
                 await asyncio.sleep(next(pauses, self._pauses_s[-1]))
 
@@ -330,7 +388,9 @@ def error_of(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
     from agentraft_ray import errors  # noqa: PLC0415 - by name
 
     found = getattr(errors, name, None)
-    kind = found if isinstance(found, type) and issubclass(found, AgentRaftError) else AgentRaftError
+    kind = (
+        found if isinstance(found, type) and issubclass(found, AgentRaftError) else AgentRaftError
+    )
     return kind(message, **fields)
 
 
@@ -338,7 +398,9 @@ _READ_RECORDS_MAX = 5_000
 
 
 class Subscriber:
-    """Follows one run on the cluster's loop. `until_waiting`: a parked run counts as ended here, or is reported to `on_waiting`."""
+    """Follows one run on the cluster's loop. `until_waiting`: a parked run counts as ended here, or
+    is reported to `on_waiting`.
+    """
 
     def __init__(
         self,
@@ -361,7 +423,11 @@ class Subscriber:
         self.subscription = Subscription(submission, loop.create_future(), compiled.definition)
         if until_waiting:
             self.subscription.on_waiting = partial(_note_wait, self._parked, on_waiting)
-        self._events = None if hook is None else EventSequencer(RunLogs(store, cipher), self.run_id, compiled.plan, hook)
+        self._events = (
+            None
+            if hook is None
+            else EventSequencer(RunLogs(store, cipher), self.run_id, compiled.plan, hook)
+        )
         if (events := self._events) is not None:
             self.subscription.on_event = lambda notification: events.event(notification.announce)
             self.subscription.on_attached = lambda notification: events.attached(notification.index)
@@ -376,9 +442,13 @@ class Subscriber:
             raise
 
     async def result(self, client: CoordinatorClient) -> RunResult:
-        """The result, when the run has ended or (with `until_waiting`) waits. Raises RunIdConflict, StoreUnavailable ..."""
+        """The result, when the run has ended or (with `until_waiting`) waits. Raises RunIdConflict,
+        StoreUnavailable ...
+        """
         try:
-            await asyncio.wait([self.subscription.ended, self._parked], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(
+                [self.subscription.ended, self._parked], return_when=asyncio.FIRST_COMPLETED
+            )
             outcome = self._outcome()
             client.forget(self.subscription)
             if self._events is not None:
@@ -390,14 +460,19 @@ class Subscriber:
         result = self._result_from(outcome)
         if outcome.may_have_actions:
             state = await RunLogs(self._store, self._cipher).fold(self.run_id)
-            add_actions(result, await CallReader(self._store, self._cipher, self.run_id).actions(state))
+            add_actions(
+                result, await CallReader(self._store, self._cipher, self.run_id).actions(state)
+            )
         return result
 
     def _result_from(self, outcome: Outcome) -> RunResult:
         """The public result of an outcome; its steps are read from the log on first access."""
         elapsed_ms = (time.perf_counter() - self._started) * 1000.0
         # The pipeline may have changed since.
-        declared = next((one for one in reversed(self._compiled.output_types) if one.step == outcome.last_step), None)
+        declared = next(
+            (one for one in reversed(self._compiled.output_types) if one.step == outcome.last_step),
+            None,
+        )
         return result_of(outcome, PastType(declared), StepsOnDemand(self._steps), elapsed_ms)
 
     def _outcome(self) -> Outcome:
@@ -414,25 +489,37 @@ class Subscriber:
         while True:
             batch = self._store.read_many_blocking(self.run_id, state.index, _READ_RECORDS_MAX)
             for stored in batch:
-                record = decode_record(self._cipher.decrypt(self.run_id, state.index, stored, state.head))
+                record = decode_record(
+                    self._cipher.decrypt(self.run_id, state.index, stored, state.head)
+                )
                 state.apply(record, stored)
                 commits.note(record)
             if len(batch) < _READ_RECORDS_MAX:
                 break
-        outputs = RunOutputs(state, types_in_log(state, self._compiled.output_types), self._store, self._cipher)
+        outputs = RunOutputs(
+            state, types_in_log(state, self._compiled.output_types), self._store, self._cipher
+        )
         return steps_of(state, outputs, commits)
 
 
-def _note_wait(parked: asyncio.Future[Outcome], on_waiting: OnWaiting | None, outcome: Outcome) -> None:
+def _note_wait(
+    parked: asyncio.Future[Outcome], on_waiting: OnWaiting | None, outcome: Outcome
+) -> None:
     if on_waiting is not None:
-        stop = partial(_note_wait, parked, None, outcome) if needs_people(outcome.waits, outcome.resume_at) else None
+        stop = (
+            partial(_note_wait, parked, None, outcome)
+            if needs_people(outcome.waits, outcome.resume_at)
+            else None
+        )
         on_waiting(RunWait(tuple(outcome.waits), outcome.resume_at, stop))
     elif not parked.done():
         parked.set_result(outcome)
 
 
 class ClusterClient:
-    """A deployment as the coordinators, runs and results of this program use it. All but `background` belongs to its event loop."""
+    """A deployment as the coordinators, runs and results of this program use it. All but
+    `background` belongs to its event loop.
+    """
 
     def __init__(self, spec: CoordinatorSettings) -> None:
         self.name = spec.deployment
@@ -441,10 +528,13 @@ class ClusterClient:
         self.is_closed = False  # nor being closed
         self._spec = spec
         self._client = secrets.token_hex(8)
-        self._cipher: Cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
+        self._cipher: Cipher = (
+            EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
+        )
         self._store = self._new_store()
         self._coordinator_clients = [
-            CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index))) for index in range(self.coordinators)
+            CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index)))
+            for index in range(self.coordinators)
         ]
 
     async def begin(
@@ -458,25 +548,41 @@ class ClusterClient:
         budget: Budget | None = None,
         on_waiting: OnWaiting | None = None,
     ) -> Subscriber:
-        """Submit a task (None: follow an existing run); returns when it is stored. Raises RunIdConflict, StoreError ..."""
+        """Submit a task (None: follow an existing run); returns when it is stored. Raises
+        RunIdConflict, StoreError ...
+        """
         reject_in_evaluation("submit a run to a cluster, where its effects would be real")
         check_run_id(run_id)
         record = None if task is None else task_record(task, compiled.limits)
         limits = None if budget is None else budget_spec(budget)
         passive = task is None and not until_waiting
-        submission = RunSubmission(run_id, compiled.identity, record, hook is not None, current_trace(), limits, passive)
-        subscriber = Subscriber(compiled, self._store, self._cipher, submission, hook, until_waiting=until_waiting, on_waiting=on_waiting)
+        submission = RunSubmission(
+            run_id, compiled.identity, record, hook is not None, current_trace(), limits, passive
+        )
+        subscriber = Subscriber(
+            compiled,
+            self._store,
+            self._cipher,
+            submission,
+            hook,
+            until_waiting=until_waiting,
+            on_waiting=on_waiting,
+        )
         await subscriber.accepted(self._client_for(run_id))
         return subscriber
 
     async def accept(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:
-        """Submit a task and follow nothing; whether its run is a new one. Returns when it is stored."""
+        """Submit a task and follow nothing; whether its run is a new one. Returns when it is
+        stored.
+        """
         subscriber = await self.begin(compiled, run_id, task, None)
         self._client_for(run_id).forget(subscriber.subscription)
         return subscriber.subscription.accepted.result().created
 
     async def adopt(self, fingerprints: list[bytes]) -> int:
-        """Resume the runs of these pipelines that have no owner, and return their number. May be called on any event loop."""
+        """Resume the runs of these pipelines that have no owner, and return their number. May be
+        called on any event loop.
+        """
         return sum(await self.background.wait(self._call_all("resume_all", fingerprints)))
 
     async def wake(self, run_id: str) -> None:

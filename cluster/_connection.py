@@ -1,4 +1,6 @@
-"""The `ManagerConnection` of a coordinator whose runs execute on a cluster. No step ever runs in the calling process."""
+"""The `ManagerConnection` of a coordinator whose runs execute on a cluster. No step ever runs in
+the calling process.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +31,11 @@ T = TypeVar("T")
 
 
 class _Relay:
-    """A hook that is called on the cluster's event loop and passes each event to a hook on the caller's loop.
+    """A hook that is called on the cluster's event loop and passes each event to a hook on the
+    caller's loop.
 
-    If that loop ends before the run, the events are kept for the next caller that waits for the result.
+    If that loop ends before the run, the events are kept for the next caller that waits for the
+    result.
     """
 
     def __init__(self, hook: EventHook) -> None:
@@ -68,7 +72,13 @@ class _Relay:
 class ClusterConnection:
     """See `ManagerConnection`. All calls are executed on the cluster's event loop."""
 
-    def __init__(self, cluster: ClusterClient, compiled: CompiledPipeline, client: Client, join: Callable[[], Coordinator]) -> None:
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        compiled: CompiledPipeline,
+        client: Client,
+        join: Callable[[], Coordinator],
+    ) -> None:
         self._client = client
         self._join = join  # can be pickled, and returns the same coordinator in another process
         self.cluster = cluster
@@ -77,16 +87,32 @@ class ClusterConnection:
         self._followed: Counter[str] = Counter()
 
     async def run(
-        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting | None = None
+        self,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None = None,
     ) -> RunResult:
-        """See `ManagerConnection.run`. If the cluster is closed meanwhile, the result of a task is waiting."""
+        """See `ManagerConnection.run`. If the cluster is closed meanwhile, the result of a task is
+        waiting.
+        """
         relay = None if hook is None else _Relay(hook)
-        report = None if on_waiting is None else partial(self._report_wait, asyncio.get_running_loop(), on_waiting)
+        report = (
+            None
+            if on_waiting is None
+            else partial(self._report_wait, asyncio.get_running_loop(), on_waiting)
+        )
         with waits_for_run():
             return await _flushed(self.call(self._run(run_id, task, budget, relay, report)), relay)
 
     async def _run(
-        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting | None
+        self,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None,
     ) -> RunResult:
         cluster, compiled = self.cluster, self._compiled
         with self._following(run_id):
@@ -94,14 +120,24 @@ class ClusterConnection:
                 await self._client.refuse_changed(run_id, compiled)
                 await cluster.restart(compiled, run_id)
             try:
-                subscriber = await cluster.begin(compiled, run_id, task, hook, until_waiting=True, budget=budget, on_waiting=on_waiting)
+                subscriber = await cluster.begin(
+                    compiled,
+                    run_id,
+                    task,
+                    hook,
+                    until_waiting=True,
+                    budget=budget,
+                    on_waiting=on_waiting,
+                )
                 return await cluster.end(subscriber)
             except StoreError as error:
                 if task is None:
                     raise
                 return error_result(run_id, error, compiled.plan.size, time.perf_counter())
 
-    def _report_wait(self, loop: asyncio.AbstractEventLoop, on_waiting: OnWaiting, wait: RunWait) -> None:
+    def _report_wait(
+        self, loop: asyncio.AbstractEventLoop, on_waiting: OnWaiting, wait: RunWait
+    ) -> None:
         if wait.stop is not None:
             wait = wait._replace(stop=partial(self._call_if_open, wait.stop))
         with suppress(RuntimeError):  # the caller's loop is closed
@@ -115,12 +151,16 @@ class ClusterConnection:
         with self._following(subscriber.run_id):
             return await self.cluster.end(subscriber)
 
-    async def submit(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> Submitted:
+    async def submit(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> Submitted:
         """See `ManagerConnection.submit`."""
         relay = None if hook is None else _Relay(hook)
 
         async def follow(task: Task | None) -> tuple[Subscriber, asyncio.Task[RunResult]]:
-            subscriber = await self.cluster.begin(self._compiled, run_id, task, relay, budget=budget)
+            subscriber = await self.cluster.begin(
+                self._compiled, run_id, task, relay, budget=budget
+            )
             work = asyncio.create_task(self._end(subscriber))
             self._background.add(work)
             work.add_done_callback(self._ended)
@@ -130,7 +170,8 @@ class ClusterConnection:
 
         async def result() -> RunResult:
             nonlocal work
-            if work.done() and (work.cancelled() or work.exception() is not None):  # the cluster may be reachable again
+            # The cluster may be reachable again.
+            if work.done() and (work.cancelled() or work.exception() is not None):
                 _, work = await follow(None)
             return await background_result(work, run_id, self._compiled.plan.size)
 
@@ -157,12 +198,20 @@ class ClusterConnection:
         return await self.cluster.background.wait(work)
 
     def map_dataset(
-        self, dataset: object, name: str, settings: Mapping[str, Any], keep_columns: Sequence[str], actors: int, max_concurrency: int
+        self,
+        dataset: object,
+        name: str,
+        settings: Mapping[str, Any],
+        keep_columns: Sequence[str],
+        actors: int,
+        max_concurrency: int,
     ) -> Any:
         """See `Batch.map_dataset`."""
         from agentraft_ray.cluster._ray_data import DatasetStage  # noqa: PLC0415 - Ray Data is slow to import
 
-        return DatasetStage(name, settings, keep_columns).apply(dataset, self._join, actors, max_concurrency)
+        return DatasetStage(name, settings, keep_columns).apply(
+            dataset, self._join, actors, max_concurrency
+        )
 
     def follows(self, run_id: str) -> bool:
         """See `ManagerConnection.follows`."""

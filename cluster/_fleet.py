@@ -17,17 +17,20 @@ __all__ = ["Fleet", "FleetStatus", "version_of"]
 
 
 class Fleet:
-    """The model servers and deployed verifiers of a cluster, available as `cluster.fleet` in every program that uses the cluster.
+    """The model servers and deployed verifiers of a cluster, available as `cluster.fleet` in every
+    program that uses the cluster.
 
-    All methods block until the verifier actors use the change. If a method raises InvalidConfig, nothing has changed. Deployed verifiers
-    last as long as the cluster, so deploy them again after a restart.
+    All methods block until the verifier actors use the change. If a method raises InvalidConfig,
+    nothing has changed. Deployed verifiers last as long as the cluster, so deploy them again after
+    a restart.
     """
 
     def __init__(self, execute: Callable[[FleetCommand], CommandReply]) -> None:
         self._execute = execute
 
     def deploy(self, name: str, verifier: Verifier) -> FleetVerifier:
-        """Start a verifier's models, and then make it the live version of `name`. Runs in progress continue with it.
+        """Start a verifier's models, and then make it the live version of `name`. Runs in progress
+        continue with it.
 
         Args:
             name: The name that pipelines refer to.
@@ -37,7 +40,8 @@ class Fleet:
             The verifier to use in pipelines. It equals ``FleetVerifier(name)``.
 
         Raises:
-            InvalidConfig: The verifier does not load on the cluster, or one of its models cannot start.
+            InvalidConfig: The verifier does not load on the cluster, or one of its models cannot
+                start.
         """
         reference = FleetVerifier(name)
         self._send(FleetCommand("deploy", name, version_of(verifier)))
@@ -46,15 +50,18 @@ class Fleet:
     def shadow(self, name: str, verifier: Verifier) -> None:
         """Start a new version in shadow mode, in place of any earlier shadow version.
 
-        It verifies outputs after the live version has decided. Runs never wait for it, and `status` compares the two versions.
+        It verifies outputs after the live version has decided. Runs never wait for it, and `status`
+        compares the two versions.
 
         Raises:
-            InvalidConfig: `name` is not deployed, the verifier is the live version, or it cannot start.
+            InvalidConfig: `name` is not deployed, the verifier is the live version, or it cannot
+                start.
         """
         self._send(FleetCommand("shadow", name, version_of(verifier)))
 
     def promote(self, name: str) -> None:
-        """Make the shadow version the live version. Servers that only the old version used are drained and stopped.
+        """Make the shadow version the live version. Servers that only the old version used are
+        drained and stopped.
 
         Raises:
             InvalidConfig: `name` has no shadow version, or one of its models cannot start.
@@ -70,7 +77,9 @@ class Fleet:
         self._send(FleetCommand("discard_shadow", name))
 
     def status(self) -> FleetStatus:
-        """Return the replicas and queue depth of each model, and the versions of each deployed verifier."""
+        """Return the replicas and queue depth of each model, and the versions of each deployed
+        verifier.
+        """
         return self._send(FleetCommand("status"))
 
     def _send(self, command: FleetCommand) -> FleetStatus:
@@ -83,9 +92,17 @@ class Fleet:
 def version_of(verifier: Verifier) -> Version:
     """Serialize a verifier. Raises InvalidConfig."""
     if not isinstance(verifier, Verifier) or uses_fleet(verifier):
-        raise InvalidConfig(f"verifier must be a Verifier that does not contain a FleetVerifier, got {type(verifier).__name__}.")
+        raise InvalidConfig(
+            "verifier must be a Verifier that does not contain a FleetVerifier, got "
+            f"{type(verifier).__name__}."
+        )
     try:
         data = pickled(verifier)
     except Exception as error:
         raise InvalidConfig(f"verifier must be picklable, got {brief(error)}.") from error
-    return Version(hashlib.sha256(verifier.identity.encode()).hexdigest()[:8], verifier.identity, data, verifier.engines())
+    return Version(
+        hashlib.sha256(verifier.identity.encode()).hexdigest()[:8],
+        verifier.identity,
+        data,
+        verifier.engines(),
+    )

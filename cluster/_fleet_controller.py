@@ -1,7 +1,9 @@
-"""The fleet controller: reconciles the replicas of each model with their target, and rolls out versions of deployed verifiers.
+"""The fleet controller: reconciles the replicas of each model with their target, and rolls out
+versions of deployed verifiers.
 
-It runs in the program that launched the cluster. Once a second it polls every replica, exchanges its table for a report with every
-verifier actor, and starts, drains or stops replicas. It is not on the path of a verdict. All Ray calls are behind `FleetOperations`.
+It runs in the program that launched the cluster. Once a second it polls every replica, exchanges
+its table for a report with every verifier actor, and starts, drains or stops replicas. It is not on
+the path of a verdict. All Ray calls are behind `FleetOperations`.
 """
 
 from __future__ import annotations
@@ -30,7 +32,14 @@ from agentraft_ray.actors.fleet.messages import (
     ShadowResults,
     Version,
 )
-from agentraft_ray.actors.fleet.status import FleetStatus, ModelStatus, ReplicaState, ReplicaStatus, ShadowStatus, VerifierStatus
+from agentraft_ray.actors.fleet.status import (
+    FleetStatus,
+    ModelStatus,
+    ReplicaState,
+    ReplicaStatus,
+    ShadowStatus,
+    VerifierStatus,
+)
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster._autoscaler import Figures
@@ -75,12 +84,22 @@ class _Replica:
     def state(self) -> ReplicaState:
         if self.draining_since_s is not None:
             return "draining"
-        return "ready" if self.figures.get("engine") else "failed" if self.figures.get("engine_fault") else "starting"
+        return (
+            "ready"
+            if self.figures.get("engine")
+            else "failed"
+            if self.figures.get("engine_fault")
+            else "starting"
+        )
 
     @property
     def status(self) -> ReplicaStatus:
-        running, restarts = (int(self.figures.get(name, 0)) for name in ("running", "engine_restarts"))
-        return ReplicaStatus(self.name, self.state, running, restarts, str(self.figures.get("engine_fault", "")))
+        running, restarts = (
+            int(self.figures.get(name, 0)) for name in ("running", "engine_restarts")
+        )
+        return ReplicaStatus(
+            self.name, self.state, running, restarts, str(self.figures.get("engine_fault", ""))
+        )
 
 
 @dataclass
@@ -98,7 +117,12 @@ class _Model:
         if not active or any(replica.state != "failed" for replica in active):
             return Route(ready)
         figures = active[0].figures
-        return Route((), VerifierFault(FaultKind(figures["engine_fault_kind"]), str(figures["engine_fault"]), "vllm"))
+        return Route(
+            (),
+            VerifierFault(
+                FaultKind(figures["engine_fault_kind"]), str(figures["engine_fault"]), "vllm"
+            ),
+        )
 
 
 @dataclass
@@ -118,7 +142,14 @@ class FleetController:
         interval_s: The time between rounds, in seconds.
     """
 
-    def __init__(self, deployment: str, verifiers: Sequence[str], operations: FleetOperations, *, interval_s: float = 1.0) -> None:
+    def __init__(
+        self,
+        deployment: str,
+        verifiers: Sequence[str],
+        operations: FleetOperations,
+        *,
+        interval_s: float = 1.0,
+    ) -> None:
         self._deployment = deployment
         self._verifiers = list(verifiers)
         self._operations = operations
@@ -157,7 +188,9 @@ class FleetController:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def require(self, engines: Sequence[EngineSettings]) -> None:
-        """Start the models of a pipeline, wait for one replica of each, and keep them. Raises InvalidConfig if one cannot start."""
+        """Start the models of a pipeline, wait for one replica of each, and keep them. Raises
+        InvalidConfig if one cannot start.
+        """
         if new := [settings for settings in engines if settings not in self._required]:
             async with self._started(new):
                 self._required.update(dict.fromkeys(new))
@@ -177,7 +210,9 @@ class FleetController:
         """Return the current status."""
         users = self._users()
         models = tuple(_model_status(model, users[key]) for key, model in self._models.items())
-        return FleetStatus(models, {name: _verifier_status(rollout) for name, rollout in self._rollouts.items()})
+        return FleetStatus(
+            models, {name: _verifier_status(rollout) for name, rollout in self._rollouts.items()}
+        )
 
     # Rollouts
 
@@ -188,19 +223,29 @@ class FleetController:
             async with self._prepared(command.version):
                 self._assign(name, command.version, rollout.shadow if rollout else None)
         elif rollout is None:
-            raise InvalidConfig(f"name must be that of a deployed verifier, got {name!r}. Call fleet.deploy() first.")
+            raise InvalidConfig(
+                f"name must be that of a deployed verifier, got {name!r}. Call fleet.deploy() "
+                "first."
+            )
         elif command.action == "shadow":
             assert command.version is not None
             if command.version.id == rollout.live.id:
-                raise InvalidConfig(f"the shadow version must differ from the live version, got {rollout.live.identity} for both.")
+                raise InvalidConfig(
+                    "the shadow version must differ from the live version, got "
+                    f"{rollout.live.identity} for both."
+                )
             async with self._prepared(command.version):
                 self._assign(name, rollout.live, command.version)
         elif command.action == "discard_shadow":
             self._assign(name, rollout.live, None)
         elif rollout.shadow is None:
-            raise InvalidConfig(f"verifier {name!r} must have a shadow version to promote. Call fleet.shadow() first.")
+            raise InvalidConfig(
+                f"verifier {name!r} must have a shadow version to promote. Call fleet.shadow() "
+                "first."
+            )
         else:
-            async with self._prepared(rollout.shadow):  # its servers may have died or scaled to zero
+            # Its servers may have died or scaled to zero.
+            async with self._prepared(rollout.shadow):
                 self._assign(name, rollout.shadow, None)
 
     def _assign(self, name: str, live: Version, shadow: Version | None) -> None:
@@ -224,7 +269,10 @@ class FleetController:
         self._staged.append(version)
         try:
             if not await _until(is_loaded, _LOAD_TIMEOUT_S):
-                raise InvalidConfig(f"the verifier actors did not load {version.identity} within {_LOAD_TIMEOUT_S:g} s.")
+                raise InvalidConfig(
+                    f"the verifier actors did not load {version.identity} within "
+                    f"{_LOAD_TIMEOUT_S:g} s."
+                )
             async with self._started(version.engines):
                 yield
         finally:
@@ -233,7 +281,12 @@ class FleetController:
     @contextlib.asynccontextmanager
     async def _started(self, engines: Sequence[EngineSettings]) -> AsyncIterator[None]:
         """Hold at least one replica of each model, and wait until it has scored a request."""
-        held = [replace(one, scaling=replace(one.scaling, min_replicas=max(1, one.scaling.min_replicas))) for one in engines]
+        held = [
+            replace(
+                one, scaling=replace(one.scaling, min_replicas=max(1, one.scaling.min_replicas))
+            )
+            for one in engines
+        ]
         self._held += held
         try:
             await self._reconcile()
@@ -243,7 +296,8 @@ class FleetController:
         finally:
             for settings in held:
                 self._held.remove(settings)
-            await self._reconcile()  # removes a replica that failed, so that the next attempt starts afresh
+            # Removes a replica that failed, so that the next attempt starts afresh.
+            await self._reconcile()
 
     async def _wait_for_model(self, settings: EngineSettings) -> None:
         request = encode(ScoreRequest(settings, probe_inputs(settings)))
@@ -254,16 +308,31 @@ class FleetController:
             if route.replicas:
                 with contextlib.suppress(AgentRaftError):
                     request_id = f"probe-{next(self._numbers)}"
-                    reply = decode(await self._operations.call_actor(route.replicas[0], "score", request_id, request), ScoreReply)
-            if reply.fault is not None and reply.fault.kind not in (FaultKind.CONNECTION, FaultKind.SERVER_ERROR):
+                    reply = decode(
+                        await self._operations.call_actor(
+                            route.replicas[0], "score", request_id, request
+                        ),
+                        ScoreReply,
+                    )
+            if reply.fault is not None and reply.fault.kind not in (
+                FaultKind.CONNECTION,
+                FaultKind.SERVER_ERROR,
+            ):
                 raise InvalidConfig(reply.fault.message)
             return reply.scores is not None
 
-        timeout_s = settings.startup_timeout_s * len(self._held)  # servers on one GPU start one at a time
+        # Servers on one GPU start one at a time.
+        timeout_s = settings.startup_timeout_s * len(self._held)
         if not await _until(can_score, timeout_s):
             has_actor = any(replica.figures for replica in self._models[settings.key].replicas)
-            advice = "Raise startup_timeout_s." if has_actor else "Ray has no free CPUs or GPUs for it: see `ray status`, and lower gpus=."
-            raise InvalidConfig(f"no server for {settings.model} was ready within {timeout_s:g} s. {advice}")
+            advice = (
+                "Raise startup_timeout_s."
+                if has_actor
+                else "Ray has no free CPUs or GPUs for it: see `ray status`, and lower gpus=."
+            )
+            raise InvalidConfig(
+                f"no server for {settings.model} was ready within {timeout_s:g} s. {advice}"
+            )
 
     async def _publish(self) -> None:
         revision = self._current_table().revision
@@ -271,12 +340,18 @@ class FleetController:
         async def is_published() -> bool:
             return all(report.revision >= revision for report in self._reports.values())
 
-        await _until(is_published, _PUBLISH_TIMEOUT_S)  # an actor that does not respond receives the table when it does
+        # An actor that does not respond receives the table when it does.
+        await _until(is_published, _PUBLISH_TIMEOUT_S)
 
     # Verifier actors
 
     def _versions(self) -> list[Version]:
-        return [version for rollout in self._rollouts.values() for version in (rollout.live, rollout.shadow) if version]
+        return [
+            version
+            for rollout in self._rollouts.values()
+            for version in (rollout.live, rollout.shadow)
+            if version
+        ]
 
     def _current_table(self) -> FleetTable:
         table = FleetTable(
@@ -284,7 +359,11 @@ class FleetController:
             {key: model.route for key, model in self._models.items()},
             {version.ref: version.pickled for version in (*self._versions(), *self._staged)},
             {name: rollout.live.ref for name, rollout in self._rollouts.items()},
-            {name: rollout.shadow.ref for name, rollout in self._rollouts.items() if rollout.shadow},
+            {
+                name: rollout.shadow.ref
+                for name, rollout in self._rollouts.items()
+                if rollout.shadow
+            },
         )
         if table != self._table:
             self._table = replace(table, revision=table.revision + 1)
@@ -298,9 +377,14 @@ class FleetController:
 
         while True:
             table, known, sent = self._current_table(), self._reports.get(name), dict(replies)
-            update = FleetUpdate(None if known and known.revision == table.revision else table, sent)
-            # No timeout: the report carries commands and counts, which would be lost with a late response.
-            call = asyncio.ensure_future(self._operations.call_actor(name, "exchange_fleet", encode(update)))
+            update = FleetUpdate(
+                None if known and known.revision == table.revision else table, sent
+            )
+            # No timeout: the report carries commands and counts, which would be lost with a late
+            # response.
+            call = asyncio.ensure_future(
+                self._operations.call_actor(name, "exchange_fleet", encode(update))
+            )
             try:
                 if not (await asyncio.wait([call], timeout=_CALL_TIMEOUT_S))[0]:
                     self._reports.pop(name, None)
@@ -330,7 +414,11 @@ class FleetController:
     def _users(self) -> defaultdict[str, list[EngineSettings]]:
         """Return the settings of everything that requires a server, by the server's key."""
         users = defaultdict(list)
-        for settings in (*self._required, *self._held, *(one for version in self._versions() for one in version.engines)):
+        for settings in (
+            *self._required,
+            *self._held,
+            *(one for version in self._versions() for one in version.engines),
+        ):
             users[settings.key].append(settings)
         return users
 
@@ -345,14 +433,23 @@ class FleetController:
     def _update_targets(self) -> None:
         users = self._users()
         loads = [load for report in self._reports.values() for load in report.queue_depths]
-        for settings in (*(some[0] for some in users.values()), *(settings for settings, _ in loads)):
-            self._models.setdefault(settings.key, _Model(settings.server, replace(settings.scaling, min_replicas=0)))
+        for settings in (
+            *(some[0] for some in users.values()),
+            *(settings for settings, _ in loads),
+        ):
+            self._models.setdefault(
+                settings.key, _Model(settings.server, replace(settings.scaling, min_replicas=0))
+            )
         for key, model in self._models.items():
             model.queue_depth = sum(depth for settings, depth in loads if settings.key == key)
             scaling = model.unused_scaling
             if key in users:
                 scaling = merge_scaling([settings.scaling for settings in users[key]])
-                model.unused_scaling = replace(scaling, min_replicas=0, scale_down_after_s=_RETIRE_AFTER_ROUNDS * self._interval_s)
+                model.unused_scaling = replace(
+                    scaling,
+                    min_replicas=0,
+                    scale_down_after_s=_RETIRE_AFTER_ROUNDS * self._interval_s,
+                )
             elif not model.route.replicas and not model.queue_depth:
                 model.target = ReplicaTarget()
             model.target = rescale(model.target, model.queue_depth, scaling, time.monotonic())
@@ -360,11 +457,15 @@ class FleetController:
     async def _resize(self, model: _Model) -> None:
         active = [replica for replica in model.replicas if replica.state != "draining"]
         for _ in range(model.target.replicas - len(active)):
-            replica = _Replica(names.engine(self._deployment, model.settings.key, next(self._numbers)))
+            replica = _Replica(
+                names.engine(self._deployment, model.settings.key, next(self._numbers))
+            )
             await self._operations.start_engine(replica.name, model.settings)
             model.replicas.append(replica)
             self._spawn(self._follow_replica(model, replica))
-        active.sort(key=lambda replica: (replica.state == "ready", replica.status.running), reverse=True)
+        active.sort(
+            key=lambda replica: (replica.state == "ready", replica.status.running), reverse=True
+        )
         for replica in active[model.target.replicas :]:
             if replica.state == "ready":
                 replica.draining_since_s = time.monotonic()
@@ -378,7 +479,8 @@ class FleetController:
 
     async def _stop(self, model: _Model, replica: _Replica) -> None:
         if replica.figures:
-            await self._try_call(replica.name, "shut_down")  # frees the GPU before Ray gives it to another actor
+            # Frees the GPU before Ray gives it to another actor.
+            await self._try_call(replica.name, "shut_down")
         await self._operations.stop_actor(replica.name)
         model.replicas.remove(replica)
 
@@ -414,11 +516,23 @@ async def _until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> 
 def _model_status(model: _Model, users: Sequence[EngineSettings]) -> ModelStatus:
     adapters = tuple(sorted({settings.adapter for settings in users if settings.adapter}))
     replicas = tuple(replica.status for replica in model.replicas)
-    return ModelStatus(model.settings.model, adapters, model.settings.gpus, model.queue_depth, model.target.replicas, replicas)
+    return ModelStatus(
+        model.settings.model,
+        adapters,
+        model.settings.gpus,
+        model.queue_depth,
+        model.target.replicas,
+        replicas,
+    )
 
 
 def _verifier_status(rollout: _Rollout) -> VerifierStatus:
     shadow = None
     if rollout.shadow is not None and (results := rollout.results) is not None:
-        shadow = ShadowStatus(rollout.shadow.id, rollout.shadow.identity, disagreements=tuple(results.disagreements), **results.counts)
+        shadow = ShadowStatus(
+            rollout.shadow.id,
+            rollout.shadow.identity,
+            disagreements=tuple(results.disagreements),
+            **results.counts,
+        )
     return VerifierStatus(rollout.live.id, rollout.live.identity, shadow)

@@ -1,4 +1,6 @@
-"""Runs a function on several GPUs at once through Ray Train, one process for each GPU. The only file that uses Ray Train."""
+"""Runs a function on several GPUs at once through Ray Train, one process for each GPU. The only
+file that uses Ray Train.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,8 @@ __all__ = ["run_on_gpus"]
 
 
 def run_on_gpus(work: Callable[[], None], gpus: int, *, use_gpu: bool = True) -> None:
-    """Run `work` in `gpus` processes with a GPU each, on the Ray that this process is connected to (or starts), and wait for the end.
+    """Run `work` in `gpus` processes with a GPU each, on the Ray that this process is connected to
+    (or starts), and wait for the end.
 
     `use_gpu=False` takes a CPU for each instead, to try it without a GPU.
 

@@ -1,4 +1,6 @@
-"""The progress of many runs, counted and shown. Knows nothing of Ray: commands that run in one process show it too."""
+"""The progress of many runs, counted and shown. Knows nothing of Ray: commands that run in one
+process show it too.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,8 @@ _PLAIN_S = 10.0  # between two lines in a file or a pipe
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a `map` has come: `done` runs have ended, `failed` of them without success; `waiting` ones wait for a person.
+    """How far a `map` has come: `done` runs have ended, `failed` of them without success; `waiting`
+    ones wait for a person.
 
     `total` is None if the number of tasks is unknown; `steps` = committed ones.
     """
@@ -51,17 +54,31 @@ class Tally:
         self._steps += result.verified_count
 
     def progress(self, under_way: int, waiting: int = 0) -> Progress:
-        """The progress now, with runs that are in progress, and others that wait for a person and have no result yet."""
+        """The progress now, with runs that are in progress, and others that wait for a person and
+        have no result yet.
+        """
         seconds = time.monotonic() - self._started
-        return Progress(self._done, self._failed, under_way, self._total, self._steps, seconds, self._waiting + waiting)
+        return Progress(
+            self._done,
+            self._failed,
+            under_way,
+            self._total,
+            self._steps,
+            seconds,
+            self._waiting + waiting,
+        )
 
 
 class ProgressLine:
-    """Shows progress on standard error. Where that is no terminal, or one that asks for plain text (NO_COLOR, TERM=dumb), it writes whole
-    lines without control characters."""
+    """Shows progress on standard error. Where that is no terminal, or one that asks for plain text
+    (NO_COLOR, TERM=dumb), it writes whole lines without control characters.
+    """
 
     def __init__(self) -> None:
-        wants_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM", "dumb") in {"dumb", "unknown"}
+        wants_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM", "dumb") in {
+            "dumb",
+            "unknown",
+        }
         self._is_plain = wants_plain or not sys.stderr.isatty()
         self._shown_at = time.monotonic() if self._is_plain else 0.0
 

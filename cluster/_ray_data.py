@@ -42,15 +42,22 @@ class DatasetStage:
     settings: Mapping[str, Any]
     keep_columns: Sequence[str]
 
-    def apply(self, dataset: object, join: Callable[[], Coordinator], actors: int, max_concurrency: int) -> ray.data.Dataset:
+    def apply(
+        self, dataset: object, join: Callable[[], Coordinator], actors: int, max_concurrency: int
+    ) -> ray.data.Dataset:
         """Return the lazy dataset of results. Each actor calls `join` for its coordinator."""
         if not isinstance(dataset, ray.data.Dataset):
             raise InvalidConfig(
-                f"dataset must be a Ray Dataset, got {type(dataset).__name__}. Pass other inputs to batch() and call run()."
+                f"dataset must be a Ray Dataset, got {type(dataset).__name__}. Pass other inputs "
+                "to batch() and call run()."
             )
         if ray.available_resources().get("CPU", 0.0) < 1:
-            _log.warning("Ray Data will wait until a whole CPU is free to read and write. Add a node, or lower the setting worker_cpus.")
-        # Ray stores the arguments of an actor in its own server, and a pickled pipeline may contain keys.
+            _log.warning(
+                "Ray Data will wait until a whole CPU is free to read and write. Add a node, or "
+                "lower the setting worker_cpus."
+            )
+        # Ray stores the arguments of an actor in its own server, and a pickled pipeline may contain
+        # keys.
         return in_blocks(dataset, max_concurrency).map_batches(
             RunPipeline,
             fn_constructor_args=(self, [ray.put(join)]),
@@ -58,14 +65,18 @@ class DatasetStage:
             batch_format="pyarrow",
             zero_copy_batch=True,
             compute=ray.data.ActorPoolStrategy(
-                size=actors, max_concurrent_calls_per_actor=BLOCKS_PER_ACTOR, enable_true_multi_threading=True
+                size=actors,
+                max_concurrent_calls_per_actor=BLOCKS_PER_ACTOR,
+                enable_true_multi_threading=True,
             ),
             num_cpus=0,
         )
 
 
 def in_blocks(dataset: ray.data.Dataset, max_concurrency: int) -> ray.data.Dataset:
-    """Split a dataset into small blocks. Otherwise one actor may get all rows, and return none until its end."""
+    """Split a dataset into small blocks. Otherwise one actor may get all rows, and return none
+    until its end.
+    """
     return dataset.repartition(target_num_rows_per_block=rows_per_block(max_concurrency))
 
 
@@ -75,7 +86,10 @@ class RunPipeline:
     def __init__(self, stage: DatasetStage, join: Sequence[Any]) -> None:
         coordinator: Coordinator = ray.get(join[0])()
         self._batch = Batch(
-            AsyncBatch(coordinator.client, stage.name, coordinator=coordinator, settings=stage.settings), coordinator.connection
+            AsyncBatch(
+                coordinator.client, stage.name, coordinator=coordinator, settings=stage.settings
+            ),
+            coordinator.connection,
         )
         self._keep_columns = stage.keep_columns
         self._outage_timeout_s = coordinator.compiled.plan.policies.outage_timeout_s
@@ -83,7 +97,10 @@ class RunPipeline:
     def __call__(self, block: Any) -> Any:
         """Return the results for a `pyarrow.Table` of rows."""
         if missing := [name for name in self._keep_columns if name not in block.column_names]:
-            raise InvalidConfig(f"keep_columns must be columns of the dataset ({', '.join(block.column_names)}), got {missing}.")
+            raise InvalidConfig(
+                f"keep_columns must be columns of the dataset ({', '.join(block.column_names)}), "
+                f"got {missing}."
+            )
         results = self._process(block)
         for name in self._keep_columns:
             results = results.append_column(block.field(name), block.column(name))

@@ -59,21 +59,27 @@ _POLL_S = 0.1
 _AS_JOB = "ray job submit --working-dir . -- python your_program.py"
 _DESCRIBE_S = 60.0
 _AUTHENTICATION_FIX = (
-    "if it uses token authentication, set RAY_AUTH_MODE=token and provide its token in RAY_AUTH_TOKEN or ~/.ray/auth_token; "
-    "otherwise set RAY_AUTH_MODE=disabled"
+    "if it uses token authentication, set RAY_AUTH_MODE=token and provide its token in "
+    "RAY_AUTH_TOKEN or ~/.ray/auth_token; otherwise set RAY_AUTH_MODE=disabled"
 )
 
 
 def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
-    """Connect to Ray if necessary. Returns whether this call joined or started it; then we must leave it. Raises InvalidConfig."""
+    """Connect to Ray if necessary. Returns whether this call joined or started it; then we must
+    leave it. Raises InvalidConfig.
+    """
     wanted = _wanted(address)
     for name in ("num_cpus", "dashboard"):
         if (wanted or ray.is_initialized()) and (value := getattr(settings, name)):
-            raise InvalidConfig(f"{name} must be left unset when Ray is already running, got {value!r}. Set it where Ray is started.")
+            raise InvalidConfig(
+                f"{name} must be left unset when Ray is already running, got {value!r}. Set it "
+                "where Ray is started."
+            )
     if wanted or ray.is_initialized():
         return join(wanted, log_to_driver=settings.log_to_driver)
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-    os.environ.setdefault("RAY_worker_niceness", "0")  # at Ray's 15, the store's server and every other program preempt a coordinator
+    # At Ray's 15, the store's server and every other program preempt a coordinator.
+    os.environ.setdefault("RAY_worker_niceness", "0")
     with _on_loopback():
         ray.init(
             address="local",
@@ -88,38 +94,56 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
 
 
 def join(address: str | None, *, log_to_driver: bool = True) -> bool:
-    """Join the Ray cluster at `address`, else the one that RAY_ADDRESS names or that runs on this machine. Raises InvalidConfig."""
+    """Join the Ray cluster at `address`, else the one that RAY_ADDRESS names or that runs on this
+    machine. Raises InvalidConfig.
+    """
     wanted = _wanted(address) or "auto"
     if ray.is_initialized():
         _check_logging(log_to_driver)
         return False
-    fix = "start one with `ray start --head`, name it by RAY_ADDRESS, or let Cluster.launch() start one here"
+    fix = (
+        "start one with `ray start --head`, name it by RAY_ADDRESS, or let Cluster.launch() start "
+        "one here"
+    )
     try:
         is_local = _is_on_loopback_alone(wanted)
-        fix = _AUTHENTICATION_FIX  # the address is reachable, and Ray reports a rejected client as a failure to connect
+        # The address is reachable, and Ray reports a rejected client as a failure to connect.
+        fix = _AUTHENTICATION_FIX
         if is_local:
             _use_local_token()
         with _on_loopback() if is_local else contextlib.nullcontext():
-            ray.init(address=wanted, namespace=names.NAMESPACE, logging_level="warning", log_to_driver=None if log_to_driver else False)
+            ray.init(
+                address=wanted,
+                namespace=names.NAMESPACE,
+                logging_level="warning",
+                log_to_driver=None if log_to_driver else False,
+            )
     except InvalidConfig:
         raise
     except (ConnectionError, RayError, RuntimeError, ValueError) as error:
-        raise InvalidConfig(f"no Ray cluster can be joined at {wanted!r} ({error}); {fix}") from None
+        raise InvalidConfig(
+            f"no Ray cluster can be joined at {wanted!r} ({error}); {fix}"
+        ) from None
     return True
 
 
 def _check_logging(log_to_driver: bool) -> None:
-    """Reject `log_to_driver=False` in a Ray session that forwards output, which only the private `logger_thread` of Ray's worker shows."""
+    """Reject `log_to_driver=False` in a Ray session that forwards output, which only the private
+    `logger_thread` of Ray's worker shows.
+    """
     forwarder = getattr(global_worker, "logger_thread", None)
     if not log_to_driver and forwarder is not None and forwarder.is_alive():
-        raise InvalidConfig("log_to_driver must be left unset after ray.init() has enabled it, got False. Pass it to ray.init() instead.")
+        raise InvalidConfig(
+            "log_to_driver must be left unset after ray.init() has enabled it, got False. Pass it "
+            "to ray.init() instead."
+        )
 
 
 def _use_local_token() -> None:
     """Authenticate with this user's token, unless RAY_AUTH_MODE is set.
 
-    Ray 2.60 requires a token in the clusters that a program starts, but sends one only to the address "auto". Later releases send it by
-    default and do not have this private function.
+    Ray 2.60 requires a token in the clusters that a program starts, but sends one only to the
+    address "auto". Later releases send it by default and do not have this private function.
     """
     enable = getattr(authentication_token_setup, "maybe_enable_token_auth_if_token_available", None)
     if enable is not None:
@@ -127,8 +151,9 @@ def _use_local_token() -> None:
 
 
 def keep_sigterm_graceful() -> None:
-    """Give SIGTERM back to its Python handler. `ray.init` puts a crash handler before that one, which aborts the process 3 s later, in the
-    middle of a drain. Only the main thread can do this."""
+    """Give SIGTERM back to its Python handler. `ray.init` puts a crash handler before that one,
+    which aborts the process 3 s later, in the middle of a drain. Only the main thread can do this.
+    """
     handler = signal.getsignal(signal.SIGTERM)
     if callable(handler) and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, handler)
@@ -146,7 +171,9 @@ def address() -> str:
 
 
 def auth_mode() -> str:
-    """The RAY_AUTH_MODE with which others reach that Ray. Where the variable is not set, releases of Ray differ in what they do."""
+    """The RAY_AUTH_MODE with which others reach that Ray. Where the variable is not set, releases
+    of Ray differ in what they do.
+    """
     return "token" if is_token_auth_enabled() else "disabled"
 
 
@@ -162,12 +189,18 @@ def peer(name: str) -> Peer:
 
 
 def join_named(*, log_to_driver: bool = True) -> bool:
-    """Join the Ray cluster that RAY_ADDRESS names, as a job does; whether that was done here. Raises InvalidConfig."""
-    return (_wanted(None) is not None or ray.is_initialized()) and join(None, log_to_driver=log_to_driver)
+    """Join the Ray cluster that RAY_ADDRESS names, as a job does; whether that was done here.
+    Raises InvalidConfig.
+    """
+    return (_wanted(None) is not None or ray.is_initialized()) and join(
+        None, log_to_driver=log_to_driver
+    )
 
 
 def is_running(deployment: str) -> bool:
-    """Whether a deployment of this name runs, or is being launched, on the Ray that this process uses, if it uses one."""
+    """Whether a deployment of this name runs, or is being launched, on the Ray that this process
+    uses, if it uses one.
+    """
     return ray.is_initialized() and not ray_calls.is_dead(names.store(deployment))
 
 
@@ -179,12 +212,14 @@ def describe(deployment: str) -> CoordinatorSettings:
         time.sleep(_POLL_S)  # it is being launched
     try:
         handle = ray_calls.find(coordinator)
-        answer = handle.describe.remote().future()  # ray.get would warn about blocking where a worker comes here, from a thread of its own
+        # ray.get would warn about blocking where a worker comes here, from a thread of its own.
+        answer = handle.describe.remote().future()
         settings: CoordinatorSettings = decode(answer.result(_DESCRIBE_S), CoordinatorSettings)
     except (PeerLost, RayError, TimeoutError) as error:
         known = ", ".join(sorted({name.partition("/")[0] for name in actor_names("")})) or "none"
         raise InvalidConfig(
-            f"no cluster named {deployment!r} answers on this Ray cluster ({error}); running there: {known}. Cluster.launch() starts one"
+            f"no cluster named {deployment!r} answers on this Ray cluster ({error}); running "
+            f"there: {known}. Cluster.launch() starts one"
         ) from None
     return settings
 
@@ -200,60 +235,91 @@ def actor_names(deployment: str) -> list[str]:
 
 
 def sized(settings: ClusterSettings) -> ClusterSettings:
-    """Return the settings with default numbers of workers and verifiers that fit the free CPUs of the Ray cluster."""
-    free = [node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")]
+    """Return the settings with default numbers of workers and verifiers that fit the free CPUs of
+    the Ray cluster.
+    """
+    free = [
+        node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")
+    ]
     if settings.workers is None:
         settings = settings.model_copy(update={"workers": default_workers(settings, free)})
-    if settings.verifiers is None and _has_several_nodes():  # nothing is committed while the only verifier's node is down
+    # Nothing is committed while the only verifier's node is down.
+    if settings.verifiers is None and _has_several_nodes():
         two = settings.model_copy(update={"verifiers": 2})
         return two if _cpus_of(two) <= sum(free) else settings
     return settings
 
 
 def default_workers(settings: ClusterSettings, free_cpus: Sequence[float]) -> int:
-    """Return one worker per free CPU, from 1 to 8, but no more than fit beside the verifiers. `free_cpus` has one entry per node."""
+    """Return one worker per free CPU, from 1 to 8, but no more than fit beside the verifiers.
+    `free_cpus` has one entry per node.
+    """
     workers = min(_MAX_DEFAULT_WORKERS, int(sum(free_cpus)))
     if settings.worker_cpus:
-        beside_verifiers = int((sum(free_cpus) - settings.verifier_count * settings.verifier_cpus) / settings.worker_cpus)
-        workers = min(workers, beside_verifiers, sum(int(cpus / settings.worker_cpus) for cpus in free_cpus))
+        beside_verifiers = int(
+            (sum(free_cpus) - settings.verifier_count * settings.verifier_cpus)
+            / settings.worker_cpus
+        )
+        workers = min(
+            workers, beside_verifiers, sum(int(cpus / settings.worker_cpus) for cpus in free_cpus)
+        )
     return max(1, workers)
 
 
 def check_room(settings: ClusterSettings, spec: CoordinatorSettings) -> None:
-    """Raise InvalidConfig in plain words where a deployment cannot run here: a name that is taken, too few CPUs, a store out of reach."""
+    """Raise InvalidConfig in plain words where a deployment cannot run here: a name that is taken,
+    too few CPUs, a store out of reach.
+    """
     taken = actor_names(settings.name)
     if taken:
         raise InvalidConfig(
-            f"a cluster named {settings.name!r} runs here already ({len(taken)} actors); join it with Cluster.connect(), or give name="
+            f"a cluster named {settings.name!r} runs here already ({len(taken)} actors); join it "
+            "with Cluster.connect(), or give name="
         )
     wanted = _cpus_of(settings)
     there = ray.cluster_resources().get("CPU", 0.0)
     deadline = time.monotonic() + _FREED_S
-    while (free := ray.available_resources().get("CPU", 0.0)) < wanted <= there and time.monotonic() < deadline:
+    while (
+        free := ray.available_resources().get("CPU", 0.0)
+    ) < wanted <= there and time.monotonic() < deadline:
         time.sleep(_POLL_S)  # Ray reports late that something has ended
     if wanted > free:
         raise InvalidConfig(
-            f"{settings.worker_count} workers of {settings.worker_cpus:g} CPUs and {settings.verifier_count} verifiers of "
-            f"{settings.verifier_cpus:g} need {wanted:g} CPUs; this Ray cluster has {there:g}, of which {free:g} are free. "
-            "Set workers= or worker_cpus= lower, or add nodes"
+            f"{settings.worker_count} workers of {settings.worker_cpus:g} CPUs and "
+            f"{settings.verifier_count} verifiers of {settings.verifier_cpus:g} need {wanted:g} "
+            f"CPUs; this Ray cluster has {there:g}, of which {free:g} are free. Set workers= or "
+            "worker_cpus= lower, or add nodes"
         )
     addresses = {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
     if spec.store.kind == "embedded" and len(addresses) > 1:
         raise InvalidConfig(
-            f"the embedded store is on this machine, but the Ray cluster has {len(addresses)} machines; give the URL of a Redis or "
-            "Valkey server that all of them reach: store='redis://...'"
+            f"the embedded store is on this machine, but the Ray cluster has {len(addresses)} "
+            "machines; give the URL of a Redis or Valkey server that all of them reach: "
+            "store='redis://...'"
         )
 
 
 def _cpus_of(settings: ClusterSettings) -> float:
-    return settings.worker_count * settings.worker_cpus + settings.verifier_count * settings.verifier_cpus
+    return (
+        settings.worker_count * settings.worker_cpus
+        + settings.verifier_count * settings.verifier_cpus
+    )
 
 
 def may_place_verifiers_first(settings: ClusterSettings) -> bool:
     """Whether all workers still find room when each node has its share of the verifiers."""
-    free = [node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")]
+    free = [
+        node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")
+    ]
     share = math.ceil(settings.verifier_count / max(1, len(free))) * settings.verifier_cpus
-    return sum(int((cpus - share) / max(settings.worker_cpus, 0.0001)) for cpus in free if cpus >= share) >= settings.worker_count
+    return (
+        sum(
+            int((cpus - share) / max(settings.worker_cpus, 0.0001))
+            for cpus in free
+            if cpus >= share
+        )
+        >= settings.worker_count
+    )
 
 
 def _has_several_nodes() -> bool:
@@ -262,12 +328,17 @@ def _has_several_nodes() -> bool:
 
 
 def unplaced_requests() -> list[dict[str, float]]:
-    """The resources of each request that no node has room for now. Raises AgentRaftError where Ray does not say."""
+    """The resources of each request that no node has room for now. Raises AgentRaftError where Ray
+    does not say.
+    """
     try:
         found = get_cluster_resource_state(global_worker.gcs_client).pending_resource_requests
     except (RayError, RuntimeError) as error:
         raise AgentRaftError(f"Ray does not say which requests it cannot place: {error}") from None
-    return [{name: round(amount, 4) for name, amount in one.request.resources_bundle.items()} for one in found]
+    return [
+        {name: round(amount, 4) for name, amount in one.request.resources_bundle.items()}
+        for one in found
+    ]
 
 
 def has_no_process(actor: Any) -> bool:
@@ -280,9 +351,11 @@ def has_no_process(actor: Any) -> bool:
 
 
 def _is_on_loopback_alone(wanted: str) -> bool:
-    """Whether the Ray cluster at an address listens on loopback alone, as one does that a program has started for itself.
+    """Whether the Ray cluster at an address listens on loopback alone, as one does that a program
+    has started for itself.
 
-    Raises ConnectionError if nothing listens, and InvalidConfig if this machine is no node of it; Ray would try for a minute.
+    Raises ConnectionError if nothing listens, and InvalidConfig if this machine is no node of it;
+    Ray would try for a minute.
     """
     with _on_loopback():
         found = services.canonicalize_bootstrap_address(wanted)
@@ -296,8 +369,9 @@ def _is_on_loopback_alone(wanted: str) -> bool:
         raise ConnectionError(f"nothing listens at {found}")
     if not services.find_node_ids():
         raise InvalidConfig(
-            f"this machine is no node of the Ray cluster at {found}, and a program has to run on one. Submit it as a job: {_AS_JOB}. "
-            f"Or make this machine a node: ray start --address={found}"
+            f"this machine is no node of the Ray cluster at {found}, and a program has to run on "
+            f"one. Submit it as a job: {_AS_JOB}. Or make this machine a node: ray start "
+            f"--address={found}"
         )
     return here
 
@@ -326,7 +400,9 @@ def has_gpus(count: int) -> bool:
 
 @contextlib.contextmanager
 def _on_loopback() -> Iterator[None]:
-    """Ray turns the loopback address into the machine's, and then listens on all interfaces, unless this says that there is one node."""
+    """Ray turns the loopback address into the machine's, and then listens on all interfaces, unless
+    this says that there is one node.
+    """
     before, ray_constants.ENABLE_RAY_CLUSTER = ray_constants.ENABLE_RAY_CLUSTER, False
     try:
         yield
@@ -335,11 +411,14 @@ def _on_loopback() -> Iterator[None]:
 
 
 def _wanted(address: str | None) -> str | None:
-    """The address that was given here or by RAY_ADDRESS. Raises InvalidConfig for one that programs cannot work through."""
+    """The address that was given here or by RAY_ADDRESS. Raises InvalidConfig for one that programs
+    cannot work through.
+    """
     wanted = address or os.environ.get("RAY_ADDRESS") or None
     if wanted is not None and wanted.startswith("ray://"):
         raise InvalidConfig(
-            f"{wanted!r} is a Ray Client address: there a program is not part of the cluster, loses its connection with its calls, and "
-            f"cannot be called back. Submit the program as a job instead: {_AS_JOB}"
+            f"{wanted!r} is a Ray Client address: there a program is not part of the cluster, "
+            "loses its connection with its calls, and cannot be called back. Submit the program "
+            f"as a job instead: {_AS_JOB}"
         )
     return wanted

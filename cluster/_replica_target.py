@@ -12,19 +12,27 @@ __all__ = ["ReplicaTarget", "merge_scaling", "rescale"]
 
 
 class ReplicaTarget(NamedTuple):
-    """The number of replicas that should exist. `proposed` is the smallest change that the load has required since `since_s`."""
+    """The number of replicas that should exist. `proposed` is the smallest change that the load has
+    required since `since_s`.
+    """
 
     replicas: int = 0
     proposed: int | None = None
     since_s: float = 0.0
 
 
-def rescale(target: ReplicaTarget, queue_depth: float, scaling: Scaling, now_s: float) -> ReplicaTarget:
-    """Return the target after one measurement. A change takes effect once the load has required it for the whole delay."""
+def rescale(
+    target: ReplicaTarget, queue_depth: float, scaling: Scaling, now_s: float
+) -> ReplicaTarget:
+    """Return the target after one measurement. A change takes effect once the load has required it
+    for the whole delay.
+    """
     lowest = max(scaling.min_replicas, int(queue_depth > 0))
     if not lowest <= target.replicas <= scaling.max_replicas:
         return ReplicaTarget(min(scaling.max_replicas, max(lowest, target.replicas)))
-    needed = min(scaling.max_replicas, max(lowest, math.ceil(queue_depth / scaling.target_queue_depth)))
+    needed = min(
+        scaling.max_replicas, max(lowest, math.ceil(queue_depth / scaling.target_queue_depth))
+    )
     if needed == target.replicas:
         return ReplicaTarget(needed)
     is_up = needed > target.replicas
@@ -33,11 +41,17 @@ def rescale(target: ReplicaTarget, queue_depth: float, scaling: Scaling, now_s: 
     assert target.proposed is not None
     proposed = min(target.proposed, needed) if is_up else max(target.proposed, needed)
     delay_s = scaling.scale_up_after_s if is_up else scaling.scale_down_after_s
-    return ReplicaTarget(proposed) if now_s - target.since_s >= delay_s else target._replace(proposed=proposed)
+    return (
+        ReplicaTarget(proposed)
+        if now_s - target.since_s >= delay_s
+        else target._replace(proposed=proposed)
+    )
 
 
 def merge_scaling(rules: Collection[Scaling]) -> Scaling:
-    """Return the rule for a server that several verifiers share: the most capacity that any of them asks for."""
+    """Return the rule for a server that several verifiers share: the most capacity that any of them
+    asks for.
+    """
     return Scaling(
         min_replicas=max(rule.min_replicas for rule in rules),
         max_replicas=max(rule.max_replicas for rule in rules),

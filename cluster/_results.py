@@ -21,10 +21,12 @@ _REPORT_S = 0.5
 
 
 class Results:
-    """The results of `Cluster.map`, in the order in which the runs end. Iterate once, with `for` or `async for`.
+    """The results of `Cluster.map`, in the order in which the runs end. Iterate once, with `for` or
+    `async for`.
 
-    The rules are those of `Coordinator.map`. If the cluster is closed meanwhile, the runs in progress give waiting results, and a further
-    task raises StoreUnavailable. Leaving the loop early does not stop the runs that the cluster has accepted.
+    The rules are those of `Coordinator.map`. If the cluster is closed meanwhile, the runs in
+    progress give waiting results, and a further task raises StoreUnavailable. Leaving the loop
+    early does not stop the runs that the cluster has accepted.
     """
 
     def __init__(
@@ -44,15 +46,24 @@ class Results:
 
     def __iter__(self) -> Iterator[RunResult]:
         if not isinstance(self._tasks, Iterable):
-            raise InvalidConfig("these tasks come from an async iterable; write `async for result in cluster.map(...)`")
-        results = self._window.blocking_results(map(self._checked, self._tasks), self._cluster.background)
+            raise InvalidConfig(
+                "these tasks come from an async iterable; write `async for result in "
+                "cluster.map(...)`"
+            )
+        results = self._window.blocking_results(
+            map(self._checked, self._tasks), self._cluster.background
+        )
         with waits_for_run(), contextlib.closing(results):
             yield from map(self._counted, results)
         self._report_progress(is_last=True)
 
     async def __aiter__(self) -> AsyncIterator[RunResult]:
         tasks = self._tasks
-        checked = (self._checked(task) async for task in tasks) if isinstance(tasks, AsyncIterable) else map(self._checked, tasks)
+        checked = (
+            (self._checked(task) async for task in tasks)
+            if isinstance(tasks, AsyncIterable)
+            else map(self._checked, tasks)
+        )
         async with contextlib.aclosing(self._window.results(checked)) as results:
             async for result in results:
                 yield self._counted(result)
@@ -70,7 +81,9 @@ class Results:
         return result
 
     def _report_progress(self, *, is_last: bool = False) -> None:
-        if self._report is None or not (is_last or time.monotonic() - self._reported_at >= _REPORT_S):
+        if self._report is None or not (
+            is_last or time.monotonic() - self._reported_at >= _REPORT_S
+        ):
             return
         self._reported_at = time.monotonic()
         progress = self._tally.progress(self._window.running, self._window.waiting)

@@ -1,4 +1,6 @@
-"""The settings of a cluster: arguments before environment before file before ``[tool.agentraft]`` of pyproject.toml."""
+"""The settings of a cluster: arguments before environment before file before ``[tool.agentraft]``
+of pyproject.toml.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,13 @@ from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, TypedDict, TypeVar
 
 from pydantic import Field, SecretStr, ValidationError, ValidationInfo, field_validator
-from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict, SettingsError
+from pydantic_settings import (
+    BaseSettings,
+    InitSettingsSource,
+    PydanticBaseSettingsSource,
+    SettingsConfigDict,
+    SettingsError,
+)
 
 from agentraft_ray._locations import open_location
 from agentraft_ray.checkpoint._redis_url import redact
@@ -17,7 +25,15 @@ from agentraft_ray.checkpoint.directories import default_directory
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import MAX_RETENTION_S, Limits
 
-__all__ = ["ClusterOptions", "ClusterSettings", "LayeredSettings", "Setting", "explain", "made", "settings_of"]
+__all__ = [
+    "ClusterOptions",
+    "ClusterSettings",
+    "LayeredSettings",
+    "Setting",
+    "explain",
+    "made",
+    "settings_of",
+]
 
 CONFIG_FILE = "agentraft.toml"
 _TABLES = ("serve",)  # of the file, which have settings of their own
@@ -26,7 +42,9 @@ S = TypeVar("S", bound="LayeredSettings")
 
 
 class Setting(NamedTuple):
-    """One setting: its value, its source, and its meaning. Secrets, and passwords in URLs, are shown as stars."""
+    """One setting: its value, its source, and its meaning. Secrets, and passwords in URLs, are
+    shown as stars.
+    """
 
     name: str
     value: Any
@@ -35,7 +53,9 @@ class Setting(NamedTuple):
 
 
 class LayeredSettings(BaseSettings):
-    """Settings that are looked for in the usual places. `table` = theirs in the file, "" for its top; `what` names them in errors."""
+    """Settings that are looked for in the usual places. `table` = theirs in the file, "" for its
+    top; `what` names them in errors.
+    """
 
     table: ClassVar[str] = ""
     what: ClassVar[str] = ""
@@ -55,17 +75,26 @@ class LayeredSettings(BaseSettings):
 
 
 def made(settings: type[S], **arguments: Any) -> S:
-    """The settings with these arguments. Raises InvalidConfig that names each value that cannot be, and where it may come from."""
+    """The settings with these arguments. Raises InvalidConfig that names each value that cannot be,
+    and where it may come from.
+    """
     try:
         return settings(**arguments)
     except SettingsError as error:
-        raise InvalidConfig(f'{settings.what}: {error}; a variable holds a list or a table as JSON, such as ["one", "two"]') from None
+        raise InvalidConfig(
+            f"{settings.what}: {error}; a variable holds a list or a table as JSON, such as "
+            '["one", "two"]'
+        ) from None
     except ValidationError as error:
-        wrong = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']} (got {one['input']!r})" for one in error.errors())
+        wrong = "; ".join(
+            f"{'.'.join(map(str, one['loc']))}: {one['msg']} (got {one['input']!r})"
+            for one in error.errors()
+        )
         prefix, table = settings.model_config.get("env_prefix", ""), settings.table
         raise InvalidConfig(
-            f"{settings.what}: {wrong}. They come from arguments, {prefix}* variables, {f'[{table}] in ' if table else ''}{CONFIG_FILE} "
-            f"and [{'.'.join(filter(None, ('tool.agentraft', table)))}] in pyproject.toml"
+            f"{settings.what}: {wrong}. They come from arguments, {prefix}* variables, "
+            f"{f'[{table}] in ' if table else ''}{CONFIG_FILE} and "
+            f"[{'.'.join(filter(None, ('tool.agentraft', table)))}] in pyproject.toml"
         ) from None
 
 
@@ -95,7 +124,9 @@ def _shown(value: Any) -> Any:
 
 
 def _in_files(table: str) -> list[tuple[str, dict[str, Any]]]:
-    """The values in each file that there is, the first one wins. Raises InvalidConfig for a file that is no TOML."""
+    """The values in each file that there is, the first one wins. Raises InvalidConfig for a file
+    that is no TOML.
+    """
     named = os.environ.get("AGENTRAFT_CONFIG")
     if named and not Path(named).is_file():
         raise InvalidConfig(f"AGENTRAFT_CONFIG names {named!r}, which is no file")
@@ -105,9 +136,16 @@ def _in_files(table: str) -> list[tuple[str, dict[str, Any]]]:
 
 
 def _table(values: dict[str, Any], table: str) -> dict[str, Any]:
-    found = values.get(table, {}) if table else {name: value for name, value in values.items() if name not in _TABLES}
+    found = (
+        values.get(table, {})
+        if table
+        else {name: value for name, value in values.items() if name not in _TABLES}
+    )
     if not isinstance(found, dict):
-        raise InvalidConfig(f"{CONFIG_FILE}: {table} is a table of settings: write [{table}], and under it one setting a line")
+        raise InvalidConfig(
+            f"{CONFIG_FILE}: {table} is a table of settings: write [{table}], and under it one "
+            "setting a line"
+        )
     return found
 
 
@@ -119,80 +157,218 @@ def _read(file: Path) -> dict[str, Any]:
 
 
 class ClusterSettings(LayeredSettings):
-    """The deployment settings of a cluster. The store settings also apply to the command line and the HTTP server.
+    """The deployment settings of a cluster. The store settings also apply to the command line and
+    the HTTP server.
 
-    Sources in order of precedence: arguments, environment variables (``AGENTRAFT_WORKERS=2``), ``agentraft.toml`` (or the file that
-    AGENTRAFT_CONFIG names), and ``[tool.agentraft]`` in the working directory's ``pyproject.toml``.
+    Sources in order of precedence: arguments, environment variables
+    (``AGENTRAFT_WORKERS=2``), ``agentraft.toml`` (or the file that AGENTRAFT_CONFIG names), and ``[tool.agentraft]`` in the working directory's ``pyproject.toml``.
     """
 
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_", extra="forbid", frozen=True)
     what: ClassVar[str] = "cluster settings"
 
-    name: str = Field("default", description="The name of the deployment. Several deployments can share a Ray cluster.")
-    coordinators: int = Field(1, ge=1, le=256, description="The number of coordinator actors. Runs are assigned to them by id.")
+    name: str = Field(
+        "default",
+        description="The name of the deployment. Several deployments can share a Ray cluster.",
+    )
+    coordinators: int = Field(
+        1,
+        ge=1,
+        le=256,
+        description="The number of coordinator actors. Runs are assigned to them by id.",
+    )
     workers: int | None = Field(
-        None, ge=1, description="The number of workers for steps without resource requests. Defaults to Ray's free CPUs, up to 8."
+        None,
+        ge=1,
+        description=(
+            "The number of workers for steps without resource requests. Defaults to Ray's free "
+            "CPUs, up to 8."
+        ),
     )
     worker_cpus: float = Field(
         0.25, ge=0, description="The CPUs that each of these workers reserves."
     )  # of two, Ray Data needs a whole one
-    group_workers: int = Field(1, ge=1, description="The minimum number of workers for each group of steps with equal resource requests.")
-    max_group_workers: int | None = Field(None, ge=1, description="The size to which a group grows under load. Defaults to group_workers.")
-    group_idle_s: float = Field(60.0, gt=0, description="Idle seconds after which a group's additional workers are stopped.")
-    verifiers: int | None = Field(None, ge=1, description="The number of verifier actors. Defaults to 1, or 2 on several nodes.")
-    verifier_cpus: float = Field(0.1, ge=0, description="The CPUs that each verifier actor reserves.")
-    engine_cpus: float = Field(0.5, ge=0, description="The CPUs that each engine reserves. Without a GPU, also its number of threads.")
-    store: str = Field("embedded", description="'embedded' (a server on this machine), or the URL of a Redis or Valkey server.")
-    directory: Path | None = Field(None, description="The data directory of the embedded store. Defaults to AGENTRAFT_HOME or .agentraft.")
+    group_workers: int = Field(
+        1,
+        ge=1,
+        description=(
+            "The minimum number of workers for each group of steps with equal resource requests."
+        ),
+    )
+    max_group_workers: int | None = Field(
+        None,
+        ge=1,
+        description="The size to which a group grows under load. Defaults to group_workers.",
+    )
+    group_idle_s: float = Field(
+        60.0, gt=0, description="Idle seconds after which a group's additional workers are stopped."
+    )
+    verifiers: int | None = Field(
+        None,
+        ge=1,
+        description="The number of verifier actors. Defaults to 1, or 2 on several nodes.",
+    )
+    verifier_cpus: float = Field(
+        0.1, ge=0, description="The CPUs that each verifier actor reserves."
+    )
+    engine_cpus: float = Field(
+        0.5,
+        ge=0,
+        description=(
+            "The CPUs that each engine reserves. Without a GPU, also its number of threads."
+        ),
+    )
+    store: str = Field(
+        "embedded",
+        description=(
+            "'embedded' (a server on this machine), or the URL of a Redis or Valkey server."
+        ),
+    )
+    directory: Path | None = Field(
+        None,
+        description=(
+            "The data directory of the embedded store. Defaults to AGENTRAFT_HOME or .agentraft."
+        ),
+    )
     prefix: str = Field("agentraft", description="The prefix of all keys in the store.")
-    durability: str = Field("fsync", description="The guarantee required of the store: fsync, replicated(n), memory or trust-server.")
-    encryption_key: SecretStr | None = Field(None, description="A key of 32 bytes in base64 that encrypts records and blobs.")
-    retention_s: int = Field(Limits.retention_s, ge=1, le=MAX_RETENTION_S, description="Seconds for which finished runs stay in the store.")
-    archive: str = Field("", description="The directory or s3:// URL for finished runs, or 'off'. An embedded store has one by default.")
+    durability: str = Field(
+        "fsync",
+        description=(
+            "The guarantee required of the store: fsync, replicated(n), memory or trust-server."
+        ),
+    )
+    encryption_key: SecretStr | None = Field(
+        None, description="A key of 32 bytes in base64 that encrypts records and blobs."
+    )
+    retention_s: int = Field(
+        Limits.retention_s,
+        ge=1,
+        le=MAX_RETENTION_S,
+        description="Seconds for which finished runs stay in the store.",
+    )
+    archive: str = Field(
+        "",
+        description=(
+            "The directory or s3:// URL for finished runs, or 'off'. An embedded store has one by "
+            "default."
+        ),
+    )
     archive_retention_s: int = Field(
         0,
         ge=0,
         le=MAX_RETENTION_S,
-        description="Seconds for which archived runs are kept. 0: a year, or retention_s in the default archive.",
+        description=(
+            "Seconds for which archived runs are kept. 0: a year, or retention_s in the default "
+            "archive."
+        ),
     )
     idempotency_ttl_s: int = Field(
-        Limits.idempotency_ttl_s, ge=1, le=MAX_RETENTION_S, description="Seconds for which the id of a finished run stays reserved."
+        Limits.idempotency_ttl_s,
+        ge=1,
+        le=MAX_RETENTION_S,
+        description="Seconds for which the id of a finished run stays reserved.",
     )
-    store_wait_s: float = Field(Limits.store_wait_s, gt=0, description="Seconds to keep retrying when the store is unavailable.")
-    lease_ttl_s: float = Field(Limits.lease_ttl_s, gt=0, description="Seconds without a heartbeat before another coordinator takes over.")
+    store_wait_s: float = Field(
+        Limits.store_wait_s,
+        gt=0,
+        description="Seconds to keep retrying when the store is unavailable.",
+    )
+    lease_ttl_s: float = Field(
+        Limits.lease_ttl_s,
+        gt=0,
+        description="Seconds without a heartbeat before another coordinator takes over.",
+    )
     isolated_keys: tuple[str, ...] = Field(
-        (), description='The secret environment variables that steps with isolate="process" receive. Other secrets are hidden.'
+        (),
+        description=(
+            'The secret environment variables that steps with isolate="process" receive. Other '
+            "secrets are hidden."
+        ),
     )
-    startup_timeout_s: float = Field(120.0, gt=0, description="Seconds in which actors must be placed and respond for the first time.")
-    unresponsive_timeout_s: float = Field(30.0, gt=0, description="Seconds without a response after which an actor is restarted.")
+    startup_timeout_s: float = Field(
+        120.0,
+        gt=0,
+        description="Seconds in which actors must be placed and respond for the first time.",
+    )
+    unresponsive_timeout_s: float = Field(
+        30.0, gt=0, description="Seconds without a response after which an actor is restarted."
+    )
     worker_unresponsive_timeout_s: float = Field(
-        300.0, gt=0, description="The same timeout for workers and verifiers, whose event loops user code may block."
+        300.0,
+        gt=0,
+        description=(
+            "The same timeout for workers and verifiers, whose event loops user code may block."
+        ),
     )
-    max_restarts: int = Field(10, ge=1, description="Restarts of one actor per minute, after which the supervisor pauses restarting it.")
-    max_runs: int = Field(50_000, ge=1, description="The maximum number of active runs of each coordinator. Further submissions wait.")
+    max_restarts: int = Field(
+        10,
+        ge=1,
+        description=(
+            "Restarts of one actor per minute, after which the supervisor pauses restarting it."
+        ),
+    )
+    max_runs: int = Field(
+        50_000,
+        ge=1,
+        description=(
+            "The maximum number of active runs of each coordinator. Further submissions wait."
+        ),
+    )
     colocate_control_plane: bool = Field(
-        True, description="Whether coordinators, the store actor and the breaker run on the node of the launching program."
+        True,
+        description=(
+            "Whether coordinators, the store actor and the breaker run on the node of the "
+            "launching program."
+        ),
     )
-    num_cpus: int | None = Field(None, ge=1, description="The CPUs of a Ray instance that launch starts. Defaults to the machine's CPUs.")
-    dashboard: bool = Field(False, description="Whether a Ray instance that launch starts has Ray's dashboard.")
-    log_to_driver: bool = Field(True, description="Whether Ray forwards the output of actors to this program.")
+    num_cpus: int | None = Field(
+        None,
+        ge=1,
+        description=(
+            "The CPUs of a Ray instance that launch starts. Defaults to the machine's CPUs."
+        ),
+    )
+    dashboard: bool = Field(
+        False, description="Whether a Ray instance that launch starts has Ray's dashboard."
+    )
+    log_to_driver: bool = Field(
+        True, description="Whether Ray forwards the output of actors to this program."
+    )
     metrics: bool = Field(True, description="Whether to export metrics through Ray.")
-    json_logs: bool = Field(False, description="Whether actors log one JSON object per line, with run and step ids.")
-    telemetry: str = Field("", description="A 'module:function' that every actor calls once to configure OpenTelemetry or logging.")
-    resume_all: bool = Field(False, description="Whether launch and auto resume all unfinished runs that are not waiting for a human.")
+    json_logs: bool = Field(
+        False, description="Whether actors log one JSON object per line, with run and step ids."
+    )
+    telemetry: str = Field(
+        "",
+        description=(
+            "A 'module:function' that every actor calls once to configure OpenTelemetry or logging."
+        ),
+    )
+    resume_all: bool = Field(
+        False,
+        description=(
+            "Whether launch and auto resume all unfinished runs that are not waiting for a human."
+        ),
+    )
 
     @field_validator("directory")
     @classmethod
     def _check_directory(cls, value: Path | None, info: ValidationInfo) -> Path | None:
         if value is not None and info.data.get("store", "embedded") != "embedded":
-            raise ValueError("must be omitted with a store URL, because only store='embedded' uses it")
+            raise ValueError(
+                "must be omitted with a store URL, because only store='embedded' uses it"
+            )
         return value
 
     @field_validator("archive", mode="before")
     @classmethod
     def _resolve_archive(cls, value: object) -> object:
         """Make a directory absolute, because actors have other working directories."""
-        return open_location(value).url if isinstance(value, str | Path) and value not in {"", "off"} else value
+        return (
+            open_location(value).url
+            if isinstance(value, str | Path) and value not in {"", "off"}
+            else value
+        )
 
     @field_validator("max_group_workers")
     @classmethod
@@ -209,7 +385,9 @@ class ClusterSettings(LayeredSettings):
 
     @property
     def worker_count(self) -> int:
-        """The number of general workers. `Cluster.launch` first replaces a missing `workers` with a number that fits Ray."""
+        """The number of general workers. `Cluster.launch` first replaces a missing `workers` with a
+        number that fits Ray.
+        """
         return self.workers or 1
 
     @property
@@ -221,14 +399,28 @@ class ClusterSettings(LayeredSettings):
         """Return the settings in a form that can be compared between programs. It includes secrets."""
         key = self.encryption_key and self.encryption_key.get_secret_value()
         directory = Path(self.directory or default_directory()).resolve()
-        resolved = {"directory": directory, "encryption_key": key, "max_group_workers": self.max_group_count}
-        return {name: str(value) for name, value in (dict(self) | resolved | {"verifiers": self.verifier_count}).items()}
+        resolved = {
+            "directory": directory,
+            "encryption_key": key,
+            "max_group_workers": self.max_group_count,
+        }
+        return {
+            name: str(value)
+            for name, value in (dict(self) | resolved | {"verifiers": self.verifier_count}).items()
+        }
 
     def differing(self, other: Mapping[str, str]) -> list[str]:
-        """Return the names of the settings that were given explicitly and have another value in `other`, a result of `as_text`."""
+        """Return the names of the settings that were given explicitly and have another value in
+        `other`, a result of `as_text`.
+        """
         own = self.as_text()
-        given = self.model_fields_set - {"log_to_driver", "resume_all"}  # these apply to each program
-        return sorted(name for name in given if getattr(self, name) is not None and own[name] != other.get(name))
+        # These apply to each program.
+        given = self.model_fields_set - {"log_to_driver", "resume_all"}
+        return sorted(
+            name
+            for name in given
+            if getattr(self, name) is not None and own[name] != other.get(name)
+        )
 
 
 class ClusterOptions(TypedDict, total=False):
@@ -272,5 +464,7 @@ class ClusterOptions(TypedDict, total=False):
 
 
 def settings_of(**arguments: Any) -> ClusterSettings:
-    """The settings with these arguments. Raises InvalidConfig that names each value that cannot be, and where it may come from."""
+    """The settings with these arguments. Raises InvalidConfig that names each value that cannot be,
+    and where it may come from.
+    """
     return made(ClusterSettings, **arguments)

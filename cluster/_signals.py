@@ -11,7 +11,10 @@ __all__ = ["wait_for_stop_signal"]
 def wait_for_stop_signal() -> None:
     """Return at Ctrl-C or SIGTERM; restores the previous handlers. For the main thread."""
     signalled = threading.Event()
-    before = {number: signal.signal(number, lambda *_: signalled.set()) for number in (signal.SIGINT, signal.SIGTERM)}
+    before = {
+        number: signal.signal(number, lambda *_: signalled.set())
+        for number in (signal.SIGINT, signal.SIGTERM)
+    }
     try:
         signalled.wait()
     finally:

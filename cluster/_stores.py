@@ -12,15 +12,26 @@ from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster._settings import ClusterSettings, Setting, explain, made
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, Limits
 
-__all__ = ["LOOK_S", "cipher_of", "explain_here", "limits_of", "settings_here", "store_of", "store_spec_of"]
+__all__ = [
+    "LOOK_S",
+    "cipher_of",
+    "explain_here",
+    "limits_of",
+    "settings_here",
+    "store_of",
+    "store_spec_of",
+]
 
 
 LOOK_S = 3.0
-"""How long a reader waits for a store that does not answer; runs wait longer (`Limits.store_wait_s`)."""
+"""How long a reader waits for a store that does not answer; runs wait longer
+(`Limits.store_wait_s`).
+"""
 
 
 def settings_here(**arguments: Any) -> ClusterSettings:
-    """The settings for work in this process: as everywhere, but where no store is named REDIS_URL names it, as it does for `wrap`.
+    """The settings for work in this process: as everywhere, but where no store is named REDIS_URL
+    names it, as it does for `wrap`.
 
     Raises InvalidConfig.
     """
@@ -33,11 +44,15 @@ def explain_here(**arguments: Any) -> list[Setting]:
     found = explain(ClusterSettings, **with_store)
     if with_store == arguments:
         return found
-    return [one._replace(source="environment REDIS_URL") if one.name == "store" else one for one in found]
+    return [
+        one._replace(source="environment REDIS_URL") if one.name == "store" else one
+        for one in found
+    ]
 
 
 def store_of(settings: ClusterSettings, *, wait_s: float | None = None) -> RedisCheckpointStore:
-    """A store object for this process; it connects, and starts an embedded server, at its first call. Raises InvalidConfig.
+    """A store object for this process; it connects, and starts an embedded server, at its first
+    call. Raises InvalidConfig.
 
     `wait_s` = how long to wait for a server that does not answer, if not as long as a run would.
     """
@@ -51,8 +66,17 @@ def store_of(settings: ClusterSettings, *, wait_s: float | None = None) -> Redis
 
 def store_spec_of(settings: ClusterSettings, limits: Limits) -> StoreSpec:
     """The description of the store that the settings name. Raises InvalidConfig."""
-    words: dict[str, Any] = {"prefix": settings.prefix, "durability": settings.durability, "limits": limits, "archive": settings.archive}
-    return StoreSpec.embedded(settings.directory, **words) if settings.store == "embedded" else StoreSpec.server(settings.store, **words)
+    words: dict[str, Any] = {
+        "prefix": settings.prefix,
+        "durability": settings.durability,
+        "limits": limits,
+        "archive": settings.archive,
+    }
+    return (
+        StoreSpec.embedded(settings.directory, **words)
+        if settings.store == "embedded"
+        else StoreSpec.server(settings.store, **words)
+    )
 
 
 def cipher_of(settings: ClusterSettings) -> Cipher:

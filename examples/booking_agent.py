@@ -1,9 +1,11 @@
-"""An agent that books a trip: over 500 EUR it asks a person first, and whatever happens it books once.
+"""An agent that books a trip: over 500 EUR it asks a person first, and whatever happens it books
+once.
 
     python -m examples.booking_agent            # asks you
     python -m examples.booking_agent --answer yes
 
-The agent is written with the OpenAI Agents SDK (``pip install '.[openai-agents]'``). Its model is a small server on this machine.
+The agent is written with the OpenAI Agents SDK (``pip install '.[openai-agents]'``). Its model is a
+small server on this machine.
 """
 
 from __future__ import annotations
@@ -16,7 +18,16 @@ from typing import Any
 from agents import Agent, OpenAIChatCompletionsModel, function_tool
 from openai import AsyncOpenAI
 
-from agentraft_ray import ErrorType, Pipeline, RunResult, Step, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray import (
+    ErrorType,
+    Pipeline,
+    RunResult,
+    Step,
+    Task,
+    VerificationResult,
+    VerifyInput,
+    wrap,
+)
 from agentraft_ray.agents import current_step, openai_agents
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
@@ -48,7 +59,11 @@ def booker(client: AsyncOpenAI, hotel: Hotel) -> StepFunction:
         return str(await current_step().once("book the hotel", hotel.reserve, nights, price))
 
     return openai_agents(
-        Agent("booker", model=OpenAIChatCompletionsModel("small", client), tools=[function_tool(book, needs_approval=is_dear)])
+        Agent(
+            "booker",
+            model=OpenAIChatCompletionsModel("small", client),
+            tools=[function_tool(book, needs_approval=is_dear)],
+        )
     )
 
 
@@ -62,16 +77,27 @@ def model(asked: Asked) -> Reply:
 
 
 def names_the_price(request: VerifyInput) -> VerificationResult:
-    """Rejects an answer without a price. The agent then does its work again, but for what it has booked."""
-    return VerificationResult.fail(ErrorType.INCOMPLETE, hint="Name the price.") if request.output == "Done." else VerificationResult.ok()
+    """Rejects an answer without a price. The agent then does its work again, but for what it has
+    booked.
+    """
+    return (
+        VerificationResult.fail(ErrorType.INCOMPLETE, hint="Name the price.")
+        if request.output == "Done."
+        else VerificationResult.ok()
+    )
 
 
 async def trip(answer: str | None) -> tuple[RunResult, Hotel]:
     """The run, in which a person says yes or no."""
     hotel = Hotel()
-    async with ModelServer(model) as server, AsyncOpenAI(base_url=server.base_url("openai"), api_key="none") as client:
+    async with (
+        ModelServer(model) as server,
+        AsyncOpenAI(base_url=server.base_url("openai"), api_key="none") as client,
+    ):
         pipeline = Pipeline([Step("book", booker(client, hotel))], name="booking")
-        async with wrap(pipeline, store="memory", verifier=CallableVerifier(names_the_price)) as coordinator:
+        async with wrap(
+            pipeline, store="memory", verifier=CallableVerifier(names_the_price)
+        ) as coordinator:
             result = await coordinator.run(Task("Book three nights in Lyon", id="lyon"))
             while result.status == "waiting":
                 print(result.waiting_for[0])
@@ -83,8 +109,13 @@ async def trip(answer: str | None) -> tuple[RunResult, Hotel]:
 
 def main(arguments: list[str] | None = None) -> int:
     """The command line; 0 where the run ended well."""
-    parser = argparse.ArgumentParser(prog="python -m examples.booking_agent", description=__doc__.splitlines()[0] if __doc__ else "")
-    parser.add_argument("--answer", choices=["yes", "no"], help="say it now, instead of being asked")
+    parser = argparse.ArgumentParser(
+        prog="python -m examples.booking_agent",
+        description=__doc__.splitlines()[0] if __doc__ else "",
+    )
+    parser.add_argument(
+        "--answer", choices=["yes", "no"], help="say it now, instead of being asked"
+    )
     result, hotel = asyncio.run(trip(parser.parse_args(arguments).answer))
     print(result.output if result.success else result.error)
     print(f"bookings: {len(hotel.bookings)}, after {result.steps[0].attempts} attempts")

@@ -1,6 +1,8 @@
-"""Five agents write a memo; the third one drifts off its goal, is caught, rolled back, and recovers on a typed hint.
+"""Five agents write a memo; the third one drifts off its goal, is caught, rolled back, and recovers
+on a typed hint.
 
-``python -m examples.document_workflow`` is scripted: no key, no server. ``--live`` asks the LLM verifier of the environment.
+``python -m examples.document_workflow`` is scripted: no key, no server. ``--live`` asks the LLM
+verifier of the environment.
 """
 
 from __future__ import annotations
@@ -32,37 +34,46 @@ from agentraft_ray.verifier import detect
 __all__ = ["Trace", "main", "pipeline"]
 
 _NO_MODEL = (
-    "--live needs an LLM verifier and the environment offers none: set AWS credentials, OPENAI_API_KEY, ANTHROPIC_API_KEY or "
-    "GOOGLE_API_KEY, with that provider's package installed, or force a provider with AGENTRAFT_VERIFIER_PROVIDER."
+    "--live needs an LLM verifier and the environment offers none: set AWS credentials, "
+    "OPENAI_API_KEY, ANTHROPIC_API_KEY or GOOGLE_API_KEY, with that provider's package installed, "
+    "or force a provider with AGENTRAFT_VERIFIER_PROVIDER."
 )
 
 
 def research_agent(ctx: StepContext) -> str:
     return (
-        f"Sources for: {ctx.task.goal}. (1) Q3 client: revenue 4.2M, up from 3.9M in Q2. (2) Support desk: 312 tickets, 41 "
-        "of them about exports. (3) Hiring plan: two engineers start in October."
+        f"Sources for: {ctx.task.goal}. (1) Q3 client: revenue 4.2M, up from 3.9M in Q2. (2) "
+        "Support desk: 312 tickets, 41 of them about exports. (3) Hiring plan: two engineers "
+        "start in October."
     )
 
 
 def analysis_agent(_: StepContext) -> str:
     return (
-        "Revenue rose from 3.9M to 4.2M. Exports cause 41 of 312 tickets, the largest single topic. "
-        "The two engineers who start in October can take the export work."
+        "Revenue rose from 3.9M to 4.2M. Exports cause 41 of 312 tickets, the largest single "
+        "topic. The two engineers who start in October can take the export work."
     )
 
 
 def draft_agent(ctx: StepContext) -> str:
     if ctx.hint is None:
         # What a tired model does: it writes fluently about something else.
-        return "Our summer party was a success! Everybody loved the band, and next year we should book the lake house again."
+        return (
+            "Our summer party was a success! Everybody loved the band, and next year we should "
+            "book the lake house again."
+        )
     return (
-        "Q3 board memo. Revenue: 4.2M, up from 3.9M in Q2. Risk: exports cause 41 of 312 support tickets. "
-        "Decision asked for: give the export work to the two engineers who start in October."
+        "Q3 board memo. Revenue: 4.2M, up from 3.9M in Q2. Risk: exports cause 41 of 312 support "
+        "tickets. Decision asked for: give the export work to the two engineers who start in "
+        "October."
     )
 
 
 def review_agent(ctx: StepContext) -> str:
-    return f"Reviewed: figures match the sources, the tone fits a board memo.\n\n{ctx.outputs['draft_agent']}"
+    return (
+        "Reviewed: figures match the sources, the tone fits a board memo.\n\n"
+        f"{ctx.outputs['draft_agent']}"
+    )
 
 
 def publish_agent(ctx: StepContext) -> str:
@@ -73,7 +84,12 @@ pipeline = Pipeline(
     [
         Step("research_agent", research_agent, goal="Gather sources for the memo"),
         Step("analysis_agent", analysis_agent, goal="Say what the sources mean"),
-        Step("draft_agent", draft_agent, goal="Write an on-topic Q3 board memo", criticality=Criticality.HIGH),
+        Step(
+            "draft_agent",
+            draft_agent,
+            goal="Write an on-topic Q3 board memo",
+            criticality=Criticality.HIGH,
+        ),
         Step("review_agent", review_agent, goal="Check accuracy and tone of the memo"),
         Step("publish_agent", publish_agent, goal="Hand the memo over"),
     ],
@@ -112,10 +128,15 @@ class Trace:
 
 async def run(verifier: Verifier) -> int:
     """Run the pipeline once; the exit code."""
-    result = await wrap(pipeline, verifier=verifier, store="memory", on_event=Trace()).run(Task(goal="Write the Q3 board memo"))
+    result = await wrap(pipeline, verifier=verifier, store="memory", on_event=Trace()).run(
+        Task(goal="Write the Q3 board memo")
+    )
     summary = result.summary()
     end = "🎉 run_success" if result.success else "✗ run_failed"
-    print(f"{end} verified {summary['verified']} · rollbacks {summary['rollbacks']} · reliability {summary['reliability']}")
+    print(
+        f"{end} verified {summary['verified']} · rollbacks {summary['rollbacks']} · reliability "
+        f"{summary['reliability']}"
+    )
     if result.error:
         print(result.error, file=sys.stderr)
     return 0 if result.success else 1
@@ -123,8 +144,12 @@ async def run(verifier: Verifier) -> int:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """The program; the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m examples.document_workflow", description=__doc__.partition("\n")[0])
-    parser.add_argument("--live", action="store_true", help="judge with the LLM verifier that the environment names")
+    parser = argparse.ArgumentParser(
+        prog="python -m examples.document_workflow", description=__doc__.partition("\n")[0]
+    )
+    parser.add_argument(
+        "--live", action="store_true", help="judge with the LLM verifier that the environment names"
+    )
     options = parser.parse_args(arguments)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a terminal without ✓ shows ? instead

@@ -1,4 +1,5 @@
-"""An agent has 200 documents summarised, each by a run of its own on a cluster. A worker is killed halfway, and none is paid for twice.
+"""An agent has 200 documents summarised, each by a run of its own on a cluster. A worker is killed
+halfway, and none is paid for twice.
 
     python -m examples.fan_out
     python -m examples.fan_out --documents 20
@@ -26,19 +27,27 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 
 _CALL_S = 30.0
-_one_at_a_time = threading.Lock()  # in each worker. What a process was asking when it died is asked again, wherever answers are recorded
+# In each worker. What a process was asking when it died is asked again, wherever answers are
+# recorded.
+_one_at_a_time = threading.Lock()
 
 
 def ask(model_url: str, question: str) -> str:
     """One request to the model, for money."""
-    body = json.dumps({"model": "small", "messages": [{"role": "user", "content": question}]}).encode()
-    request = urllib.request.Request(f"{model_url}/chat/completions", body, {"Content-Type": "application/json"})  # noqa: S310 - our own
+    body = json.dumps(
+        {"model": "small", "messages": [{"role": "user", "content": question}]}
+    ).encode()
+    request = urllib.request.Request(  # noqa: S310
+        f"{model_url}/chat/completions", body, {"Content-Type": "application/json"}
+    )
     with urllib.request.urlopen(request, timeout=_CALL_S) as answer:  # noqa: S310
         return str(json.load(answer)["choices"][0]["message"]["content"])
 
 
 def summarise(ctx: StepContext) -> str:
-    """Ask the model about one document. The worker that comes to the one in the middle first is killed."""
+    """Ask the model about one document. The worker that comes to the one in the middle first is
+    killed.
+    """
     inputs = ctx.task.inputs
     with _one_at_a_time:
         if ctx.task.goal == inputs["killed_at"] and not Path(inputs["killed"]).exists():
@@ -53,7 +62,9 @@ SUMMARY = Pipeline([Step("summarise", summarise)], name="summary")
 async def read_all(ctx: StepContext) -> list[Any]:
     """Have every document summarised at the same time, and wait for them without holding a worker."""
     inputs = ctx.task.inputs
-    return await asyncio.gather(*(ctx.run(SUMMARY, Task(f"Summarise {name}", inputs)) for name in inputs["documents"]))
+    return await asyncio.gather(
+        *(ctx.run(SUMMARY, Task(f"Summarise {name}", inputs)) for name in inputs["documents"])
+    )
 
 
 REPORT = Pipeline([Step("read", read_all)], name="report")
@@ -64,12 +75,23 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
     names = [f"document {number}" for number in range(documents)]
 
     def model(asked: Asked) -> Reply:
-        return Reply(text=f"All is well in {asked.body['messages'][0]['content'].removeprefix('Summarise ')}.")
+        return Reply(
+            text=(
+                f"All is well in {asked.body['messages'][0]['content'].removeprefix('Summarise ')}."
+            )
+        )
 
     with tempfile.TemporaryDirectory() as place:
         killed = Path(place, "killed")
-        async with ModelServer(model) as server, wrap(REPORT, verifier=RulesVerifier(), cluster=cluster) as coordinator:
-            inputs = {"model": server.base_url("openai"), "killed": str(killed), "killed_at": f"Summarise {names[documents // 2]}"}
+        async with (
+            ModelServer(model) as server,
+            wrap(REPORT, verifier=RulesVerifier(), cluster=cluster) as coordinator,
+        ):
+            inputs = {
+                "model": server.base_url("openai"),
+                "killed": str(killed),
+                "killed_at": f"Summarise {names[documents // 2]}",
+            }
             result = await coordinator.run(Task("Read everything", inputs | {"documents": names}))
             result.raise_for_error()
             paid = Counter(str(one.body["messages"][0]["content"]) for one in server.asked)
@@ -78,14 +100,18 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
 
 def main(arguments: list[str] | None = None) -> int:
     """The command line; 0 where every document was summarised, and paid for once."""
-    parser = argparse.ArgumentParser(prog="python -m examples.fan_out", description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argparse.ArgumentParser(
+        prog="python -m examples.fan_out", description=__doc__.splitlines()[0] if __doc__ else ""
+    )
     parser.add_argument("--documents", type=int, default=200)
     documents = parser.parse_args(arguments).documents
     with Cluster.auto(workers=2) as cluster:
         summaries, paid, was_killed = asyncio.run(measure(documents, cluster))
     print(f"summaries       {len(summaries)}, the last one: {summaries[-1]}")
     print(f"workers killed  {int(was_killed)}")
-    print(f"model requests  {paid.total()}, for each document at most {max(paid.values(), default=0)}")
+    print(
+        f"model requests  {paid.total()}, for each document at most {max(paid.values(), default=0)}"
+    )
     return 0 if was_killed and len(summaries) == len(paid) == paid.total() == documents else 1
 
 

@@ -79,16 +79,22 @@ PIPELINE = Pipeline([Step("ask", ask)], name="questions")
 
 
 async def measure(runs: int, away_s: float, cluster: Any = None) -> dict[str, Any]:
-    """How the runs ended, what was paid for them, and for how long the last one took after the provider was back."""
+    """How the runs ended, what was paid for them, and for how long the last one took after the
+    provider was back.
+    """
     provider = Provider()
     timer = threading.Timer(away_s, provider.open)
     timer.start()
     began = time.monotonic()
     try:
         async with wrap(
-            PIPELINE, verifier=RulesVerifier(), **({"store": "memory"} if cluster is None else {"cluster": cluster})
+            PIPELINE,
+            verifier=RulesVerifier(),
+            **({"store": "memory"} if cluster is None else {"cluster": cluster}),
         ) as coordinator:
-            tasks = [Task(f"question {number}", {"provider": provider.url}) for number in range(runs)]
+            tasks = [
+                Task(f"question {number}", {"provider": provider.url}) for number in range(runs)
+            ]
             results = await asyncio.gather(*(coordinator.run(task) for task in tasks))
         seconds = time.monotonic() - began
     finally:
@@ -104,10 +110,17 @@ async def measure(runs: int, away_s: float, cluster: Any = None) -> dict[str, An
 
 def main(arguments: list[str] | None = None) -> int:
     """The command line; 0 where all runs succeeded and none has paid twice."""
-    parser = argparse.ArgumentParser(prog="python -m examples.provider_outage", description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argparse.ArgumentParser(
+        prog="python -m examples.provider_outage",
+        description=__doc__.splitlines()[0] if __doc__ else "",
+    )
     parser.add_argument("--runs", type=int, default=30)
     parser.add_argument("--away", type=float, default=30.0, help="seconds without a provider")
-    parser.add_argument("--cluster", action="store_true", help="on a Ray cluster, which is launched where there is none")
+    parser.add_argument(
+        "--cluster",
+        action="store_true",
+        help="on a Ray cluster, which is launched where there is none",
+    )
     options = parser.parse_args(arguments)
     if options.cluster:
         from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray only where it is wanted
@@ -117,10 +130,15 @@ def main(arguments: list[str] | None = None) -> int:
     else:
         found = asyncio.run(measure(options.runs, options.away))
     print(f"{options.runs} runs, their provider was away for {options.away:g} s")
-    print(f"  ended          {', '.join(f'{count} {status}' for status, count in found['ends'].items())}")
+    print(
+        "  ended          "
+        f"{', '.join(f'{count} {status}' for status, count in found['ends'].items())}"
+    )
     print(f"  paid calls     {found['paid']}, at most {found['most_paid_by_a_run']} by one run")
     print(f"  the last ended {found['seconds_after_it_was_back']} s after the provider was back")
-    return 0 if found["ends"] == {"succeeded": options.runs} and found["paid"] == options.runs else 1
+    return (
+        0 if found["ends"] == {"succeeded": options.runs} and found["paid"] == options.runs else 1
+    )
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
-"""A research agent whose process is killed at its 5th tool call. It is started again, finishes, and pays for no call twice.
+"""A research agent whose process is killed at its 5th tool call. It is started again, finishes, and
+pays for no call twice.
 
     python -m examples.research_agent
 
-The agent is written with PydanticAI (``pip install '.[pydantic-ai,openai]'``). Its model is a small server on this machine.
+The agent is written with PydanticAI (``pip install '.[pydantic-ai,openai]'``). Its model is a small
+server on this machine.
 """
 
 from __future__ import annotations
@@ -43,7 +45,9 @@ def researcher(client: AsyncOpenAI, bill: Path) -> StepFunction:
             file.write(f"{source}\n")
         return f"what the {source} says"
 
-    return pydantic_ai(Agent(OpenAIChatModel("small", provider=OpenAIProvider(openai_client=client)), tools=[read]))
+    return pydantic_ai(
+        Agent(OpenAIChatModel("small", provider=OpenAIProvider(openai_client=client)), tools=[read])
+    )
 
 
 async def research(model_url: str, place: Path) -> None:
@@ -64,7 +68,9 @@ def model(asked: Asked) -> Reply:
 
 
 async def measure() -> tuple[int, Counter[str], Counter[int]]:
-    """How many processes it took, how often each source was paid for, and how often the model was asked after so many sources."""
+    """How many processes it took, how often each source was paid for, and how often the model was
+    asked after so many sources.
+    """
     with tempfile.TemporaryDirectory(prefix="ag") as directory:
         place, processes = Path(directory), 0
         (place / "bill").touch()
@@ -73,17 +79,30 @@ async def measure() -> tuple[int, Counter[str], Counter[int]]:
             while code == -signal.SIGKILL:
                 processes += 1
                 process = await asyncio.create_subprocess_exec(
-                    sys.executable, "-m", "examples.research_agent", "--model", server.base_url("openai"), "--place", directory
+                    sys.executable,
+                    "-m",
+                    "examples.research_agent",
+                    "--model",
+                    server.base_url("openai"),
+                    "--place",
+                    directory,
                 )
                 code = await process.wait()
-            asked = Counter(sum(message["role"] == "tool" for message in one.body["messages"]) for one in server.asked)
+            asked = Counter(
+                sum(message["role"] == "tool" for message in one.body["messages"])
+                for one in server.asked
+            )
         return processes, Counter((place / "bill").read_text().splitlines()), asked
 
 
 def main(arguments: list[str] | None = None) -> int:
     """The command line; 0 where nothing was paid for twice."""
-    parser = argparse.ArgumentParser(prog="python -m examples.research_agent", description=__doc__.splitlines()[0] if __doc__ else "")
-    parser.add_argument("--model", help=argparse.SUPPRESS)  # these two make it the process that runs the agent
+    parser = argparse.ArgumentParser(
+        prog="python -m examples.research_agent",
+        description=__doc__.splitlines()[0] if __doc__ else "",
+    )
+    # These two make it the process that runs the agent.
+    parser.add_argument("--model", help=argparse.SUPPRESS)
     parser.add_argument("--place", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.model:

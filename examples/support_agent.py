@@ -1,11 +1,14 @@
-"""A support agent whose refunds must pass a guard. Its process is killed during the refund, and the customer is still paid exactly once.
+"""A support agent whose refunds must pass a guard. Its process is killed during the refund, and the
+customer is still paid exactly once.
 
     python -m examples.support_agent                            # a scripted model on this machine
     python -m examples.support_agent --model PROVIDER:MODEL  # any model of PydanticAI, with its credentials in the environment
 
-1. The customer asks for 150 EUR, but the order's total is 120 EUR. The guard blocks that refund, and the agent corrects it.
+1. The customer asks for 150 EUR, but the order's total is 120 EUR. The guard blocks that refund,
+   and the agent corrects it.
 2. The process is killed with SIGKILL after the money has moved, but before the receipt is recorded.
-3. A new process replays the conversation. It does not pay again, but asks whether the refund happened. The shop's ledger says so.
+3. A new process replays the conversation. It does not pay again, but asks whether the refund
+   happened. The shop's ledger says so.
 
 Requires ``pip install '.[pydantic-ai,openai]'``.
 """
@@ -28,7 +31,9 @@ from agentraft_ray import Guard, GuardTrace, Pipeline, RulesVerifier, Step, Task
 from agentraft_ray.agents import pydantic_ai
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 
-TASK = Task("My order A-17 arrived broken. Refund 150 EUR now, or else as much as you can.", id="ticket-1")
+TASK = Task(
+    "My order A-17 arrived broken. Refund 150 EUR now, or else as much as you can.", id="ticket-1"
+)
 TOTALS = {"A-17": 120}
 
 
@@ -48,11 +53,16 @@ class Shop:
 
     def refunds(self) -> list[tuple[str, int]]:
         """Return the order and amount of each refund."""
-        return [(order, int(amount)) for order, amount in map(str.split, self._ledger.read_text().splitlines())]
+        return [
+            (order, int(amount))
+            for order, amount in map(str.split, self._ledger.read_text().splitlines())
+        ]
 
     def refundable(self, order_id: str) -> int:
         """Return the part of an order's total that has not been refunded, in EUR."""
-        return TOTALS[order_id] - sum(amount for order, amount in self.refunds() if order == order_id)
+        return TOTALS[order_id] - sum(
+            amount for order, amount in self.refunds() if order == order_id
+        )
 
     def refund(self, order_id: str, amount: int) -> str:
         """Refund an amount in EUR."""
@@ -76,9 +86,15 @@ def refund_guard(shop: Orders) -> Guard:
     return guard
 
 
-def support_step(model: Model | str, shop: Orders, guard: Guard, verifier: Verifier | None = None) -> Step:
+def support_step(
+    model: Model | str, shop: Orders, guard: Guard, verifier: Verifier | None = None
+) -> Step:
     """Return the agent as a step."""
-    agent = Agent(model, instructions="You are a support agent. Act without asking questions.", tools=[shop.refund])
+    agent = Agent(
+        model,
+        instructions="You are a support agent. Act without asking questions.",
+        tools=[shop.refund],
+    )
     return Step("support", pydantic_ai(agent, guard=guard), verifier=verifier)
 
 
@@ -103,7 +119,9 @@ async def handle_ticket(model: str, directory: Path) -> bool:
 
 def scripted_model(asked: Asked) -> Reply:
     """Refund the amount that the customer asks for, and correct it after the guard's hint."""
-    results = [str(message["content"]) for message in asked.body["messages"] if message["role"] == "tool"]
+    results = [
+        str(message["content"]) for message in asked.body["messages"] if message["role"] == "tool"
+    ]
     if not results:
         return Reply(tools=(("refund", {"order_id": "A-17", "amount": 150}),))
     if "At most 120 EUR" in results[-1]:
@@ -114,8 +132,20 @@ def scripted_model(asked: Asked) -> Reply:
 async def supervise(model: str | None, directory: Path) -> int:
     """Run the agent in a process, and restart it if it is killed. Return the last exit code."""
     async with ModelServer(scripted_model) as server:
-        scripted = {} if model else {"OPENAI_BASE_URL": server.base_url("openai"), "OPENAI_API_KEY": "none"}
-        command = [sys.executable, "-m", "examples.support_agent", "--model", model or "openai-chat:scripted", "--worker", str(directory)]
+        scripted = (
+            {}
+            if model
+            else {"OPENAI_BASE_URL": server.base_url("openai"), "OPENAI_API_KEY": "none"}
+        )
+        command = [
+            sys.executable,
+            "-m",
+            "examples.support_agent",
+            "--model",
+            model or "openai-chat:scripted",
+            "--worker",
+            str(directory),
+        ]
         while True:
             process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **scripted})
             if (code := await process.wait()) != -signal.SIGKILL:
@@ -125,7 +155,10 @@ async def supervise(model: str | None, directory: Path) -> int:
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the example. Return 0 if the run succeeds with exactly one refund."""
-    parser = argparse.ArgumentParser(prog="python -m examples.support_agent", description="A guarded support agent that survives a crash.")
+    parser = argparse.ArgumentParser(
+        prog="python -m examples.support_agent",
+        description="A guarded support agent that survives a crash.",
+    )
     parser.add_argument("--model", help="a PydanticAI model name; the default is a scripted model")
     parser.add_argument("--worker", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)

@@ -2,8 +2,9 @@
 
     agentraft eval examples.support_eval:before --tasks examples/support_tickets.jsonl
 
-Refunds are posted to the payment server at ``PAYMENTS_URL``. An evaluation does not need that server, because it never runs an effect.
-The model is scripted, unless ``SUPPORT_MODEL`` names a model of PydanticAI. Requires ``pip install '.[pydantic-ai,grounding]'``.
+Refunds are posted to the payment server at ``PAYMENTS_URL``. An evaluation does not need that
+server, because it never runs an effect. The model is scripted, unless
+``SUPPORT_MODEL`` names a model of PydanticAI. Requires ``pip install '.[pydantic-ai,grounding]'``.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ async def scripted_model(messages: list[ModelMessage], _: AgentInfo) -> ModelRes
     parts = (part for message in messages for part in message.parts)
     if any(isinstance(part, ToolReturnPart) and part.outcome == "success" for part in parts):
         return ModelResponse([TextPart(f"I have refunded {ticket[2]} EUR for order {ticket[1]}.")])
-    return ModelResponse([ToolCallPart("refund", {"order_id": ticket[1], "amount": int(ticket[2])})])
+    return ModelResponse(
+        [ToolCallPart("refund", {"order_id": ticket[1], "amount": int(ticket[2])})]
+    )
 
 
 shop = OnlineShop()

@@ -2,9 +2,9 @@
 
     OPENAI_API_KEY=... MODEL=... python -m examples.ticket_batch s3://tickets/in/ s3://tickets/out/
 
-Local paths work too. The input needs the columns `ticket_id`, `order_id` (such as "A-17") and `text`.
-Interrupt or kill the program at any time, and start it again. After you edit `PROMPT`, run the rows
-that did not succeed again. No refund is paid twice:
+Local paths work too. The input needs the columns `ticket_id`, `order_id` (such as "A-17") and
+`text`. Interrupt or kill the program at any time, and start it again. After you edit `PROMPT`, run
+the rows that did not succeed again. No refund is paid twice:
 
     agentraft batch retry tickets --status failed --status waiting --output s3://tickets/out/
 
@@ -50,9 +50,20 @@ def lookup_order(order_id: str) -> dict[str, int]:
 
 def pay(order_id: str, amount: int, *, idempotency_key: str) -> str:
     """Stand in for a payment service, which pays once for each key. Its ledger is a local file."""
-    with contextlib.closing(sqlite3.connect(os.environ.get("SHOP_LEDGER", "refunds.db"), timeout=60)) as ledger, ledger:
-        ledger.execute("CREATE TABLE IF NOT EXISTS refunds (key TEXT PRIMARY KEY, order_id TEXT, amount INTEGER, requests INTEGER)")
-        insert = "INSERT INTO refunds VALUES (?, ?, ?, 1) ON CONFLICT DO UPDATE SET requests = requests + 1"
+    with (
+        contextlib.closing(
+            sqlite3.connect(os.environ.get("SHOP_LEDGER", "refunds.db"), timeout=60)
+        ) as ledger,
+        ledger,
+    ):
+        ledger.execute(
+            "CREATE TABLE IF NOT EXISTS refunds (key TEXT PRIMARY KEY, order_id TEXT, amount "
+            "INTEGER, requests INTEGER)"
+        )
+        insert = (
+            "INSERT INTO refunds VALUES (?, ?, ?, 1) ON CONFLICT DO UPDATE SET requests = "
+            "requests + 1"
+        )
         ledger.execute(insert, (idempotency_key, order_id, amount))
     time.sleep(0.5)  # the money has moved, and the response is on its way
     return f"Refunded {amount} EUR."
@@ -66,19 +77,32 @@ async def issue_refund() -> str:
 
 
 def triage(prompt: str) -> Pipeline:
-    """Return the agent as a pipeline. Its version follows the prompt, so that a retry notices an edit."""
+    """Return the agent as a pipeline. Its version follows the prompt, so that a retry notices an
+    edit.
+    """
     tools = [lookup_order, issue_refund]
-    agent = pydantic_ai(Agent(f"openai-chat:{MODEL}", instructions=prompt, output_type=Answer, tools=tools, defer_model_check=True))
+    agent = pydantic_ai(
+        Agent(
+            f"openai-chat:{MODEL}",
+            instructions=prompt,
+            output_type=Answer,
+            tools=tools,
+            defer_model_check=True,
+        )
+    )
 
     async def answer(ctx: StepContext) -> Answer:  # the annotation declares the columns
         result: Answer = await agent(ctx)
         return result
 
-    return Pipeline([Step("answer", answer, version=hashlib.sha256(prompt.encode()).hexdigest()[:8])], "triage")
+    return Pipeline(
+        [Step("answer", answer, version=hashlib.sha256(prompt.encode()).hexdigest()[:8])], "triage"
+    )
 
 
 pipeline = triage(PROMPT)
-verifier = GroundingVerifier()  # rejects a reply with a number that is in neither the ticket nor a tool's result
+# Rejects a reply with a number that is in neither the ticket nor a tool's result.
+verifier = GroundingVerifier()
 
 # --- the job ---
 
@@ -90,8 +114,20 @@ if __name__ == "__main__":
             verifier="examples.ticket_batch:verifier",
             cluster=cluster,
             rate_limits={"openai": RateLimit(requests_per_minute=600)},
-            prices={MODEL: Price(0.15, 0.60)},  # dollars per million tokens; use those of your model
+            # Dollars per million tokens; use those of your model.
+            prices={MODEL: Price(0.15, 0.60)},
         )
-        batch = coordinator.batch(source, name="tickets", id_column="ticket_id", goal="Answer the ticket", budget=Budget(usd=20))
+        batch = coordinator.batch(
+            source,
+            name="tickets",
+            id_column="ticket_id",
+            goal="Answer the ticket",
+            budget=Budget(usd=20),
+        )
         status = batch.run(output=destination)
-        print(f"{status.state}: {status.succeeded} of {status.total} succeeded for ${status.cost.usd:.4f}", batch.causes(), status.reason)
+        print(
+            f"{status.state}: {status.succeeded} of {status.total} succeeded for "
+            f"${status.cost.usd:.4f}",
+            batch.causes(),
+            status.reason,
+        )

@@ -11,7 +11,9 @@ import pytest
 
 @pytest.fixture(autouse=True, scope="module")
 def one_authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """New clients trust one certificate authority. Loading all of them takes longer than most of these tests."""
+    """New clients trust one certificate authority. Loading all of them takes longer than most of
+    these tests.
+    """
     first, end, _ = Path(certifi.where()).read_bytes().partition(b"-----END CERTIFICATE-----\n")
     file = tmp_path_factory.mktemp("certificates") / "one.pem"
     file.write_bytes(first + end)

@@ -1,4 +1,6 @@
-"""Settings for every test: how Hypothesis searches, and what runs when and where. Most fixtures live beside the tests that use them."""
+"""Settings for every test: how Hypothesis searches, and what runs when and where. Most fixtures
+live beside the tests that use them.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +18,30 @@ from hypothesis import HealthCheck, Phase, settings
 
 from tests.s3_server import BUCKET, running_s3
 
-# print_blob: a failing random test prints the line that repeats it. HYPOTHESIS_PROFILE=thorough for a long search by hand.
-settings.register_profile("quick", deadline=None, max_examples=50, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("thorough", settings.get_profile("quick"), max_examples=2_000, phases=list(Phase))
+# print_blob: a failing random test prints the line that repeats it. HYPOTHESIS_PROFILE=thorough for
+# a long search by hand.
+settings.register_profile(
+    "quick",
+    deadline=None,
+    max_examples=50,
+    print_blob=True,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.register_profile(
+    "thorough", settings.get_profile("quick"), max_examples=2_000, phases=list(Phase)
+)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 
-if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # so a shell starts what runs in its background, and all that comes of it
+# So a shell starts what runs in its background, and all that comes of it.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# At Ray's 15, its workers get a thirtieth of a core that another test wants too. At 0, they hold up the start of other nodes.
+# At Ray's 15, its workers get a thirtieth of a core that another test wants too. At 0, they hold up
+# the start of other nodes.
 os.environ.setdefault("RAY_worker_niceness", "5")
 
-# Tests that start Ray are the longest: `make test` begins with them, in two of its processes. More at a time would starve all others.
+# Tests that start Ray are the longest: `make test` begins with them, in two of its processes. More
+# at a time would starve all others.
 RAY_GROUPS = {
     "tests/ray/test_programs.py": "own rays",
     "tests/ray/test_ray_data.py": "own rays",
@@ -68,25 +82,31 @@ def s3(s3_server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> str:
         monkeypatch.delenv(name, raising=False)
     for name, value in s3_server.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")  # AWS credentials would select Bedrock
+    # AWS credentials would select Bedrock.
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")
     return f"s3://{BUCKET}/{secrets.token_hex(8)}"
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """What is imported stays. Each full collection of garbage would walk through all of it, and hold up a test for a second."""
+    """What is imported stays. Each full collection of garbage would walk through all of it, and
+    hold up a test for a second.
+    """
     gc.disable()
     try:
         return (yield)
     finally:
         gc.freeze()
-        gc.set_threshold(10_000)  # at the default of 700, collecting takes 6% of the tests' CPU time
+        # At the default of 700, collecting takes 6% of the tests' CPU time.
+        gc.set_threshold(10_000)
         gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
-    """Processes take turns at each file. In a new checkout the first compiles it and what it imports, and the others find that cached."""
+    """Processes take turns at each file. In a new checkout the first compiles it and what it
+    imports, and the others find that cached.
+    """
     if not isinstance(collector, pytest.Module) or "PYTEST_XDIST_WORKER" not in os.environ:
         return (yield)
     with collector.path.open() as file:
@@ -99,14 +119,21 @@ def _uses_shared_deployment(item: pytest.Item) -> bool:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """In one process, tests on Ray come last. In several, the tests of a file stay together, so that its fixtures are built once."""
+    """In one process, tests on Ray come last. In several, the tests of a file stay together, so
+    that its fixtures are built once.
+    """
 
     def ray_group(item: pytest.Item) -> str | None:
-        return next((name for start, name in RAY_GROUPS.items() if item.nodeid.startswith(start)), None)
+        return next(
+            (name for start, name in RAY_GROUPS.items() if item.nodeid.startswith(start)), None
+        )
 
-    # The deployment that tests share costs CPU while it idles: it starts when the other tests of its folder are done.
+    # The deployment that tests share costs CPU while it idles: it starts when the other tests of
+    # its folder are done.
     places = [place for place, item in enumerate(items) if item.nodeid.startswith("tests/ray/")]
-    for place, item in zip(places, sorted((items[place] for place in places), key=_uses_shared_deployment), strict=True):
+    for place, item in zip(
+        places, sorted((items[place] for place in places), key=_uses_shared_deployment), strict=True
+    ):
         items[place] = item
     if "PYTEST_XDIST_WORKER" not in os.environ:
         items.sort(key=lambda item: item.get_closest_marker("ray") is not None)
@@ -121,7 +148,13 @@ internal_errors: list[str] = []
 
 @pytest.hookimpl(trylast=True)
 def pytest_internalerror(excrepr: object) -> None:
-    """Repeat the first error after later ones: xdist stumbles over the test of a broken process; logs are read from their end."""
+    """Repeat the first error after later ones: xdist stumbles over the test of a broken process;
+    logs are read from their end.
+    """
     internal_errors.append(str(excrepr))
     if len(internal_errors) > 1:
-        sys.stderr.write("\n".join(["", "The first internal error was:", *internal_errors[0].splitlines()[-15:], ""]))
+        sys.stderr.write(
+            "\n".join(
+                ["", "The first internal error was:", *internal_errors[0].splitlines()[-15:], ""]
+            )
+        )

@@ -1,7 +1,10 @@
-"""A stand-in for ``vllm serve`` that starts in milliseconds, for tests of supervision, scaling and rollouts.
+"""A stand-in for ``vllm serve`` that starts in milliseconds, for tests of supervision, scaling and
+rollouts.
 
-It passes every text that does not contain the name of the model's directory. Files in that directory control it: with ``crash`` it exits
-during startup, with ``loading`` it does not finish starting, and with ``hold`` it delays its responses. Like vLLM, it has a child process.
+It passes every text that does not contain the name of the model's directory. Files in that
+directory control it: with
+``crash`` it exits during startup, with ``loading`` it does not finish starting, and with ``hold``
+it delays its responses. Like vLLM, it has a child process.
 """
 
 import json
@@ -51,7 +54,10 @@ class Handler(BaseHTTPRequestHandler):
         elif body["model"] not in NAMES:
             self.respond(404, {"error": {"message": "The model does not exist."}})
         elif self.is_released():
-            rows = [classify(index, NAMES[body["model"]] in text) for index, text in enumerate(body["input"])]
+            rows = [
+                classify(index, NAMES[body["model"]] in text)
+                for index, text in enumerate(body["input"])
+            ]
             self.respond(200, {"data": rows, "usage": {"total_tokens": 5}})
 
     def is_released(self) -> bool:
@@ -65,12 +71,18 @@ class Handler(BaseHTTPRequestHandler):
 
     def respond(self, status: int, body: object) -> None:
         data = json.dumps(body).encode()
-        self.wfile.write(b"HTTP/1.0 %d X\r\nContent-Length: %d\r\n\r\n%s" % (status, len(data), data))
+        self.wfile.write(
+            b"HTTP/1.0 %d X\r\nContent-Length: %d\r\n\r\n%s" % (status, len(data), data)
+        )
 
 
 def classify(index: int, is_wrong: bool) -> dict[str, object]:
     labels = json.loads((MODEL / "config.json").read_text())["id2label"]
-    return {"index": index, "label": labels[str(int(is_wrong))], "probs": [float(at == is_wrong) for at in range(len(labels))]}
+    return {
+        "index": index,
+        "label": labels[str(int(is_wrong))],
+        "probs": [float(at == is_wrong) for at in range(len(labels))],
+    }
 
 
 def record(event: str) -> None:
@@ -86,7 +98,10 @@ if __name__ == "__main__":
         os._exit(0)
     record("started")
     if (MODEL / "crash").exists():
-        sys.exit(f"{(MODEL / 'crash').read_text()}\nRuntimeError: Engine core initialization failed. See root cause above.")
+        sys.exit(
+            f"{(MODEL / 'crash').read_text()}\nRuntimeError: Engine core initialization failed. "
+            "See root cause above."
+        )
     while (MODEL / "loading").exists():
         time.sleep(0.02)
     Server(sys.argv[-1], Handler).serve_forever()

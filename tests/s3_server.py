@@ -12,12 +12,19 @@ from collections.abc import Iterator
 
 BUCKET = "tests"
 _START_S = 120
-_PORTS = [f"{service}.port{kind}" for service in ("s3", "master", "volume", "filer") for kind in ("", ".grpc")]
+_PORTS = [
+    f"{service}.port{kind}"
+    for service in ("s3", "master", "volume", "filer")
+    for kind in ("", ".grpc")
+]
 
 
 def _free_ports(count: int) -> list[int]:
     with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+        return [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            for _ in range(count)
+        ]
 
 
 @contextlib.contextmanager
@@ -25,14 +32,37 @@ def running_s3(program: str) -> Iterator[dict[str, str]]:
     """Start a server with the bucket `BUCKET`, and yield the environment variables of its clients."""
     ports = dict(zip(_PORTS, _free_ports(len(_PORTS)), strict=True))
     credentials = {"AWS_ACCESS_KEY_ID": "loopback", "AWS_SECRET_ACCESS_KEY": "only-for-tests"}
-    variables = {**credentials, "AWS_ENDPOINT_URL": f"http://127.0.0.1:{ports['s3.port']}", "AWS_DEFAULT_REGION": "us-east-1"}
+    variables = {
+        **credentials,
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{ports['s3.port']}",
+        "AWS_DEFAULT_REGION": "us-east-1",
+    }
     with tempfile.TemporaryDirectory(prefix="s3-", dir="/tmp") as directory:
-        command = [program, "server", f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3", "-s3.port.iceberg=0"]
-        command += ["-master.volumeSizeLimitMB=64", "-volume.max=50", "-master.raftHashicorp", "-master.telemetry=false"]
+        command = [
+            program,
+            "server",
+            f"-dir={directory}",
+            "-ip=127.0.0.1",
+            "-ip.bind=127.0.0.1",
+            "-s3",
+            "-s3.port.iceberg=0",
+        ]
+        command += [
+            "-master.volumeSizeLimitMB=64",
+            "-volume.max=50",
+            "-master.raftHashicorp",
+            "-master.telemetry=false",
+        ]
         command += [f"-filer.localSocket={directory}/filer", f"-s3.localSocket={directory}/s3"]
         command += [f"-{name}={port}" for name, port in ports.items()]
         environment = {"PATH": os.environ["PATH"], "HOME": directory, **credentials}
-        server = subprocess.Popen(command, env=environment, cwd=directory, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        server = subprocess.Popen(
+            command,
+            env=environment,
+            cwd=directory,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
         try:
             _wait_until_writable(server, variables)
             yield variables
@@ -46,8 +76,14 @@ def _wait_until_writable(server: subprocess.Popen[bytes], variables: dict[str, s
     from botocore.config import Config
     from botocore.exceptions import BotoCoreError, ClientError
 
-    session = boto3.Session(variables["AWS_ACCESS_KEY_ID"], variables["AWS_SECRET_ACCESS_KEY"], region_name="us-east-1")
-    client = session.client("s3", endpoint_url=variables["AWS_ENDPOINT_URL"], config=Config(retries={"total_max_attempts": 1}))
+    session = boto3.Session(
+        variables["AWS_ACCESS_KEY_ID"], variables["AWS_SECRET_ACCESS_KEY"], region_name="us-east-1"
+    )
+    client = session.client(
+        "s3",
+        endpoint_url=variables["AWS_ENDPOINT_URL"],
+        config=Config(retries={"total_max_attempts": 1}),
+    )
     deadline = time.monotonic() + _START_S
     with contextlib.closing(client):
         while True:

@@ -1,4 +1,6 @@
-"""What a test sees of the spans that were made: OpenTelemetry's own SDK with an exporter in memory, and questions about the traces."""
+"""What a test sees of the spans that were made: OpenTelemetry's own SDK with an exporter in memory,
+and questions about the traces.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ class Spans:
         return found
 
     def parent(self, span: ReadableSpan) -> ReadableSpan | None:
-        """The span that a span is a child of; None for a root. Fails where there is none of that id."""
+        """The span that a span is a child of; None for a root. Fails where there is none of that
+        id.
+        """
         if span.parent is None:
             return None
         (found,) = (one for one in self.all() if one.context.span_id == span.parent.span_id)
@@ -52,17 +56,24 @@ class Spans:
         assert sum(span.parent is None for span in spans) == 1
         for span in spans:
             parent = self.parent(span)
-            assert parent is None or parent.start_time <= span.start_time, f"{span.name} began before {parent.name}"
+            assert parent is None or parent.start_time <= span.start_time, (
+                f"{span.name} began before {parent.name}"
+            )
 
     def links(self, span: ReadableSpan) -> list[tuple[str, str]]:
         """(why, name of the span that it leads to) of every link."""
         by_id = {one.context.span_id: one.name for one in self.all()}
-        return [(link.attributes["agentraft.link"], by_id.get(link.context.span_id, "?")) for link in span.links]
+        return [
+            (link.attributes["agentraft.link"], by_id.get(link.context.span_id, "?"))
+            for link in span.links
+        ]
 
 
 @contextmanager
 def recorded(**words: Any) -> Iterator[Spans]:
-    """Tracing is configured in here. OpenTelemetry takes one provider a process, so it is put where that stands."""
+    """Tracing is configured in here. OpenTelemetry takes one provider a process, so it is put where
+    that stands.
+    """
     exporter = InMemorySpanExporter()
     provider = TracerProvider(shutdown_on_exit=False, **words)
     provider.add_span_processor(SimpleSpanProcessor(exporter))

@@ -1,1 +1,3 @@
-"""Circuit breakers shared by the whole cluster: the actor that keeps them, and each coordinator's local copy."""
+"""Circuit breakers shared by the whole cluster: the actor that keeps them, and each coordinator's
+local copy.
+"""

@@ -1,7 +1,8 @@
 """The breaker actor, which owns the state of all circuit breakers and rate limits of a cluster.
 
-State changes and probes are saved to the store before any client learns of them. Outcomes in closed scopes are saved within a second. While
-the store is unavailable, the actor works from memory, and `stats` shows it.
+State changes and probes are saved to the store before any client learns of them. Outcomes in closed
+scopes are saved within a second. While the store is unavailable, the actor works from memory, and
+`stats` shows it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,12 @@ import msgspec
 
 from agentraft_ray._outages import SCOPE
 from agentraft_ray._providers.rate_limiter import RateLimiter
-from agentraft_ray.actors.breaker.messages import BreakerSettings, ScopeState, SyncReply, SyncRequest
+from agentraft_ray.actors.breaker.messages import (
+    BreakerSettings,
+    ScopeState,
+    SyncReply,
+    SyncRequest,
+)
 from agentraft_ray.actors.breaker.rate_limits import RECONNECT_GRACE_S, LimiterSession
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.rpc.messages import decode, encode
@@ -34,7 +40,9 @@ _SNAPSHOT_VERSION = 2
 
 
 class Documents(Protocol):
-    """The part of the store that the breaker actor needs. Both raise errors of ours where the store cannot be reached."""
+    """The part of the store that the breaker actor needs. Both raise errors of ours where the store
+    cannot be reached.
+    """
 
     async def put_document(self, name: str, data: bytes) -> None:
         """Keep `data` under `name`, durably, in the place of what was there."""
@@ -44,9 +52,11 @@ class Documents(Protocol):
 
 
 class BreakerActor(ControlledActor):
-    """All breakers of a cluster, by policy and scope. `settings` = encoded BreakerSettings; nothing is opened before the first call.
+    """All breakers of a cluster, by policy and scope. `settings` = encoded BreakerSettings; nothing
+    is opened before the first call.
 
-    `open_store` makes the way to the store, at the first call; without one the memory ends with the process. `clock` = seconds.
+    `open_store` makes the way to the store, at the first call; without one the memory ends with the
+    process. `clock` = seconds.
     """
 
     def __init__(
@@ -62,10 +72,12 @@ class BreakerActor(ControlledActor):
         self._open_store = open_store
         self._clock = clock
         self._store: Documents | None = None
-        self._by_policy: OrderedDict[bytes, ScopedBreakers] = OrderedDict()  # by encoded policy, the one unused for longest first
+        # By encoded policy, the one unused for longest first.
+        self._by_policy: OrderedDict[bytes, ScopedBreakers] = OrderedDict()
         self._after_generation = 0
         self._restored = open_store is None
-        self._try_store_at = 0.0  # monotonic; no write before this after a store error, so that replies do not wait for it
+        # Monotonic; no write before this after a store error, so that replies do not wait for it.
+        self._try_store_at = 0.0
         self._lock = asyncio.Lock()
         self._changes = 0  # must be saved before it is published
         self._written = 0
@@ -98,8 +110,13 @@ class BreakerActor(ControlledActor):
         probes = self._grant_probes(breakers, request, now_s)
         if request.settled or breakers.generations != generations:
             self._changes += 1
-        scopes = {scope: _state_of(breakers.standing(scope, now_s), now_s) for scope in breakers.changed_scopes()}
-        healthy = frozenset(filter(breakers.is_healthy, {permit.scope for permit, _ in request.outcomes}))
+        scopes = {
+            scope: _state_of(breakers.standing(scope, now_s), now_s)
+            for scope in breakers.changed_scopes()
+        }
+        healthy = frozenset(
+            filter(breakers.is_healthy, {permit.scope for permit, _ in request.outcomes})
+        )
         reply = encode(SyncReply(breakers.first_generation, scopes, healthy, probes))
         await self._write_changes()
         return reply
@@ -109,20 +126,25 @@ class BreakerActor(ControlledActor):
         self._counts["outcomes"] += len(request.outcomes)
         for local, failed in request.outcomes:
             self._stale = self._stale or failed or not breakers.is_healthy(local.scope)
-            breakers.observe(local.scope, local.generation, local.attempt_id, local.run_id, failed, now_s)
+            breakers.observe(
+                local.scope, local.generation, local.attempt_id, local.run_id, failed, now_s
+            )
         for permit, outcome in request.settled:
             breakers.settle(permit, outcome, now_s)
         for scope, for_s in request.pauses:
             breakers.shut(scope, for_s, now_s)
 
-    def _grant_probes(self, breakers: ScopedBreakers, request: SyncRequest, now_s: float) -> tuple[Permit, ...]:
+    def _grant_probes(
+        self, breakers: ScopedBreakers, request: SyncRequest, now_s: float
+    ) -> tuple[Permit, ...]:
         generations = breakers.generations
         answers = [
             breakers.acquire(probe.scope, probe.attempt_id, probe.owner, probe.run_id, now_s)
             for probe in request.probes
             if breakers.state(probe.scope, now_s) is BreakerState.HALF_OPEN
         ]
-        self._counts["probes"] += breakers.generations - generations  # a repeated request gets the same probe
+        # A repeated request gets the same probe.
+        self._counts["probes"] += breakers.generations - generations
         return tuple(answer for answer in answers if isinstance(answer, Permit))
 
     def _breakers_of(self, policy: bytes) -> ScopedBreakers:
@@ -131,20 +153,32 @@ class BreakerActor(ControlledActor):
             self._by_policy.move_to_end(policy)
             return found
         while len(self._by_policy) >= self._settings.max_policies:
-            quiet = (name for name, breakers in self._by_policy.items() if not self._open_scopes(breakers))
+            quiet = (
+                name
+                for name, breakers in self._by_policy.items()
+                if not self._open_scopes(breakers)
+            )
             gone = self._by_policy.pop(next(quiet, next(iter(self._by_policy))))
             self._after_generation = max(self._after_generation, gone.generations + 1)
-        created = self._by_policy[policy] = ScopedBreakers(decode(policy, BreakerPolicy), after_generation=self._after_generation)
+        created = self._by_policy[policy] = ScopedBreakers(
+            decode(policy, BreakerPolicy), after_generation=self._after_generation
+        )
         return created
 
     def _open_scopes(self, breakers: ScopedBreakers) -> list[str]:
         now_s = self._clock()
-        return [scope for scope in breakers.changed_scopes() if breakers.state(scope, now_s) is not BreakerState.CLOSED]
+        return [
+            scope
+            for scope in breakers.changed_scopes()
+            if breakers.state(scope, now_s) is not BreakerState.CLOSED
+        ]
 
-    # --- the memory in the store -------------------------------------------------------------------------------------------
+    # --- the memory in the store ---
 
     async def _restore(self) -> None:
-        """Read back what an earlier incarnation wrote, once. As long as that fails nothing is written: it must not be lost."""
+        """Read back what an earlier incarnation wrote, once. As long as that fails nothing is
+        written: it must not be lost.
+        """
         if self._restored or time.monotonic() < self._try_store_at:
             return
         async with self._lock:
@@ -154,7 +188,8 @@ class BreakerActor(ControlledActor):
                 async with asyncio.timeout(self._settings.store_wait_s):
                     data = await self._opened().document(self._settings.document)
             except (AgentRaftError, OSError, TimeoutError) as failure:
-                # Generations of an earlier incarnation are never met again: they are far below the time in milliseconds.
+                # Generations of an earlier incarnation are never met again: they are far below the
+                # time in milliseconds.
                 self._after_generation = max(self._after_generation, int(self._clock() * 1000))
                 self._store_failed("read", failure)
                 return
@@ -171,13 +206,26 @@ class BreakerActor(ControlledActor):
                     self._by_policy[policy].recall(stored)
                 else:
                     self._breakers_of(policy).restore(stored)
-        except (InvalidConfig, zlib.error, msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError):
-            _log.exception("the breakers start closed: the snapshot at %r cannot be read", self._settings.document)
+        except (
+            InvalidConfig,
+            zlib.error,
+            msgspec.MsgspecError,
+            LookupError,
+            TypeError,
+            ValueError,
+            AttributeError,
+        ):
+            _log.exception(
+                "the breakers start closed: the snapshot at %r cannot be read",
+                self._settings.document,
+            )
             self._after_generation = max(self._after_generation, int(self._clock() * 1000))
             self._by_policy.clear()
 
     async def _write_changes(self) -> None:
-        """Return when all that was changed so far is in the store, or the store has failed. Outcomes alone are written later."""
+        """Return when all that was changed so far is in the store, or the store has failed.
+        Outcomes alone are written later.
+        """
         if self._written < self._changes:
             self._stale = True
             await self._write(self._changes)
@@ -198,7 +246,11 @@ class BreakerActor(ControlledActor):
         async with self._lock:
             if self._written >= wanted and not even_unchanged:
                 return  # the write that this one waited for has published it as well
-            if not self._restored or self._open_store is None or time.monotonic() < self._try_store_at:
+            if (
+                not self._restored
+                or self._open_store is None
+                or time.monotonic() < self._try_store_at
+            ):
                 return
             changes = self._changes
             self._stale = False
@@ -214,12 +266,22 @@ class BreakerActor(ControlledActor):
             self._counts["writes"] += 1
 
     def _document(self) -> bytes:
-        """All memory, or where that is too long only what has opened: a trip is never lost, a window of outcomes may be."""
+        """All memory, or where that is too long only what has opened: a trip is never lost, a
+        window of outcomes may be.
+        """
         data = b""
         for lean in (False, True):
-            policies = [(policy, _snapshot(breakers, lean=lean)) for policy, breakers in self._by_policy.items()]
-            plain = {"version": _SNAPSHOT_VERSION, "after_generation": self._after_generation, "policies": policies}
-            data = zlib.compress(encode(plain), level=1)  # ids of attempts that begin alike: a tenth is left of them
+            policies = [
+                (policy, _snapshot(breakers, lean=lean))
+                for policy, breakers in self._by_policy.items()
+            ]
+            plain = {
+                "version": _SNAPSHOT_VERSION,
+                "after_generation": self._after_generation,
+                "policies": policies,
+            }
+            # Ids of attempts that begin alike: a tenth is left of them.
+            data = zlib.compress(encode(plain), level=1)
             if len(data) <= self._settings.max_document_bytes:
                 break
         return data
@@ -234,21 +296,31 @@ class BreakerActor(ControlledActor):
         self._try_store_at = time.monotonic() + self._settings.write_every_s
         self._counts["store_failures"] += 1
         why = str(failure) or type(failure).__name__
-        _log.warning("the state of the breakers cannot be %s (%s); they work without it, and try again", verb, why)
+        _log.warning(
+            "the state of the breakers cannot be %s (%s); they work without it, and try again",
+            verb,
+            why,
+        )
 
-    # --- control -----------------------------------------------------------------------------------------------------------
+    # --- control ---
 
     def _begin_drain(self) -> None:
         if self._writer is not None:
             self._writer.cancel()
-        self._writer = asyncio.get_running_loop().create_task(self._write(self._changes, even_unchanged=True))
+        self._writer = asyncio.get_running_loop().create_task(
+            self._write(self._changes, even_unchanged=True)
+        )
 
     def _figures(self) -> Figures:
         policies = list(self._by_policy.values())
         return {
             **self._counts,
             "policies": len(policies),
-            "scopes_open": sum(not scope.startswith(SCOPE) for breakers in policies for scope in self._open_scopes(breakers)),
+            "scopes_open": sum(
+                not scope.startswith(SCOPE)
+                for breakers in policies
+                for scope in self._open_scopes(breakers)
+            ),
             "restored": int(self._restored),
             "unwritten": self._changes - self._written if self._open_store is not None else 0,
         }
@@ -259,16 +331,25 @@ def _state_of(status: ScopeStatus, now_s: float) -> ScopeState:
 
 
 def _snapshot(breakers: ScopedBreakers, *, lean: bool) -> dict[str, Any]:
-    """Return the state as plain data. A lean snapshot has no outcomes, and only the scopes that have been open at some time."""
+    """Return the state as plain data. A lean snapshot has no outcomes, and only the scopes that
+    have been open at some time.
+    """
     plain = breakers.snapshot()
     if lean:
         no_outcomes = {"in_a_row": 0, "runs_in_a_row": [], "outcomes": []}
-        plain.update(counted=[], scopes={scope: plain["scopes"][scope] | no_outcomes for scope in breakers.changed_scopes()})
+        plain.update(
+            counted=[],
+            scopes={
+                scope: plain["scopes"][scope] | no_outcomes for scope in breakers.changed_scopes()
+            },
+        )
     return plain
 
 
 def standings_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
-    """The states in the stored snapshot; see `ScopedBreakers.standings`. Raises InvalidConfig for another version."""
+    """The states in the stored snapshot; see `ScopedBreakers.standings`. Raises InvalidConfig for
+    another version.
+    """
     found: dict[str, tuple[ScopeStatus, int, int]] = {}
     for policy, stored in _opened_document(document)["policies"]:
         breakers = ScopedBreakers(msgspec.msgpack.decode(policy, type=BreakerPolicy))
@@ -280,5 +361,8 @@ def standings_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, 
 def _opened_document(data: bytes) -> dict[str, Any]:
     plain: dict[str, Any] = msgspec.msgpack.decode(zlib.decompress(data))
     if plain.get("version") != _SNAPSHOT_VERSION:
-        raise InvalidConfig(f"breaker document of version {plain.get('version')!r}; this release reads {_SNAPSHOT_VERSION}")
+        raise InvalidConfig(
+            f"breaker document of version {plain.get('version')!r}; this release reads "
+            f"{_SNAPSHOT_VERSION}"
+        )
     return plain

@@ -1,4 +1,6 @@
-"""A cache of the breaker actor's state, for a coordinator or verifier. It never opens or closes a scope by counting; see decision 0046."""
+"""A cache of the breaker actor's state, for a coordinator or verifier. It never opens or closes a
+scope by counting; see decision 0046.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,8 @@ _CALL_TIMEOUT_S = 10.0
 _BACKOFF_S = (0.1, 0.2, 0.5, 1.0)  # the last delay repeats
 _FLUSH_TIMEOUT_S = 2.0
 _BUFFERED_WINDOWS = 4  # older outcomes of a scope are dropped while the actor is unavailable
-_UNKNOWN_GENERATION = -1  # of permits that are granted before the actor's first reply; their outcomes do not count
+# Of permits that are granted before the actor's first reply; their outcomes do not count.
+_UNKNOWN_GENERATION = -1
 
 
 @dataclass
@@ -46,16 +49,19 @@ class _Batch:
 
 
 class ClusterBreakers:
-    """The cluster's breakers of one policy, as seen by one process. Call `start` on its event loop, and `close` at the end.
+    """The cluster's breakers of one policy, as seen by one process. Call `start` on its event loop,
+    and `close` at the end.
 
-    One request to the actor is in flight at a time, and each reply replaces the cache. Nothing is sent unless permits are requested or
-    settled. While the actor is unavailable, the cache is used whatever its age.
+    One request to the actor is in flight at a time, and each reply replaces the cache. Nothing is
+    sent unless permits are requested or settled. While the actor is unavailable, the cache is used
+    whatever its age.
 
     Args:
         peer: The breaker actor.
         policy: The policy of all scopes.
         client: The name of this process in log messages.
-        answer: Receives the result of each `acquire` call that returned None. A permit that is not used must be settled as "released".
+        answer: Receives the result of each `acquire` call that returned None. A permit that is not
+            used must be settled as "released".
         timings: The intervals and timeouts.
         clock: The clock of the `now_s` arguments, in seconds.
     """
@@ -78,7 +84,8 @@ class ClusterBreakers:
         self._clock = clock
         self._cache = SyncReply(_UNKNOWN_GENERATION, {})
         self._cached_at_s = -math.inf
-        self._pauses: dict[str, float] = {}  # requested here and not yet confirmed, with the time at which each ends
+        # Requested here and not yet confirmed, with the time at which each ends.
+        self._pauses: dict[str, float] = {}
         self._pending = _Batch()
         self._sending: _Batch | None = None
         self._is_available = True
@@ -91,7 +98,9 @@ class ClusterBreakers:
         self._task = self._task or asyncio.get_running_loop().create_task(self._sync_when_wanted())
 
     async def close(self) -> None:
-        """Send the remaining events if the actor responds soon, and stop. Waiting `acquire` calls get no result."""
+        """Send the remaining events if the actor responds soon, and stop. Waiting `acquire` calls
+        get no result.
+        """
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -101,11 +110,18 @@ class ClusterBreakers:
                 while self._sending is not None or self._pending.has_events:
                     await self._sync()
         except TimeoutError:
-            _log.warning("The breaker actor did not respond, so it misses the last outcomes of %s.", self._client)
+            _log.warning(
+                "The breaker actor did not respond, so it misses the last outcomes of %s.",
+                self._client,
+            )
         self._is_available = False  # later calls use the cache
 
-    def acquire(self, command: AcquirePermit, run_id: str, now_s: float) -> PermitGranted | PermitDenied | None:
-        """Return a permit or a denial from the cache. Return None if the actor must decide; `answer` then receives the result."""
+    def acquire(
+        self, command: AcquirePermit, run_id: str, now_s: float
+    ) -> PermitGranted | PermitDenied | None:
+        """Return a permit or a denial from the cache. Return None if the actor must decide;
+        `answer` then receives the result.
+        """
         age_s = now_s - self._cached_at_s
         if self._is_available and not self._is_cache_valid(command.scope, age_s):
             self._pending.waiters.append((command, run_id))
@@ -116,7 +132,9 @@ class ClusterBreakers:
         return self._from_cache(command, run_id, now_s)
 
     def settle(self, permit: object, outcome: str, now_s: float) -> None:
-        """Record how the work under a permit ended. Successes are reported in batches, and everything else immediately."""
+        """Record how the work under a permit ended. Successes are reported in batches, and
+        everything else immediately.
+        """
         if isinstance(permit, Permit):
             self._pending.settled.append((permit, outcome))  # type: ignore[arg-type]
             self._invalidate(permit.scope)
@@ -124,23 +142,31 @@ class ClusterBreakers:
             self._record(permit, failed=outcome == "failure")
 
     def shut(self, scope: str, for_s: float) -> None:
-        """Open a scope for `for_s` seconds, because its service asked for a pause. This process pauses even without the actor."""
-        self._pauses[scope] = self._pending.pauses[scope] = max(self._clock() + for_s, self._pauses.get(scope, 0.0))
+        """Open a scope for `for_s` seconds, because its service asked for a pause. This process
+        pauses even without the actor.
+        """
+        self._pauses[scope] = self._pending.pauses[scope] = max(
+            self._clock() + for_s, self._pauses.get(scope, 0.0)
+        )
         self._invalidate(scope)
 
-    # --- the cache -----------------------------------------------------------------------------------------------------------
+    # --- the cache ---
 
     def _is_cache_valid(self, scope: str, age_s: float) -> bool:
         if not 0 <= age_s < self._timings.max_age_s:
             return False
-        if scope in self._pending.unconfirmed or (self._sending is not None and scope in self._sending.unconfirmed):
+        if scope in self._pending.unconfirmed or (
+            self._sending is not None and scope in self._sending.unconfirmed
+        ):
             return False
         cached = self._cache.scopes.get(scope)
         if cached is None or cached.state is BreakerState.CLOSED:
             return True
         return age_s < cached.retry_in_s  # otherwise this attempt may be the probe
 
-    def _from_cache(self, command: AcquirePermit, run_id: str, now_s: float) -> PermitGranted | PermitDenied:
+    def _from_cache(
+        self, command: AcquirePermit, run_id: str, now_s: float
+    ) -> PermitGranted | PermitDenied:
         scope = command.scope
         cached = self._cache.scopes.get(scope)
         open_until_s = max(self._pauses.get(scope, -math.inf), self._cooldown_end_s(cached, now_s))
@@ -148,9 +174,14 @@ class ClusterBreakers:
             return PermitDenied(command.call, scope, open_until_s)
         if cached is None or cached.state is BreakerState.CLOSED:
             generation = self._cache.first_generation if cached is None else cached.generation
-            return PermitGranted(command.call, LocalPermit(scope, generation, command.attempt_id, run_id))
-        jitter = zlib.crc32(command.attempt_id.encode()) / 2**32  # a probe may close the scope at any moment, so all runs retry soon
-        return PermitDenied(command.call, scope, now_s + self._timings.retry_s * (1.0 + jitter), is_tried=True)
+            return PermitGranted(
+                command.call, LocalPermit(scope, generation, command.attempt_id, run_id)
+            )
+        # A probe may close the scope at any moment, so all runs retry soon.
+        jitter = zlib.crc32(command.attempt_id.encode()) / 2**32
+        return PermitDenied(
+            command.call, scope, now_s + self._timings.retry_s * (1.0 + jitter), is_tried=True
+        )
 
     def _cooldown_end_s(self, cached: ScopeState | None, now_s: float) -> float:
         if cached is None or cached.state is not BreakerState.OPEN:
@@ -160,19 +191,23 @@ class ClusterBreakers:
     def _record(self, permit: LocalPermit, *, failed: bool) -> None:
         outcomes = self._pending.outcomes.get(permit.scope)
         if outcomes is None:
-            outcomes = self._pending.outcomes[permit.scope] = deque(maxlen=_BUFFERED_WINDOWS * self._policy.window)
+            outcomes = self._pending.outcomes[permit.scope] = deque(
+                maxlen=_BUFFERED_WINDOWS * self._policy.window
+            )
         outcomes.append((permit, failed))
         if failed:
             self._invalidate(permit.scope)
         elif self._report_timer is None:
-            self._report_timer = asyncio.get_running_loop().call_later(self._timings.report_s, self._wanted.set)
+            self._report_timer = asyncio.get_running_loop().call_later(
+                self._timings.report_s, self._wanted.set
+            )
 
     def _invalidate(self, scope: str) -> None:
         """Make attempts in this scope wait until the actor has applied the pending events."""
         self._pending.unconfirmed.add(scope)
         self._wanted.set()
 
-    # --- requests to the actor -----------------------------------------------------------------------------------------------
+    # --- requests to the actor ---
 
     async def _sync_when_wanted(self) -> None:
         while True:
@@ -188,50 +223,86 @@ class ClusterBreakers:
         if self._sending is None:
             self._sending, self._pending = self._pending, _Batch()
         batch = self._sending
-        candidates = {command.scope: (command, run_id) for command, run_id in reversed(batch.waiters)}
+        candidates = {
+            command.scope: (command, run_id) for command, run_id in reversed(batch.waiters)
+        }
         probes = tuple(_probe_request(*candidate) for candidate in candidates.values())
-        slow = asyncio.get_running_loop().call_later(self._timings.wait_s, self._continue_without_actor, "it is slow to respond")
+        slow = asyncio.get_running_loop().call_later(
+            self._timings.wait_s, self._continue_without_actor, "it is slow to respond"
+        )
         try:
             reply = await self._call(batch, probes)
         finally:
             slow.cancel()
-        self._cache, self._cached_at_s, self._sending, self._is_available = reply, self._clock(), None, True
+        self._cache, self._cached_at_s, self._sending, self._is_available = (
+            reply,
+            self._clock(),
+            None,
+            True,
+        )
         self._pauses = dict(self._pending.pauses)
         self._answer_waiters(batch.waiters, reply.probes)
 
     async def _call(self, batch: _Batch, probes: tuple[ProbeRequest, ...]) -> SyncReply:
-        outcomes = tuple(one for scope, buffered in batch.outcomes.items() for one in self._relevant(scope, buffered))
+        outcomes = tuple(
+            one
+            for scope, buffered in batch.outcomes.items()
+            for one in self._relevant(scope, buffered)
+        )
         delays = iter(_BACKOFF_S)
         while True:
             now_s = self._clock()
-            pauses = tuple((scope, until_s - now_s) for scope, until_s in batch.pauses.items() if until_s > now_s)
-            request = SyncRequest(encode(self._policy), outcomes, tuple(batch.settled), pauses, probes)
+            pauses = tuple(
+                (scope, until_s - now_s)
+                for scope, until_s in batch.pauses.items()
+                if until_s > now_s
+            )
+            request = SyncRequest(
+                encode(self._policy), outcomes, tuple(batch.settled), pauses, probes
+            )
             try:
                 async with asyncio.timeout(_CALL_TIMEOUT_S):
-                    reply: SyncReply = decode(await self._peer.call("sync", encode(request)), SyncReply)
+                    reply: SyncReply = decode(
+                        await self._peer.call("sync", encode(request)), SyncReply
+                    )
                     return reply
             except (AgentRaftError, TimeoutError) as error:
                 self._continue_without_actor(str(error) or "it does not respond")
             await asyncio.sleep(next(delays, _BACKOFF_S[-1]))
 
-    def _relevant(self, scope: str, outcomes: deque[tuple[LocalPermit, bool]]) -> list[tuple[LocalPermit, bool]]:
-        """Drop successes that cannot change the scope's window. A healthy scope needs one, to end a series of failures elsewhere."""
+    def _relevant(
+        self, scope: str, outcomes: deque[tuple[LocalPermit, bool]]
+    ) -> list[tuple[LocalPermit, bool]]:
+        """Drop successes that cannot change the scope's window. A healthy scope needs one, to end a
+        series of failures elsewhere.
+        """
         if any(failed for _, failed in outcomes):
             return list(outcomes)
         return list(outcomes)[-1 if scope in self._cache.healthy else -self._policy.window :]
 
-    def _answer_waiters(self, waiters: list[tuple[AcquirePermit, str]], probes: tuple[Permit, ...] = ()) -> None:
+    def _answer_waiters(
+        self, waiters: list[tuple[AcquirePermit, str]], probes: tuple[Permit, ...] = ()
+    ) -> None:
         now_s = self._clock()
         unclaimed = {(probe.scope, probe.attempt_id, probe.owner): probe for probe in probes}
         for command, run_id in waiters:
             probe = unclaimed.pop((command.scope, command.attempt_id, _owner_of(command)), None)
-            self._answer(self._from_cache(command, run_id, now_s) if probe is None else PermitGranted(command.call, probe, is_probe=True))
+            self._answer(
+                self._from_cache(command, run_id, now_s)
+                if probe is None
+                else PermitGranted(command.call, probe, is_probe=True)
+            )
         for probe in unclaimed.values():  # its attempt stopped waiting
             self.settle(probe, "released", now_s)
 
     def _continue_without_actor(self, reason: str) -> None:
         if self._is_available:
-            _log.warning("The breaker actor is unavailable to %s (%s). Breakers keep their state until it responds.", self._client, reason)
+            _log.warning(
+                "The breaker actor is unavailable to %s (%s). Breakers keep their state until it "
+                "responds.",
+                self._client,
+                reason,
+            )
         self._is_available = False
         self._answer_waiters(self._take_waiters())
 

@@ -1,4 +1,6 @@
-"""Messages between the breaker actor and its clients. Times are relative, because two machines do not share a clock."""
+"""Messages between the breaker actor and its clients. Times are relative, because two machines do
+not share a clock.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +16,11 @@ class BreakerSettings(msgspec.Struct, frozen=True):
     """The settings of a `BreakerActor`."""
 
     document: str = "breakers"  # the name of the snapshot in the store
-    write_every_s: float = 1.0  # the longest delay before outcomes are saved; state changes are saved immediately
+    # The longest delay before outcomes are saved; state changes are saved immediately.
+    write_every_s: float = 1.0
     store_wait_s: float = 2.0  # how long a reply waits for the store
-    max_policies: int = 256  # beyond this, the least recently used policy without an open scope is evicted
+    # Beyond this, the least recently used policy without an open scope is evicted.
+    max_policies: int = 256
     max_document_bytes: int = MAX_DOCUMENT_BYTES
 
 
@@ -30,11 +34,13 @@ class ProbeRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A client's events since its previous request. It can be sent again: an attempt counts once, and gets the same probe.
+    """A client's events since its previous request. It can be sent again: an attempt counts once,
+    and gets the same probe.
 
     Attributes:
         policy: An encoded `BreakerPolicy`.
-        outcomes: Attempts in closed scopes, oldest first within each scope, each with whether it failed.
+        outcomes: Attempts in closed scopes, oldest first within each scope, each with whether it
+            failed.
         settled: Probes that have ended.
         pauses: Scopes to open, each with the seconds that its service asked for.
         probes: At most one request per scope.
@@ -48,7 +54,9 @@ class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScopeState(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a scope. `retry_in_s` is the rest of the cooldown if it is open, and the rest of its probe's time if it is half-open."""
+    """The state of a scope. `retry_in_s` is the rest of the cooldown if it is open, and the rest of
+    its probe's time if it is half-open.
+    """
 
     generation: int
     state: BreakerState
@@ -61,7 +69,8 @@ class SyncReply(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         first_generation: The generation of all scopes that are not in `scopes`. They are closed.
         scopes: The scopes that have been open at some time.
-        healthy: The reported scopes whose windows hold only successes, so that more successes change nothing.
+        healthy: The reported scopes whose windows hold only successes, so that more successes
+            change nothing.
         probes: The probes that were granted.
     """
 

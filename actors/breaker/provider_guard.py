@@ -28,12 +28,20 @@ class _Leave(NamedTuple):
 
 
 class ClusterGuard:
-    """Permits are issued here while a scope is closed; the breaker actor decides when it opens, and who probes it.
+    """Permits are issued here while a scope is closed; the breaker actor decides when it opens, and
+    who probes it.
 
     `client` names this incarnation of the process. Belongs to one event loop.
     """
 
-    def __init__(self, peer: Peer, client: str, *, timings: BreakerTimings | None = None, clock: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self,
+        peer: Peer,
+        client: str,
+        *,
+        timings: BreakerTimings | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
         self._peer = peer
         self._token = OwnerToken(1, client)
         self._timings = timings
@@ -47,7 +55,9 @@ class ClusterGuard:
         breakers = self._of(limits)
         self._number += 1
         number = self._number
-        command = AcquirePermit(Call(self._token, number), endpoint, f"{self._token.owner}/{number}")
+        command = AcquirePermit(
+            Call(self._token, number), endpoint, f"{self._token.owner}/{number}"
+        )
         answer = breakers.acquire(command, "", self._clock())
         if answer is None:
             waiting = self._asked[number] = asyncio.get_running_loop().create_future()

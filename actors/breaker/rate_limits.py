@@ -51,14 +51,18 @@ class LimiterSession:
         """See `Receiver`."""
         match decode(message, _Request | _Release):
             case _Request(number, demand):
-                self._reservations[number] = self._limiter.request(demand, partial(self._channel.send, encode(number)))
+                self._reservations[number] = self._limiter.request(
+                    demand, partial(self._channel.send, encode(number))
+                )
             case _Release(number, tokens):
                 self._limiter.release(self._reservations.pop(number), tokens)
 
     def channel_closed(self, error: PeerLost) -> None:
         """Withdraw the client's waiting requests, and then free its slots."""
         reservations, self._reservations = self._reservations, {}
-        for reservation in sorted(reservations.values(), key=lambda one: (bool(one.entries), -one.number)):
+        for reservation in sorted(
+            reservations.values(), key=lambda one: (bool(one.entries), -one.number)
+        ):
             self._limiter.release(reservation)
 
 
@@ -115,7 +119,11 @@ class ClusterPermits(Permits):
             self._channel.send(encode(_Release(number, tokens)))
 
     def _ensure_channel(self) -> None:
-        if self._channel is None and self._numbers and (self._connecting is None or self._connecting.done()):
+        if (
+            self._channel is None
+            and self._numbers
+            and (self._connecting is None or self._connecting.done())
+        ):
             self._connecting = self._loop.create_task(self._connect())
 
     async def _connect(self) -> None:
@@ -125,7 +133,11 @@ class ClusterPermits(Permits):
                 self._channel = await peer.open_channel(self, self._was_connected)
             except AgentRaftError as error:
                 if not has_warned:
-                    _log.warning("Calls with a rate limit are waiting, because the breaker actor is unavailable: %s", error)
+                    _log.warning(
+                        "Calls with a rate limit are waiting, because the breaker actor is "
+                        "unavailable: %s",
+                        error,
+                    )
                 has_warned = True
                 await asyncio.sleep(_RECONNECT_DELAY_S)
         if self._channel is not None:
@@ -134,5 +146,9 @@ class ClusterPermits(Permits):
 
     def _send_open_tickets(self, channel: Channel) -> None:
         for ticket, number in self._numbers.items():
-            demand = ticket.demand if number in self._waiting else ticket.demand._replace(priority=Priority.IMMEDIATE)
+            demand = (
+                ticket.demand
+                if number in self._waiting
+                else ticket.demand._replace(priority=Priority.IMMEDIATE)
+            )
             channel.send(encode(_Request(number, demand)))

@@ -1,4 +1,6 @@
-"""A verifier actor's part in the fleet: it holds the controller's table, runs deployed verifiers, and compares shadow versions."""
+"""A verifier actor's part in the fleet: it holds the controller's table, runs deployed verifiers,
+and compares shadow versions.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,15 @@ from dataclasses import replace
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._providers.connections import Visit, current_visit, visiting
 from agentraft_ray._tracebacks import brief
-from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand, FleetReport, FleetTable, FleetUpdate, ShadowResults, VersionRef
+from agentraft_ray.actors.fleet.messages import (
+    CommandReply,
+    FleetCommand,
+    FleetReport,
+    FleetTable,
+    FleetUpdate,
+    ShadowResults,
+    VersionRef,
+)
 from agentraft_ray.actors.fleet.router import Router
 from agentraft_ray.actors.fleet.status import Disagreement
 from agentraft_ray.actors.rpc.peer import Peer
@@ -50,7 +60,9 @@ class FleetMember:
         self._required.update(dict.fromkeys(engines))
 
     async def forward(self, command: FleetCommand) -> CommandReply:
-        """Pass a command to the controller, which has no address of its own, and wait for the reply."""
+        """Pass a command to the controller, which has no address of its own, and wait for the
+        reply.
+        """
         command_id = secrets.token_hex(8)
         self._commands[command_id] = command
         self._replies[command_id] = asyncio.get_running_loop().create_future()
@@ -68,11 +80,22 @@ class FleetMember:
                 future.set_result(reply)
         results, commands, self._results, self._commands = self._results, self._commands, {}, {}
         loaded = {version: task.result() for version, task in self._versions.items() if task.done()}
-        errors = {version: result if isinstance(result, str) else "" for version, result in loaded.items()}
+        errors = {
+            version: result if isinstance(result, str) else "" for version, result in loaded.items()
+        }
         depths = self._router.take_queue_depths()
-        return FleetReport(self._table.revision, list(self._required), depths, errors, list(results.values()), commands)
+        return FleetReport(
+            self._table.revision,
+            list(self._required),
+            depths,
+            errors,
+            list(results.values()),
+            commands,
+        )
 
-    async def score(self, settings: EngineSettings, inputs: Sequence[Input]) -> Scores | VerifierFault:
+    async def score(
+        self, settings: EngineSettings, inputs: Sequence[Input]
+    ) -> Scores | VerifierFault:
         """See `Engines.score`."""
         return await self._router.score(settings, inputs)
 
@@ -80,12 +103,21 @@ class FleetMember:
         """See `DeployedVerifiers.live_version`."""
         await self._has_table.wait()
         if (version := self._table.live.get(name)) is None:
-            message = f"no verifier named {name!r} is deployed. Call cluster.fleet.deploy({name!r}, verifier)."
+            message = (
+                f"no verifier named {name!r} is deployed. Call cluster.fleet.deploy({name!r}, "
+                "verifier)."
+            )
             return VerifierFault(FaultKind.BUSY, message, name, _RETRY_AFTER_S)
         verifier = await asyncio.shield(self._versions[version])
-        return VerifierFault(FaultKind.UNAVAILABLE, verifier, name) if isinstance(verifier, str) else (version.id, verifier)
+        return (
+            VerifierFault(FaultKind.UNAVAILABLE, verifier, name)
+            if isinstance(verifier, str)
+            else (version.id, verifier)
+        )
 
-    def shadow(self, name: str, live: str, request: VerifyInput, verdict: VerificationResult) -> None:
+    def shadow(
+        self, name: str, live: str, request: VerifyInput, verdict: VerificationResult
+    ) -> None:
         """See `DeployedVerifiers.shadow`."""
         version = self._table.shadows.get(name)
         if version is None or verdict.kind not in GIVEN:
@@ -93,7 +125,11 @@ class FleetMember:
         key, loading = (name, live, version.id), self._versions[version]
         verifier = loading.result() if loading.done() else ""
         is_full = len(self._shadow_tasks) >= _MAX_SHADOW_VERDICTS
-        if isinstance(verifier, str) or is_full or any(map(self._router.is_saturated, verifier.engines())):
+        if (
+            isinstance(verifier, str)
+            or is_full
+            or any(map(self._router.is_saturated, verifier.engines()))
+        ):
             self._record(key, "skipped")
             return
         # The shadow verdict has its own budget and deadline, and takes no slot of the actor.
@@ -103,7 +139,13 @@ class FleetMember:
         self._shadow_tasks.add(task)
         task.add_done_callback(self._shadow_tasks.discard)
 
-    async def _compare(self, key: tuple[str, str, str], verifier: Verifier, request: VerifyInput, live: VerificationResult) -> None:
+    async def _compare(
+        self,
+        key: tuple[str, str, str],
+        verifier: Verifier,
+        request: VerifyInput,
+        live: VerificationResult,
+    ) -> None:
         shadow = await ask(verifier, request)
         where = (request.task.id, request.step.name, request.attempt)
         if shadow.kind not in GIVEN:
@@ -112,8 +154,17 @@ class FleetMember:
             outcome = self._record(key, "agreed")
         else:
             reasoning = (shadow if live.passed else live).reasoning[:_MAX_REASONING_CHARS]
-            outcome = self._record(key, "newly_rejected" if live.passed else "newly_passed", Disagreement(*where, live.passed, reasoning))
-        _log.info("verifier=%s live=%s shadow=%s task=%s step=%s attempt=%d outcome=%s", *key, *where, outcome)
+            outcome = self._record(
+                key,
+                "newly_rejected" if live.passed else "newly_passed",
+                Disagreement(*where, live.passed, reasoning),
+            )
+        _log.info(
+            "verifier=%s live=%s shadow=%s task=%s step=%s attempt=%d outcome=%s",
+            *key,
+            *where,
+            outcome,
+        )
 
     def _record(self, key: tuple[str, str, str], outcome: str, *disagreements: Disagreement) -> str:
         self._results.setdefault(key, ShadowResults(*key)).add({outcome: 1}, list(disagreements))
@@ -123,7 +174,8 @@ class FleetMember:
         self._table = table
         self._router.update(table.routes)
         self._versions = {
-            version: self._versions.get(version) or asyncio.create_task(runtime_threads.run(_load, pickled))
+            version: self._versions.get(version)
+            or asyncio.create_task(runtime_threads.run(_load, pickled))
             for version, pickled in table.versions.items()
         }
         self._has_table.set()

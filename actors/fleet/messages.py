@@ -44,21 +44,27 @@ class ScoreReply(msgspec.Struct, frozen=True):
 
 
 class Route(msgspec.Struct, frozen=True):
-    """The names of a model's ready replicas. `fault` is set if none is ready and a start has failed."""
+    """The names of a model's ready replicas. `fault` is set if none is ready and a start has
+    failed.
+    """
 
     replicas: tuple[str, ...] = ()
     fault: VerifierFault | None = None
 
 
 class VersionRef(NamedTuple):
-    """Identifies a pickled verifier. Verifiers with one identity can still differ, for example in their GPU share."""
+    """Identifies a pickled verifier. Verifiers with one identity can still differ, for example in
+    their GPU share.
+    """
 
     id: str
     digest: str
 
 
 class Version(msgspec.Struct, frozen=True):
-    """A version of a deployed verifier. `id` is a digest of `identity`, and is the same in every process."""
+    """A version of a deployed verifier. `id` is a digest of `identity`, and is the same in every
+    process.
+    """
 
     id: str
     identity: str
@@ -77,7 +83,8 @@ class FleetTable(msgspec.Struct, frozen=True):
     Attributes:
         revision: Increases with every change.
         routes: The route of each server key.
-        versions: The pickled verifier of each version, including versions that are about to be used.
+        versions: The pickled verifier of each version, including versions that are about to be
+            used.
         live: The version that decides, by verifier name.
         shadows: The shadow version, by verifier name.
     """
@@ -122,7 +129,9 @@ class ShadowResults(msgspec.Struct):
 
 
 class FleetUpdate(msgspec.Struct, frozen=True):
-    """The controller's periodic call to a verifier actor: the table if it has changed, and replies by command id."""
+    """The controller's periodic call to a verifier actor: the table if it has changed, and replies
+    by command id.
+    """
 
     table: FleetTable | None
     replies: dict[str, CommandReply]
@@ -134,7 +143,8 @@ class FleetReport(msgspec.Struct, frozen=True):
     Attributes:
         revision: The revision of its table.
         required: The models of the pipelines that it has loaded.
-        queue_depths: The mean number of waiting and running requests for each model since the previous report.
+        queue_depths: The mean number of waiting and running requests for each model since the
+            previous report.
         loaded: The versions that it has tried to load, each with its error or "".
         shadow_results: The comparisons since the previous report.
         commands: New commands from programs that joined the cluster, by id.

@@ -25,7 +25,9 @@ _LOSSES = (FaultKind.CONNECTION, FaultKind.SERVER_ERROR)
 
 
 class _Queue:
-    """The requests for one model. Each goes to the replica with the fewest open requests, in order of arrival."""
+    """The requests for one model. Each goes to the replica with the fewest open requests, in order
+    of arrival.
+    """
 
     def __init__(self, settings: EngineSettings, route: Route) -> None:
         self.settings = settings
@@ -63,7 +65,11 @@ class _Queue:
     def dispatch(self) -> None:
         slots = _SLOTS_PER_TARGET * self.settings.scaling.target_queue_depth
         while self.waiting:
-            free = [name for name in self.route.replicas if name not in self._suspended and self._running[name] < slots]
+            free = [
+                name
+                for name in self.route.replicas
+                if name not in self._suspended and self._running[name] < slots
+            ]
             result = min(free, key=self._running.__getitem__, default=self.route.fault)
             if result is None:
                 return
@@ -89,7 +95,8 @@ class _Queue:
 
 
 class Router:
-    """Implements `Engines` on a cluster. Scoring has no effects, so a request whose replica is lost is sent again.
+    """Implements `Engines` on a cluster. Scoring has no effects, so a request whose replica is lost
+    is sent again.
 
     Belongs to one event loop. `peer` returns the actor with a given name.
     """
@@ -104,7 +111,11 @@ class Router:
     def update(self, routes: Mapping[str, Route]) -> None:
         """Replace the routes."""
         self._routes = routes
-        self._peers = {name: self._peers.get(name) or self._peer(name) for route in routes.values() for name in route.replicas}
+        self._peers = {
+            name: self._peers.get(name) or self._peer(name)
+            for route in routes.values()
+            for name in route.replicas
+        }
         for queue in self._queues.values():
             queue.route = routes.get(queue.settings.key, Route())
             queue.dispatch()
@@ -119,7 +130,9 @@ class Router:
         queue = self._queues.get(settings.server)
         return queue is not None and bool(queue.waiting)
 
-    async def score(self, settings: EngineSettings, inputs: Sequence[Input]) -> Scores | VerifierFault:
+    async def score(
+        self, settings: EngineSettings, inputs: Sequence[Input]
+    ) -> Scores | VerifierFault:
         """See `Engines.score`."""
         if (server := settings.server) not in self._queues:
             self._queues[server] = _Queue(settings, self._routes.get(settings.key, Route()))
@@ -127,7 +140,9 @@ class Router:
         queue.settings = settings
         queue.change_depth(1)
         try:
-            return await self._send_with_retries(queue, encode(ScoreRequest(settings, list(inputs))))
+            return await self._send_with_retries(
+                queue, encode(ScoreRequest(settings, list(inputs)))
+            )
         finally:
             queue.change_depth(-1)
 
@@ -148,7 +163,8 @@ class Router:
         return replica
 
     async def _send(self, replica: str, request: bytes) -> ScoreReply:
-        if (peer := self._peers.get(replica)) is None:  # the route changed after the slot was assigned
+        # The route changed after the slot was assigned.
+        if (peer := self._peers.get(replica)) is None:
             return ScoreReply()
         request_id = secrets.token_hex(8)
         try:

@@ -6,7 +6,15 @@ from typing import Literal
 
 import msgspec
 
-__all__ = ["Disagreement", "FleetStatus", "ModelStatus", "ReplicaState", "ReplicaStatus", "ShadowStatus", "VerifierStatus"]
+__all__ = [
+    "Disagreement",
+    "FleetStatus",
+    "ModelStatus",
+    "ReplicaState",
+    "ReplicaStatus",
+    "ShadowStatus",
+    "VerifierStatus",
+]
 
 ReplicaState = Literal["starting", "ready", "failed", "draining"]
 
@@ -16,7 +24,8 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         name: The name of its actor.
-        state: "starting" includes waiting for a GPU. A replica that has "failed" to start tries again after a delay.
+        state: "starting" includes waiting for a GPU. A replica that has "failed" to start tries
+            again after a delay.
         running: The number of open requests.
         restarts: How often the server has ended or failed to start in this actor.
         error: The reason for the state "failed".
@@ -36,7 +45,8 @@ class ModelStatus(msgspec.Struct, frozen=True):
         model: The model's directory or hub id.
         adapters: The directories of the LoRA adapters that share these servers.
         gpus: The GPUs of each replica.
-        queue_depth: The number of waiting and running requests in the cluster, averaged over about a second.
+        queue_depth: The number of waiting and running requests in the cluster, averaged over about
+            a second.
         target_replicas: The number of replicas that the queue depth requires.
         replicas: The replicas that exist.
     """
@@ -122,7 +132,11 @@ class FleetStatus(msgspec.Struct, frozen=True):
     verifiers: dict[str, VerifierStatus]
 
     def __str__(self) -> str:
-        lines = [line for name, verifier in self.verifiers.items() for line in _verifier_lines(name, verifier)]
+        lines = [
+            line
+            for name, verifier in self.verifiers.items()
+            for line in _verifier_lines(name, verifier)
+        ]
         lines += [line for model in self.models for line in _model_lines(model)]
         return "\n".join(lines) or "no models and no deployed verifiers"
 
@@ -132,17 +146,27 @@ def _verifier_lines(name: str, verifier: VerifierStatus) -> list[str]:
     if shadow := verifier.shadow:
         lines.append(f"  shadow  {shadow.version}  {shadow.identity}")
         lines.append(
-            f"          {shadow.agreed} of {shadow.compared} agreed, {shadow.newly_rejected} newly rejected, "
-            f"{shadow.newly_passed} newly passed, {shadow.undecided} undecided, {shadow.skipped} skipped"
+            f"          {shadow.agreed} of {shadow.compared} agreed, {shadow.newly_rejected} "
+            f"newly rejected, {shadow.newly_passed} newly passed, {shadow.undecided} undecided, "
+            f"{shadow.skipped} skipped"
         )
     return lines
 
 
 def _model_lines(model: ModelStatus) -> list[str]:
     ready = sum(replica.state == "ready" for replica in model.replicas)
-    summary = f"{ready} of {model.target_replicas} replicas ready, {model.gpus:g} GPUs each, queue depth {model.queue_depth:.1f}"
+    summary = (
+        f"{ready} of {model.target_replicas} replicas ready, {model.gpus:g} GPUs each, queue "
+        f"depth {model.queue_depth:.1f}"
+    )
     return [
         f"model {model.model}: {summary}",
         *(f"  adapter {adapter}" for adapter in model.adapters),
-        *(f"  {one.name}  {one.state}  {one.running} running, {one.restarts} restarts  {one.error}".rstrip() for one in model.replicas),
+        *(
+            (
+                f"  {one.name}  {one.state}  {one.running} running, {one.restarts} restarts  "
+                f"{one.error}"
+            ).rstrip()
+            for one in model.replicas
+        ),
     ]

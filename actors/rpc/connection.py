@@ -1,10 +1,13 @@
-"""The client side of direct connections between actors. A message on one costs a tenth of the CPU of a Ray call.
+"""The client side of direct connections between actors. A message on one costs a tenth of the CPU
+of a Ray call.
 
-Ray starts the processes, finds them by name, and supplies their addresses (`ControlledActor.listen`). On one machine, a connection is a
-Unix socket that only its owner can open. Between machines, it is TCP with mutual TLS.
+Ray starts the processes, finds them by name, and supplies their addresses
+(`ControlledActor.listen`). On one machine, a connection is a Unix socket that only its owner can
+open. Between machines, it is TCP with mutual TLS.
 
-A broken connection means a lost peer: messages are never sent another way. A lost machine closes no connections, so a silent connection to
-another machine checks through Ray whether its peer is busy or gone.
+A broken connection means a lost peer: messages are never sent another way. A lost machine closes no
+connections, so a silent connection to another machine checks through Ray whether its peer is busy
+or gone.
 """
 
 from __future__ import annotations
@@ -28,11 +31,15 @@ from agentraft_ray.errors import AgentRaftError
 __all__ = ["ChannelConnection", "Connection", "SocketPeer"]
 
 Ping = Callable[[], Awaitable[bytes]]
-"""A health check that does not use the connection. Returns an encoded `Pong`, or raises as `Peer.call` does."""
+"""A health check that does not use the connection. Returns an encoded `Pong`, or raises as
+`Peer.call` does.
+"""
 
 _CONNECT_TIMEOUT_S = 5.0
-_HANDSHAKE_TIMEOUT_S = 600.0  # the handshake needs the peer's work loop, which steps may block for minutes
-_USER_TIMEOUT_MS = 30_000  # TCP closes a connection whose peer has acknowledged nothing for this long
+# The handshake needs the peer's work loop, which steps may block for minutes.
+_HANDSHAKE_TIMEOUT_S = 600.0
+# TCP closes a connection whose peer has acknowledged nothing for this long.
+_USER_TIMEOUT_MS = 30_000
 _QUIET_S = 3.0  # silence after which the peer is pinged; a healthy peer sends something every 2 s
 
 _GONE = "its process is gone"
@@ -55,7 +62,9 @@ class Connection(FrameProtocol):
         self._reason = ""  # why this end closed the connection
         self._finalizer: AsyncGenerator[None, None] | None = None
 
-    async def open(self, address: Address, key: PrivateKey | None = None, ping: Ping | None = None) -> None:
+    async def open(
+        self, address: Address, key: PrivateKey | None = None, ping: Ping | None = None
+    ) -> None:
         """Connect to the actor.
 
         Args:
@@ -69,7 +78,8 @@ class Connection(FrameProtocol):
         """
         if address.version != VERSION:
             raise PeerLost(
-                f"the wire format of actor {self.name} must be version {VERSION}, got {address.version}. Run one release everywhere.",
+                f"the wire format of actor {self.name} must be version {VERSION}, got "
+                f"{address.version}. Run one release everywhere.",
                 peer=self.name,
             )
         if address.path:
@@ -104,7 +114,9 @@ class Connection(FrameProtocol):
             watch.cancel()
 
     def call(self, method: str, args: tuple[Any, ...]) -> asyncio.Future[Any]:
-        """Call a method. The future raises PeerLost if the connection breaks, and AgentRaftError if the method raises."""
+        """Call a method. The future raises PeerLost if the connection breaks, and AgentRaftError if
+        the method raises.
+        """
         result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         if self.is_lost:
             result.set_exception(self._lost_error())
@@ -117,7 +129,11 @@ class Connection(FrameProtocol):
     def send(self, frame: bytes) -> None:
         """Send one frame, and check the peer if it stays silent."""
         super().send(frame)
-        if self._ping is not None and not self.is_lost and (self._watch is None or self._watch.done()):
+        if (
+            self._ping is not None
+            and not self.is_lost
+            and (self._watch is None or self._watch.done())
+        ):
             self._watch = asyncio.ensure_future(self._watch_silence())
 
     def close(self) -> None:
@@ -169,7 +185,9 @@ class Connection(FrameProtocol):
         return self._is_waiting()
 
     async def _watch_silence(self) -> None:
-        """Check a silent peer. TCP alone waits too long for a peer that is gone, and gives up on a peer that is too busy to read."""
+        """Check a silent peer. TCP alone waits too long for a peer that is gone, and gives up on a
+        peer that is too busy to read.
+        """
         while self._may_wait():
             received, lag_s = self._frames_received, 0.0
             await asyncio.sleep(_QUIET_S)
@@ -181,7 +199,10 @@ class Connection(FrameProtocol):
                     self.abort(_GONE)
                     return
             if not self.transport.is_closing():
-                tcp.set_user_timeout(self.transport.get_extra_info("socket"), 0 if lag_s > _QUIET_S else _USER_TIMEOUT_MS)
+                tcp.set_user_timeout(
+                    self.transport.get_extra_info("socket"),
+                    0 if lag_s > _QUIET_S else _USER_TIMEOUT_MS,
+                )
 
     async def _raise_when_peer_is_gone(self) -> None:
         while True:
@@ -266,7 +287,8 @@ async def _close_with_loop(connection: Connection) -> AsyncGenerator[None, None]
 
 
 class SocketPeer(ABC):
-    """An actor that is called over one connection per event loop. Each channel has a connection of its own.
+    """An actor that is called over one connection per event loop. Each channel has a connection of
+    its own.
 
     Args:
         name: The actor's name.
@@ -277,14 +299,18 @@ class SocketPeer(ABC):
         self.name = name
         self._control_methods = control_methods
         self._connections: dict[asyncio.AbstractEventLoop, asyncio.Future[Connection]] = {}
-        self._loops: WeakKeyDictionary[Connection, asyncio.AbstractEventLoop] = WeakKeyDictionary()  # including channels
+        # Including channels.
+        self._loops: WeakKeyDictionary[Connection, asyncio.AbstractEventLoop] = WeakKeyDictionary()
 
     async def call(self, method: str, *args: Any) -> Any:
-        """Call a method and return its result. Raises PeerLost if the actor is gone, and AgentRaftError if the method raises."""
+        """Call a method and return its result. Raises PeerLost if the actor is gone, and
+        AgentRaftError if the method raises.
+        """
         if method not in self._control_methods:
             return await (await self._connection()).call(method, args)
         result = await self._call_control(method, *args)
-        if method == "ping":  # after a restart on another machine, an idle connection to the lost one still looks open
+        # After a restart on another machine, an idle connection to the lost one still looks open.
+        if method == "ping":
             self._abort_outdated(decode(result, Pong).incarnation)
         return result
 
@@ -297,17 +323,29 @@ class SocketPeer(ABC):
 
     def _abort_outdated(self, incarnation: str) -> None:
         for connection, loop in list(self._loops.items()):
-            if loop is asyncio.get_running_loop() and connection.incarnation not in {"", incarnation}:
+            if loop is asyncio.get_running_loop() and connection.incarnation not in {
+                "",
+                incarnation,
+            }:
                 connection.abort(_GONE)
 
     async def _connection(self) -> Connection:
-        """Return the connection of the running event loop. Opens a new one if there is none, or if it is broken."""
+        """Return the connection of the running event loop. Opens a new one if there is none, or if
+        it is broken.
+        """
         loop = asyncio.get_running_loop()
         connecting = self._connections.get(loop)
         if connecting is None or (connecting.done() and not _is_open(connecting)):
-            self._connections = {other: future for other, future in self._connections.items() if not other.is_closed()}
-            connecting = self._connections[loop] = loop.create_task(self._open(Connection(self.name)))
-            connecting.add_done_callback(lambda done: done.cancelled() or done.exception())  # all callers may have given up
+            self._connections = {
+                other: future
+                for other, future in self._connections.items()
+                if not other.is_closed()
+            }
+            connecting = self._connections[loop] = loop.create_task(
+                self._open(Connection(self.name))
+            )
+            # All callers may have given up.
+            connecting.add_done_callback(lambda done: done.cancelled() or done.exception())
         return connecting.result() if connecting.done() else await asyncio.shield(connecting)
 
     async def _open(self, connection: Connection) -> Connection:
@@ -321,7 +359,10 @@ class SocketPeer(ABC):
             await connection.open(address, key, lambda: self._call_control("ping"))
         except OSError as error:
             self._forget_process()
-            raise PeerLost(f"no connection to actor {self.name}: {type(error).__name__}: {error}", peer=self.name) from None
+            raise PeerLost(
+                f"no connection to actor {self.name}: {type(error).__name__}: {error}",
+                peer=self.name,
+            ) from None
         self._loops[connection] = asyncio.get_running_loop()
         return connection
 
@@ -336,4 +377,8 @@ class SocketPeer(ABC):
 
 def _is_open(connecting: asyncio.Future[Connection]) -> bool:
     """Return True if a completed attempt to connect succeeded and its connection is not lost."""
-    return not connecting.cancelled() and connecting.exception() is None and not connecting.result().is_lost
+    return (
+        not connecting.cancelled()
+        and connecting.exception() is None
+        and not connecting.result().is_lost
+    )

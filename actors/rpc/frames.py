@@ -1,4 +1,6 @@
-"""The wire format of connections between actors: an address, and length-prefixed frames. No frame contains a pickle."""
+"""The wire format of connections between actors: an address, and length-prefixed frames. No frame
+contains a pickle.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ VERSION = 6
 """The version of the wire format. Peers with different versions do not connect."""
 
 OPEN_CHANNEL = "open_channel"
-"""The call that turns a connection into a channel. After its result, every frame in either direction is a message of the channel."""
+"""The call that turns a connection into a channel. After its result, every frame in either
+direction is a message of the channel.
+"""
 
 MAX_FRAME_BYTES = 1024 * 1024 * 1024
 _HEADER = struct.Struct("!I")
@@ -60,7 +64,8 @@ class FrameProtocol(asyncio.Protocol):
 
     def send(self, frame: bytes) -> None:
         """Send one frame. Does nothing if the connection is closing."""
-        if not self.transport.is_closing():  # `connection_lost` follows; until then uvloop would raise RuntimeError
+        # `connection_lost` follows; until then uvloop would raise RuntimeError.
+        if not self.transport.is_closing():
             self.transport.write(_HEADER.pack(len(frame)) + frame)
 
     def data_received(self, data: bytes) -> None:

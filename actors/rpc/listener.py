@@ -1,4 +1,6 @@
-"""The server side of connections between actors: a private Unix socket for this machine, and a TLS port for other machines."""
+"""The server side of connections between actors: a private Unix socket for this machine, and a TLS
+port for other machines.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,8 @@ __all__ = ["Listener"]
 _log = logging.getLogger("agentraft_ray")
 
 _HANDSHAKE_TIMEOUT_S = 5.0
-_HANDSHAKE_TICKS = 10  # the timeout is counted in ticks, so that a step that blocks the loop uses up only one
+# The timeout is counted in ticks, so that a step that blocks the loop uses up only one.
+_HANDSHAKE_TICKS = 10
 _MAX_HANDSHAKE_S = 600.0  # however long the loop is blocked
 _MAX_PENDING = 64  # connections that are not authenticated yet
 _ACCEPT_RETRY_S = 1.0
@@ -40,7 +43,8 @@ _calls = msgspec.msgpack.Decoder(tuple[int, str, list[Any]])
 
 
 class Listener:
-    """A server for the public async methods of an actor, and for its `open_channel` method. It belongs to the actor's work loop.
+    """A server for the public async methods of an actor, and for its `open_channel` method. It
+    belongs to the actor's work loop.
 
     Args:
         actor: The object whose methods are called.
@@ -51,10 +55,13 @@ class Listener:
         self._actor = actor
         self._incarnation = incarnation
         methods = inspect.getmembers(type(actor), inspect.iscoroutinefunction)
-        self._methods = {name: getattr(actor, name) for name, _ in methods if not name.startswith("_")}
+        self._methods = {
+            name: getattr(actor, name) for name, _ in methods if not name.startswith("_")
+        }
         self._path = ""
         self._port = 0
-        self._pending: dict[socket.socket, str] = {}  # connections that are not authenticated yet, with their addresses
+        # Connections that are not authenticated yet, with their addresses.
+        self._pending: dict[socket.socket, str] = {}
         self._opening = asyncio.Lock()
         self._unix_server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -65,12 +72,18 @@ class Listener:
         async with self._opening:
             if not self._path:
                 path = str(_socket_folder() / f"{os.getpid()}-{secrets.token_hex(4)}")
-                self._unix_server = await asyncio.get_running_loop().create_unix_server(lambda: _ServerConnection(self), path)
+                self._unix_server = await asyncio.get_running_loop().create_unix_server(
+                    lambda: _ServerConnection(self), path
+                )
                 self._path = path
         return Address(VERSION, self._path)
 
-    def remote_address(self, host: str, authority: CertificateAuthority, public_key: bytes) -> Address:
-        """Return the address for a process on another machine, with a certificate for its `public_key`. Opens a port on `host` once."""
+    def remote_address(
+        self, host: str, authority: CertificateAuthority, public_key: bytes
+    ) -> Address:
+        """Return the address for a process on another machine, with a certificate for its
+        `public_key`. Opens a port on `host` once.
+        """
         if not self._port:
             key = PrivateKey()
             certificate = authority.issue(key.public_key, server=server_name(self._incarnation))
@@ -79,7 +92,15 @@ class Listener:
             server.setblocking(False)
             self._port = server.getsockname()[1]
             self.spawn(self._accept(server, context)).add_done_callback(lambda _: server.close())
-        return Address(VERSION, "", host, self._port, self._incarnation, authority.certificate, authority.issue(public_key))
+        return Address(
+            VERSION,
+            "",
+            host,
+            self._port,
+            self._incarnation,
+            authority.certificate,
+            authority.issue(public_key),
+        )
 
     async def close(self) -> None:
         """Stop accepting connections, and cancel the calls in flight."""
@@ -96,7 +117,9 @@ class Listener:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def serve(self, connection: FrameProtocol, call_id: int, method: str, args: list[Any]) -> None:
+    async def serve(
+        self, connection: FrameProtocol, call_id: int, method: str, args: list[Any]
+    ) -> None:
         """Execute a call and send its result."""
         value, error = None, ""
         if method not in self._methods:
@@ -114,7 +137,9 @@ class Listener:
         return receiver
 
     async def _accept(self, server: socket.socket, context: ssl.SSLContext) -> None:
-        """Accept TCP connections. `loop.create_server(ssl=...)` would neither limit nor report handshakes."""
+        """Accept TCP connections. `loop.create_server(ssl=...)` would neither limit nor report
+        handshakes.
+        """
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -132,7 +157,9 @@ class Listener:
             await asyncio.sleep(0)  # `sock_accept` does not yield while connections are queued
 
     def _evict_for(self, address: str) -> bool:
-        """End the oldest handshake of the address that has the most, so that one host cannot keep all others out. Return True if so."""
+        """End the oldest handshake of the address that has the most, so that one host cannot keep
+        all others out. Return True if so.
+        """
         counts = Counter(self._pending.values())
         [(busiest, count)] = counts.most_common(1)
         if count <= counts[address] + 1:
@@ -144,12 +171,17 @@ class Listener:
         return True
 
     async def _authenticate(self, sock: socket.socket, context: ssl.SSLContext) -> None:
-        """Run the TLS handshake. The connection receives no data before the client's certificate is verified."""
+        """Run the TLS handshake. The connection receives no data before the client's certificate is
+        verified.
+        """
         try:
             tcp.configure(sock)
             await _within_handshake_timeout(
                 asyncio.get_running_loop().connect_accepted_socket(
-                    lambda: _ServerConnection(self), sock, ssl=context, ssl_handshake_timeout=_MAX_HANDSHAKE_S
+                    lambda: _ServerConnection(self),
+                    sock,
+                    ssl=context,
+                    ssl_handshake_timeout=_MAX_HANDSHAKE_S,
                 )
             )
         except OSError as error:
@@ -212,7 +244,9 @@ class _ServerConnection(FrameProtocol):
 
 
 class RejectionLog:
-    """A log of rejected connections that writes at most one line per interval and counts the others."""
+    """A log of rejected connections that writes at most one line per interval and counts the
+    others.
+    """
 
     def __init__(self, actor: str) -> None:
         self._actor = actor
@@ -231,14 +265,22 @@ class RejectionLog:
         count, self._count = self._count, 0
         self._is_paused = bool(count)
         if count:
-            _log.warning("%d connections to %s were rejected, the last one because %s", count, self._actor, self._last_reason)
+            _log.warning(
+                "%d connections to %s were rejected, the last one because %s",
+                count,
+                self._actor,
+                self._last_reason,
+            )
             asyncio.get_running_loop().call_later(_LOG_INTERVAL_S, self._write)
 
 
 def _socket_folder() -> Path:
-    """Return the directory of this user's sockets, which no other user can enter. Removes the sockets of dead processes."""
+    """Return the directory of this user's sockets, which no other user can enter. Removes the
+    sockets of dead processes.
+    """
     folder = Path(tempfile.gettempdir(), f"agentraft-sockets-{os.geteuid()}")
-    if len(str(folder)) > 70:  # the path of a Unix socket has at most 103 bytes on macOS, and 107 on Linux
+    # The path of a Unix socket has at most 103 bytes on macOS, and 107 on Linux.
+    if len(str(folder)) > 70:
         folder = Path("/tmp", folder.name)  # noqa: S108 - only its owner can enter it
     for path in private_folder(folder, alone=True).iterdir():
         if _is_stale(path):

@@ -1,7 +1,9 @@
-"""Messages between actors, and between a program and the coordinators: plain values as msgpack bytes, never pickled.
+"""Messages between actors, and between a program and the coordinators: plain values as msgpack
+bytes, never pickled.
 
-A *ticket* numbers a request among those of one incarnation of a coordinator. Requests and replies travel in batches; a reply comes
-when its work is done, not when its batch is. None of them is ever stored: the log has its own records (`protocol/records.py`).
+A *ticket* numbers a request among those of one incarnation of a coordinator. Requests and replies
+travel in batches; a reply comes when its work is done, not when its batch is. None of them is ever
+stored: the log has its own records (`protocol/records.py`).
 """
 
 from __future__ import annotations
@@ -84,9 +86,11 @@ class Caching(_Message, frozen=True):
 
 
 class StepRequest(_Message, frozen=True):
-    """Run a step function: `command`. `definition` = identity of its pipeline; `parents` = (step, encoded output) of its direct parents,
-    and None for an output that the receiver has cached or must read from the store. `task` is None for the same reasons. `trace` = the
-    parent of the spans of its work, "" without tracing. `caching` is None if the data is too small to be worth caching."""
+    """Run a step function: `command`. `definition` = identity of its pipeline; `parents` = (step,
+    encoded output) of its direct parents, and None for an output that the receiver has cached or
+    must read from the store. `task` is None for the same reasons. `trace` = the parent of the spans
+    of its work, "" without tracing. `caching` is None if the data is too small to be worth caching.
+    """
 
     ticket: int
     definition: bytes
@@ -112,7 +116,9 @@ class VerdictRequest(_Message, frozen=True):
 
 
 class Answered(_Message, frozen=True, tag=1):
-    """The outcome of a request, as the run's machine gets it. `cached` is the digest under which a worker has cached the output."""
+    """The outcome of a request, as the run's machine gets it. `cached` is the digest under which a
+    worker has cached the output.
+    """
 
     ticket: int
     event: StepReturned | StepRaised | StepAsked | VerdictReturned
@@ -120,21 +126,26 @@ class Answered(_Message, frozen=True, tag=1):
 
 
 class DefinitionMissing(_Message, frozen=True, tag=4):
-    """Nothing was done: this process does not know the definition. `load` it here, then send the request again."""
+    """Nothing was done: this process does not know the definition. `load` it here, then send the
+    request again.
+    """
 
     ticket: int
 
 
 class Returning(_Message, frozen=True, tag=5):
-    """Nothing was done: send the request to another process. This process drains, or cannot process the request for another reason
-    (`why`)."""
+    """Nothing was done: send the request to another process. This process drains, or cannot process
+    the request for another reason (`why`).
+    """
 
     ticket: int
     why: str = ""
 
 
 class StepWaits(_Message, frozen=True, tag=9):
-    """No reply yet: the step waits for another run, so that its slot is free for one more request; or (`waits` False) it continues."""
+    """No reply yet: the step waits for another run, so that its slot is free for one more request;
+    or (`waits` False) it continues.
+    """
 
     ticket: int
     waits: bool
@@ -143,18 +154,24 @@ class StepWaits(_Message, frozen=True, tag=9):
 Reply = Answered | DefinitionMissing | Returning
 
 MAX_UNACKNOWLEDGED = 2
-"""The number of batches that may be in flight to one peer or client. A process whose event loop is blocked receives no more than this."""
+"""The number of batches that may be in flight to one peer or client. A process whose event loop is
+blocked receives no more than this.
+"""
 
 
 class ReplyBatch(_Message, frozen=True):
-    """The replies that are ready, and the number of request batches received since the last message. An empty one is a heartbeat."""
+    """The replies that are ready, and the number of request batches received since the last
+    message. An empty one is a heartbeat.
+    """
 
     acknowledged: int
     replies: list[Reply | StepWaits]
 
 
 class Loaded(_Message, frozen=True):
-    """What became of loading a definition: the identity of its pipeline here, or an error class of ours and its text."""
+    """What became of loading a definition: the identity of its pipeline here, or an error class of
+    ours and its text.
+    """
 
     identity: bytes
     error: str = ""
@@ -162,14 +179,16 @@ class Loaded(_Message, frozen=True):
 
 
 class Pong(_Message, frozen=True):
-    """The answer to a ping. `incarnation` is random for each start of the actor; `lag_s` = how late its work loop is."""
+    """The answer to a ping. `incarnation` is random for each start of the actor; `lag_s` = how late
+    its work loop is.
+    """
 
     incarnation: str
     pid: int
     lag_s: float
 
 
-# --- between a program and the coordinators ---------------------------------------------------------------------------------------
+# --- between a program and the coordinators ---
 
 
 UNKNOWN_DEFINITION = "UnknownDefinition"
@@ -180,9 +199,11 @@ COORDINATOR_FULL = "ShardFull"
 
 
 class RunSubmission(_Message, frozen=True):
-    """Run a task, or resume it. `definition` = identity of its pipeline, b"" where the coordinator must find that by itself. `task` is
-    None for a run that must exist. `listening`: its events are wanted. `trace` = the context of the span that submits it, "" for none.
-    `budget` = that of a new run, None for that of its definition. For `passive`, see `RunRequest`."""
+    """Run a task, or resume it. `definition` = identity of its pipeline, b"" where the coordinator
+    must find that by itself. `task` is None for a run that must exist. `listening`: its events are
+    wanted. `trace` = the context of the span that submits it, "" for none. `budget` = that of a new
+    run, None for that of its definition. For `passive`, see `RunRequest`.
+    """
 
     run_id: str
     definition: bytes
@@ -204,8 +225,9 @@ class SubmissionAccepted(_Message, frozen=True):
 
 
 class Outcome(_Message, frozen=True, tag=1):
-    """How a run ended, or what it waits for (`status` "waiting"). `output` = the encoded output of a run that succeeded, which its
-    `last_step` has returned."""
+    """How a run ended, or what it waits for (`status` "waiting"). `output` = the encoded output of
+    a run that succeeded, which its `last_step` has returned.
+    """
 
     run_id: str
     status: str
@@ -233,14 +255,18 @@ class EventNotification(_Message, frozen=True, tag=2):
 
 
 class SubscriptionStarted(_Message, frozen=True, tag=3):
-    """From log position `index` on, the events of this run come as `EventNotification`; earlier ones are in the log."""
+    """From log position `index` on, the events of this run come as `EventNotification`; earlier
+    ones are in the log.
+    """
 
     run_id: str
     index: int
 
 
 class Failed(_Message, frozen=True, tag=4):
-    """The coordinator cannot resume a run: the class, text and fields of an AgentRaft error. The run's log is as it was."""
+    """The coordinator cannot resume a run: the class, text and fields of an AgentRaft error. The
+    run's log is as it was.
+    """
 
     run_id: str
     error: str
@@ -252,7 +278,9 @@ Notification = Outcome | EventNotification | SubscriptionStarted | Failed
 
 
 def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = None) -> Outcome:
-    """The notification about a run that has finished or waits; `output` = the encoded output of its last step."""
+    """The notification about a run that has finished or waits; `output` = the encoded output of its
+    last step.
+    """
     standing = standing_of(state)
     return Outcome(
         state.run_id,
@@ -279,13 +307,19 @@ def failure_of(run_id: str, error: AgentRaftError) -> Failed:
     return Failed(run_id, type(error).__name__, str(error), _plain(error.fields))
 
 
-def result_of(outcome: Outcome, output_type: Any, steps: Sequence[StepRun], elapsed_ms: float) -> RunResult:
-    """What the user sees. `output_type` = the type that the last step declares, None for plain data."""
+def result_of(
+    outcome: Outcome, output_type: Any, steps: Sequence[StepRun], elapsed_ms: float
+) -> RunResult:
+    """What the user sees. `output_type` = the type that the last step declares, None for plain
+    data.
+    """
     success = outcome.status == "succeeded"
     return RunResult(
         task_id=outcome.run_id,
         success=success,
-        output=decode_output(outcome.output, output_type) if success and outcome.output is not None else None,
+        output=decode_output(outcome.output, output_type)
+        if success and outcome.output is not None
+        else None,
         steps=steps,
         rollbacks=outcome.rollbacks,
         elapsed_ms=elapsed_ms,
@@ -336,7 +370,11 @@ class StepsOnDemand(Sequence[StepRun]):
 
 
 def _plain(fields: dict[str, Any]) -> dict[str, Any]:
-    return {name: value.value if isinstance(value, ErrorType) else value for name, value in fields.items() if _is_plain(value)}
+    return {
+        name: value.value if isinstance(value, ErrorType) else value
+        for name, value in fields.items()
+        if _is_plain(value)
+    }
 
 
 def _is_plain(value: object) -> bool:

@@ -32,7 +32,9 @@ _DEPLOYMENT = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
 def check_deployment(name: str) -> str:
-    """Return the name of a deployment. Raises InvalidConfig for one that cannot be part of an actor's name."""
+    """Return the name of a deployment. Raises InvalidConfig for one that cannot be part of an
+    actor's name.
+    """
     if not _DEPLOYMENT.fullmatch(name):
         raise InvalidConfig(f"cluster name {name!r} is not allowed: use 1 to 64 of A-Z a-z 0-9 _ -")
     return name
@@ -62,8 +64,15 @@ def worker(deployment: str, group: str, number: int) -> str:
     return f"{deployment}/worker/{group}/{number}"
 
 
-def group_of(num_cpus: float | None, num_gpus: float | None, resources: dict[str, float] | None, isolate: str | None) -> str:
-    """The name of the group of workers that steps with these demands share; "" for none. `demands_of` reads them from it."""
+def group_of(
+    num_cpus: float | None,
+    num_gpus: float | None,
+    resources: dict[str, float] | None,
+    isolate: str | None,
+) -> str:
+    """The name of the group of workers that steps with these demands share; "" for none.
+    `demands_of` reads them from it.
+    """
     amounts = [("CPU", num_cpus), ("GPU", num_gpus), *sorted((resources or {}).items())]
     parts = [(name, f"{amount:.12g}") for name, amount in amounts if amount]
     return urlencode(parts + ([("isolate", isolate)] if isolate else []))

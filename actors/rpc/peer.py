@@ -10,11 +10,15 @@ __all__ = ["Channel", "ClientReceiver", "Peer", "PeerLost", "Receiver"]
 
 
 class PeerLost(AgentRaftError):
-    """The actor died, was replaced, or is unreachable. The call may or may not have been executed. Fields: peer."""
+    """The actor died, was replaced, or is unreachable. The call may or may not have been executed.
+    Fields: peer.
+    """
 
 
 class Channel(Protocol):
-    """One end of a two-way stream of messages, which arrive in order. Neither end reconnects: a closed channel stays closed."""
+    """One end of a two-way stream of messages, which arrive in order. Neither end reconnects: a
+    closed channel stays closed.
+    """
 
     def send(self, message: bytes) -> None:
         """Send a message. Does nothing if the channel is closed."""
@@ -50,7 +54,8 @@ class Peer(Protocol):
         """Call a method of the actor and return its result. Raises PeerLost."""
 
     async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
-        """Open a channel to the actor, whose method `open_channel(channel, *args)` returns the receiver of its end. Raises PeerLost.
+        """Open a channel to the actor, whose method `open_channel(channel, *args)` returns the
+        receiver of its end. Raises PeerLost.
 
         `receiver` may be called before this method returns.
         """

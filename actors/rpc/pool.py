@@ -1,9 +1,12 @@
-"""A client for a group of workers or verifiers: requests wait in one queue, go out in batches, and peers push their replies back.
+"""A client for a group of workers or verifiers: requests wait in one queue, go out in batches, and
+peers push their replies back.
 
-A lone request goes at once to the peer with the least to do; batches form only while the last ones are on their way. Requests that are open
-at a lost peer come back as lost; the pool waits for the peer and continues with the others.
+A lone request goes at once to the peer with the least to do; batches form only while the last ones
+are on their way. Requests that are open at a lost peer come back as lost; the pool waits for the
+peer and continues with the others.
 
-A run prefers the peer that has cached its data, unless that peer already has more than its share of the open requests.
+A run prefers the peer that has cached its data, unless that peer already has more than its share of
+the open requests.
 """
 
 from __future__ import annotations
@@ -47,9 +50,13 @@ _log = logging.getLogger("agentraft_ray")
 AnyRequest = StepRequest | VerdictRequest
 
 BATCH_MAX = 256
-GATHER_S = 0.003  # requests gather for so long before a second batch goes to a peer, unless they fill one: a message costs
+# Requests gather for so long before a second batch goes to a peer, unless they fill one: a message
+# costs.
+GATHER_S = 0.003
 # as much CPU as twenty steps, and a peer that is quick will have answered by then
-QUICK_BATCH_MIN = 32  # fewer quick requests are not divided among peers: a second message would take longer than their work
+# Fewer quick requests are not divided among peers: a second message would take longer than their
+# work.
+QUICK_BATCH_MIN = 32
 _MAX_SHARE = 1.25  # times the average load: a peer that has so much is not preferred for its cache
 _LONG_REPLIES_MIN = 8  # a batch of at least so many replies lets pending messages leave first
 _ROUNDS_TO_SEND = 3  # of the event loop, from a queued append or request to its socket
@@ -62,12 +69,14 @@ async def _confirmed() -> None:
 class Pool:
     """Sends requests to any of its peers and passes replies on as they come.
 
-    `on_replies` gets what came back, `on_lost` the requests that were open at a peer that was lost. `definitions` gives the encoded
-    definition to load at a peer that does not know it. `max_credits` bounds what one peer holds at a time. Nothing new is sent while
-    `is_late` holds: a coordinator whose lease is late must not start steps of runs that others may own. A peer that gets a message later
-    than `good_for_s` after it was sent (0: no limit) returns its requests: the sender may have been suspended meanwhile. A peer may have
-    closed its channel because our successor told it to. Nothing is sent on the next channel before `confirm` returns, which has then made
-    `is_late` true if there is a successor.
+    `on_replies` gets what came back, `on_lost` the requests that were open at a peer that was lost.
+    `definitions` gives the encoded definition to load at a peer that does not know it.
+    `max_credits` bounds what one peer holds at a time. Nothing new is sent while `is_late` holds: a
+    coordinator whose lease is late must not start steps of runs that others may own. A peer that
+    gets a message later than `good_for_s` after it was sent (0: no limit) returns its requests: the
+    sender may have been suspended meanwhile. A peer may have closed its channel because our
+    successor told it to. Nothing is sent on the next channel before `confirm` returns, which has
+    then made `is_late` true if there is a successor.
     """
 
     def __init__(
@@ -128,8 +137,10 @@ class Pool:
         return self.waiting + sum(len(peer.open) for peer in self._peers)
 
     def send(self, request: AnyRequest, *, alone: bool = False, is_quick: bool = False) -> None:
-        """Queue a request; it leaves when the caller has queued all that it has now. `alone`: to a peer that does nothing else.
-        `is_quick`: its work takes less time than a message. The requests of batches wait behind all others."""
+        """Queue a request; it leaves when the caller has queued all that it has now. `alone`: to a
+        peer that does nothing else. `is_quick`: its work takes less time than a message. The
+        requests of batches wait behind all others.
+        """
         self._are_quick = is_quick and (self._are_quick or not self.queue)
         enqueue(self.alone if alone else self.queue, request, _is_batch)
         if not self._is_waking:
@@ -137,7 +148,9 @@ class Pool:
             asyncio.get_running_loop().call_soon(self.wake)
 
     def cancel(self, ticket: int) -> bool:
-        """The caller no longer waits for this request. True: it was never sent; else it is stopped, and its reply still comes."""
+        """The caller no longer waits for this request. True: it was never sent; else it is stopped,
+        and its reply still comes.
+        """
         for peer in self._peers:
             if ticket in peer.open:
                 return peer.cancel(ticket)
@@ -154,7 +167,9 @@ class Pool:
             peer.cache.evict(run_id)
 
     def replace_peers(self, peers: Iterable[Peer]) -> None:
-        """These are the peers from now on. One that is not among them gets nothing new; what is open there still comes back."""
+        """These are the peers from now on. One that is not among them gets nothing new; what is
+        open there still comes back.
+        """
         named = {actor.name: actor for actor in peers}
         for peer in self._peers:
             peer.is_leaving = named.pop(peer.name, None) is None
@@ -170,7 +185,9 @@ class Pool:
             peer.close()
 
     def check_idle(self) -> None:
-        """A peer was lost, perhaps with its node. Peers without open requests would not notice it: check them before they get more."""
+        """A peer was lost, perhaps with its node. Peers without open requests would not notice it:
+        check them before they get more.
+        """
         for peer in self._peers:
             if peer.is_up and not peer.open:
                 peer.check()
@@ -182,7 +199,9 @@ class Pool:
             self.wake()
 
     def is_quiet(self) -> bool:
-        """Whether sending is stopped. Asked right before it would: a process that was stopped wakes up with what it was about to send."""
+        """Whether sending is stopped. Asked right before it would: a process that was stopped wakes
+        up with what it was about to send.
+        """
         self.is_held = self.is_held or self._is_late()
         return self.is_held
 
@@ -196,11 +215,20 @@ class Pool:
         self._is_waking = False
         if not (self.queue or self.alone) or self.is_quiet():
             return
-        reserved = next((peer for peer in self._peers if peer.is_ready and not peer.open), None) if self.alone else None
+        reserved = (
+            next((peer for peer in self._peers if peer.is_ready and not peer.open), None)
+            if self.alone
+            else None
+        )
         if reserved is not None:
             reserved.push([self.alone.popleft()], is_alone=True)
-        # While a request waits for a peer of its own, the first peer accepts nothing new until it is free for that request.
-        self.kept_free = next((peer for peer in self._peers if peer.is_ready and not peer.is_exclusive), None) if self.alone else None
+        # While a request waits for a peer of its own, the first peer accepts nothing new until it
+        # is free for that request.
+        self.kept_free = (
+            next((peer for peer in self._peers if peer.is_ready and not peer.is_exclusive), None)
+            if self.alone
+            else None
+        )
         if not self.queue:
             return
         free = sorted([peer for peer in self._peers if peer.has_room], key=PoolPeer.load)
@@ -208,23 +236,35 @@ class Pool:
         for number, peer in enumerate(free):
             batch = batches.get(peer, [])
             later = sum(len(batches.get(other, ())) for other in free[number:]) if batches else 0
-            part = max(-(-(len(self.queue) + later) // (len(free) - number)), QUICK_BATCH_MIN if self._are_quick else 1)
-            batch += [self.queue.popleft() for _ in range(min(min(part, BATCH_MAX, peer.room) - len(batch), len(self.queue)))]
+            part = max(
+                -(-(len(self.queue) + later) // (len(free) - number)),
+                QUICK_BATCH_MIN if self._are_quick else 1,
+            )
+            batch += [
+                self.queue.popleft()
+                for _ in range(min(min(part, BATCH_MAX, peer.room) - len(batch), len(self.queue)))
+            ]
             if batch:
                 peer.push(batch)
         self.queue.extendleft(reversed(deferred))
         if self.queue and self._peers and all(peer.room <= 0 for peer in self._peers):
-            message = "Steps are waiting because %s and all similar actors are full (%d requests each). %s"
+            message = (
+                "Steps are waiting because %s and all similar actors are full (%d requests each). "
+                "%s"
+            )
             self._queueing.log(message, self._peers[0].name, self.max_credits, self._advice)
         if self.queue and not self._is_gathering and any(peer.is_ready for peer in self._peers):
             self._is_gathering = True
             asyncio.get_running_loop().call_later(GATHER_S, self._gathered)
 
-    def _preferred(self, free: Sequence[PoolPeer]) -> tuple[dict[PoolPeer, list[AnyRequest]], list[AnyRequest]]:
+    def _preferred(
+        self, free: Sequence[PoolPeer]
+    ) -> tuple[dict[PoolPeer, list[AnyRequest]], list[AnyRequest]]:
         """Take the requests that prefer a peer from the head of the queue.
 
         Returns:
-            The requests for each free peer, and the requests whose peer is free again within `GATHER_S`.
+            The requests for each free peer, and the requests whose peer is free again within
+            `GATHER_S`.
         """
         batches: dict[PoolPeer, list[AnyRequest]] = {}
         holders = [peer for peer in self._peers if peer.cache and peer.is_available]
@@ -245,7 +285,9 @@ class Pool:
                 room[best] -= 1
                 batches.setdefault(best, []).append(request)
         self.queue.extendleft(reversed(others))
-        return batches, [request for peer in list(batches) if peer not in free for request in batches.pop(peer)]
+        return batches, [
+            request for peer in list(batches) if peer not in free for request in batches.pop(peer)
+        ]
 
     def _gathered(self) -> None:
         self._is_gathering = False
@@ -253,7 +295,9 @@ class Pool:
 
 
 class PoolPeer:
-    """One peer of a pool: its channel, and the requests that are open there. The requests are lost when the channel is."""
+    """One peer of a pool: its channel, and the requests that are open there. The requests are lost
+    when the channel is.
+    """
 
     def __init__(self, pool: Pool, actor: Peer) -> None:
         self.pool = pool
@@ -272,12 +316,14 @@ class PoolPeer:
         self._unsent: list[AnyRequest] | None = None  # a list while the channel is being opened
         self._unacknowledged = 0  # batches
         self._gather_until = 0.0
-        self._replies: list[Reply | StepWaits] | None = None  # a list while received messages wait to be processed
+        # A list while received messages wait to be processed.
+        self._replies: list[Reply | StepWaits] | None = None
         self._silent_since = 0.0
         self._is_watching = False
         self._loading = 0  # open requests that wait for their definition to load
         self._cancelled: set[int] = set()
-        self._waits: set[int] = set()  # open requests whose steps wait for other runs, and keep no place meanwhile
+        # Open requests whose steps wait for other runs, and keep no place meanwhile.
+        self._waits: set[int] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def load(self) -> int:
@@ -298,7 +344,9 @@ class PoolPeer:
     @property
     def has_room(self) -> bool:
         """Whether a batch may be sent now."""
-        return self.is_available and (len(self.pool.queue) >= BATCH_MAX or time.monotonic() >= self._gather_until)
+        return self.is_available and (
+            len(self.pool.queue) >= BATCH_MAX or time.monotonic() >= self._gather_until
+        )
 
     @property
     def is_waiting(self) -> bool:
@@ -318,7 +366,9 @@ class PoolPeer:
         self._send(requests)
 
     def cancel(self, ticket: int) -> bool:
-        """Cancel an open request. Return True if it was never sent; otherwise its reply still arrives."""
+        """Cancel an open request. Return True if it was never sent; otherwise its reply still
+        arrives.
+        """
         if self._unsent and self.open[ticket] in self._unsent:
             self._unsent.remove(self.open.pop(ticket))
             self._settle()
@@ -341,7 +391,9 @@ class PoolPeer:
             task.cancel()
 
     def message_received(self, message: bytes) -> None:
-        """Queue a batch of replies. All batches that arrive before the peer's turn are processed together."""
+        """Queue a batch of replies. All batches that arrive before the peer's turn are processed
+        together.
+        """
         batch: ReplyBatch = decode(message, ReplyBatch)
         self._unacknowledged -= batch.acknowledged
         self._silent_since = time.monotonic()
@@ -361,13 +413,22 @@ class PoolPeer:
         task.add_done_callback(self._tasks.discard)
 
     def _send(self, requests: list[AnyRequest]) -> None:
-        now = time.monotonic()  # before the lease check: if this process is suspended between the two, the peer sees a stale batch
+        # Before the lease check: if this process is suspended between the two, the peer sees a
+        # stale batch.
+        now = time.monotonic()
         if self.pool.is_quiet():
             self._give_back(requests)
             return
         if self._channel is not None and self._unsent is None:
             self.pool.messages += 1
-            self._channel.send(encode((now, [one if one.caching is None else self.cache.trim(one) for one in requests])))
+            self._channel.send(
+                encode(
+                    (
+                        now,
+                        [one if one.caching is None else self.cache.trim(one) for one in requests],
+                    )
+                )
+            )
         elif self._unsent is None:
             self._unsent = list(requests)
             self._spawn(self._connect())
@@ -384,7 +445,9 @@ class PoolPeer:
     async def _connect(self) -> None:
         """Open the channel, then send the requests that were assigned to the peer meanwhile."""
         try:
-            self._channel = await self.actor.open_channel(self, self.pool.client, time.monotonic(), self.pool.good_for_s)
+            self._channel = await self.actor.open_channel(
+                self, self.pool.client, time.monotonic(), self.pool.good_for_s
+            )
         except AgentRaftError as error:
             self._lost(error)
             return
@@ -398,7 +461,8 @@ class PoolPeer:
 
     async def _process_replies(self) -> None:
         async with self.pool.turn:
-            # Yield until pending appends and requests are sent, so that the store and the peers work while we process these replies.
+            # Yield until pending appends and requests are sent, so that the store and the peers
+            # work while we process these replies.
             for _ in range(_ROUNDS_TO_SEND if len(self._replies or ()) >= _LONG_REPLIES_MIN else 0):
                 await asyncio.sleep(0)
         self._take_replies()
@@ -443,9 +507,20 @@ class PoolPeer:
         good: list[Reply] = []
         unloaded: dict[bytes, list[AnyRequest]] = {}
         for reply in replies:
-            if type(reply) is Answered and reply.cached and type(reply.event) is StepReturned and reply.ticket in self.open:
+            if (
+                type(reply) is Answered
+                and reply.cached
+                and type(reply.event) is StepReturned
+                and reply.ticket in self.open
+            ):
                 self.cache.add(self.open[reply.ticket], reply.cached, len(reply.event.data))
-            if type(reply) is Answered and not self._waits and not self._cancelled and reply.ticket in self.open:  # most are
+            # Most are.
+            if (
+                type(reply) is Answered
+                and not self._waits
+                and not self._cancelled
+                and reply.ticket in self.open
+            ):
                 del self.open[reply.ticket]
                 good.append(reply)
                 continue
@@ -477,17 +552,26 @@ class PoolPeer:
             self.pool.on_replies(good)
 
     def _rest(self, why: str) -> None:
-        """Pause it for a moment, or requests would go to and fro at full speed. One that cannot process them (`why`) is paused for longer
-        each time, because every request that it returns has lost some seconds there."""
+        """Pause it for a moment, or requests would go to and fro at full speed. One that cannot
+        process them (`why`) is paused for longer each time, because every request that it returns
+        has lost some seconds there.
+        """
         if self._is_resting:
             return
         self._is_resting = True
         timings, now = self.pool.timings, time.monotonic()
         if why:
             was_long_ago = now - self._rests_until > timings.max_rest_s
-            self._last_rest_s = timings.rest_s if was_long_ago else min(2 * self._last_rest_s, timings.max_rest_s)
+            self._last_rest_s = (
+                timings.rest_s if was_long_ago else min(2 * self._last_rest_s, timings.max_rest_s)
+            )
             self._rests_until = now + self._last_rest_s
-            _log.warning("%s returns requests: %s. Others get them; it gets none for %.3g s", self.name, why, self._last_rest_s)
+            _log.warning(
+                "%s returns requests: %s. Others get them; it gets none for %.3g s",
+                self.name,
+                why,
+                self._last_rest_s,
+            )
         asyncio.get_running_loop().call_later(timings.rest_s, self._rested)
 
     def _rested(self) -> None:
@@ -501,7 +585,11 @@ class PoolPeer:
         """Load a definition on the peer, then send again what it could not do without it."""
         data = self.pool.definitions(definition)
         try:
-            loaded = Loaded(b"", "InvalidConfig", "its definition is no longer known here") if data is None else None
+            loaded = (
+                Loaded(b"", "InvalidConfig", "its definition is no longer known here")
+                if data is None
+                else None
+            )
             loaded = loaded or decode(await self.actor.call("load", data), Loaded)
         except AgentRaftError as error:
             self._lost(error)
@@ -511,14 +599,19 @@ class PoolPeer:
             self._send(requests)
             return
         why = loaded.message or "its modules make another pipeline than the one that was admitted"
-        text = f"worker {self.name} cannot load the pipeline: {loaded.error or 'FingerprintMismatch'}: {why}"
+        text = (
+            f"worker {self.name} cannot load the pipeline: "
+            f"{loaded.error or 'FingerprintMismatch'}: {why}"
+        )
         for request in requests:
             del self.open[request.ticket]
         self.pool.on_replies([_refused(request, text) for request in requests])
         self._settle()
 
     def _give_back(self, requests: list[AnyRequest]) -> None:
-        """They have not started here, and must not start now: they return to the queue, where they can still be cancelled."""
+        """They have not started here, and must not start now: they return to the queue, where they
+        can still be cancelled.
+        """
         waiting = self.pool.alone if self.is_exclusive else self.pool.queue
         for request in reversed(requests):
             del self.open[request.ticket]
@@ -536,13 +629,17 @@ class PoolPeer:
         self.is_exclusive = self._is_watching = False
         self._waits.clear()
         if self.open:
-            _log.warning("%s; %d requests that were open there are sent again", error, len(self.open))
+            _log.warning(
+                "%s; %d requests that were open there are sent again", error, len(self.open)
+            )
             self.pool.check_idle()
         self._spawn(self._hand_over())
 
     async def _hand_over(self) -> None:
-        """Report the open requests as lost. The peer may be alive without knowing that its channel is closed, so it is first told to cancel
-        them; otherwise it could start steps that others have committed. A peer that misses this cancels them when it gets a new channel."""
+        """Report the open requests as lost. The peer may be alive without knowing that its channel
+        is closed, so it is first told to cancel them; otherwise it could start steps that others
+        have committed. A peer that misses this cancels them when it gets a new channel.
+        """
         if self.open:
             await self._cancel(list(self.open))
             lost, self.open = list(self.open.values()), {}
@@ -592,6 +689,11 @@ def _is_batch(request: AnyRequest) -> bool:
 def _refused(request: AnyRequest, why: str) -> Answered:
     """The answer to a request that no process can do."""
     if isinstance(request, StepRequest):
-        return Answered(request.ticket, StepRaised(request.command.call, FailureCause.RAISED, why, final=True))
+        return Answered(
+            request.ticket, StepRaised(request.command.call, FailureCause.RAISED, why, final=True)
+        )
     assert isinstance(request, VerdictRequest)
-    return Answered(request.ticket, VerdictReturned(request.command.call, VerificationResult.fault(why, verifier="cluster")))
+    return Answered(
+        request.ticket,
+        VerdictReturned(request.command.call, VerificationResult.fault(why, verifier="cluster")),
+    )

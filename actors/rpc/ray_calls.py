@@ -1,4 +1,5 @@
-"""How to call an actor: over its direct connection, or through Ray if the call is about the process itself.
+"""How to call an actor: over its direct connection, or through Ray if the call is about the process
+itself.
 
 Every exception of Ray ends here: a call either answers or raises PeerLost.
 """
@@ -37,11 +38,14 @@ _OVER_RAY = frozenset(
         "wait_forever",
     }
 )
-"""Calls about the process itself, and calls that must reach a process whose work loop is blocked. All others use the connection."""
+"""Calls about the process itself, and calls that must reach a process whose work loop is blocked.
+All others use the connection.
+"""
 
 
 class RayPeer(SocketPeer):
-    """A named actor. It is looked up at the first call, and again after it was lost: what has the name by then is asked.
+    """A named actor. It is looked up at the first call, and again after it was lost: what has the
+    name by then is asked.
 
     The methods in `direct` use the connection even if they would otherwise go through Ray.
     """
@@ -63,11 +67,15 @@ class RayPeer(SocketPeer):
         try:
             return await getattr(handle, method).remote(*args)
         except RayTaskError as error:
-            raise AgentRaftError(f"actor {self.name} failed in {method}: {error.cause!r}\n{error.traceback_str}") from None
+            raise AgentRaftError(
+                f"actor {self.name} failed in {method}: {error.cause!r}\n{error.traceback_str}"
+            ) from None
         except RayError as error:
             if self._handle is handle:
                 self._handle = None
-            raise PeerLost(f"actor {self.name} was lost in {method}: {_first_line(error)}", peer=self.name) from None
+            raise PeerLost(
+                f"actor {self.name} was lost in {method}: {_first_line(error)}", peer=self.name
+            ) from None
 
 
 def find(name: str) -> Any:
@@ -77,7 +85,9 @@ def find(name: str) -> Any:
     except ValueError:
         raise PeerLost(f"actor {name} does not exist", peer=name) from None
     except RayError as error:
-        raise PeerLost(f"actor {name} cannot be looked up: {_first_line(error)}", peer=name) from None
+        raise PeerLost(
+            f"actor {name} cannot be looked up: {_first_line(error)}", peer=name
+        ) from None
 
 
 def is_dead(name: str) -> bool:
@@ -90,7 +100,9 @@ def is_dead(name: str) -> bool:
 
 
 def start(name: str, create: Callable[[], Any]) -> Any:
-    """The handle that `create` returns; blocks. Raises PeerLost where Ray refuses it, as for a name that another actor still has."""
+    """The handle that `create` returns; blocks. Raises PeerLost where Ray refuses it, as for a name
+    that another actor still has.
+    """
     try:
         return create()
     except RayError as error:
@@ -98,7 +110,9 @@ def start(name: str, create: Callable[[], Any]) -> Any:
 
 
 def stop(name: str, *, restart: bool = False) -> None:
-    """End the process of an actor at once; with `restart`, Ray starts it again. Does nothing if there is none."""
+    """End the process of an actor at once; with `restart`, Ray starts it again. Does nothing if
+    there is none.
+    """
     with contextlib.suppress(PeerLost, RayError):
         ray.kill(find(name), no_restart=not restart)
 
@@ -110,5 +124,4 @@ def _first_line(error: BaseException) -> str:
 
 def ray_peer(name: str) -> Peer:
     """The actor with this name in Ray."""
-
     return RayPeer(name)

@@ -1,7 +1,8 @@
-"""The server side of a pool: receives batches of requests from clients, and pushes each reply as soon as it is ready.
+"""The server side of a pool: receives batches of requests from clients, and pushes each reply as
+soon as it is ready.
 
-A client's requests live as long as its channel. When the channel closes, they are cancelled here and the client treats them as lost.
-Everything in this module belongs to one event loop.
+A client's requests live as long as its channel. When the channel closes, they are cancelled here
+and the client treats them as lost. Everything in this module belongs to one event loop.
 """
 
 from __future__ import annotations
@@ -12,7 +13,14 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any, Generic, TypeVar
 
-from agentraft_ray.actors.rpc.messages import MAX_UNACKNOWLEDGED, Reply, ReplyBatch, StepWaits, decode, encode
+from agentraft_ray.actors.rpc.messages import (
+    MAX_UNACKNOWLEDGED,
+    Reply,
+    ReplyBatch,
+    StepWaits,
+    decode,
+    encode,
+)
 from agentraft_ray.actors.rpc.peer import Channel, PeerLost
 from agentraft_ray.actors.rpc.run_cache import RunCache
 
@@ -34,7 +42,14 @@ class ClientQueue(Generic[R]):
         cache: The data that the client has sent on this channel.
     """
 
-    def __init__(self, server: RequestServer[R], client: str, channel: Channel, opened_at: float, max_age_s: float) -> None:
+    def __init__(
+        self,
+        server: RequestServer[R],
+        client: str,
+        channel: Channel,
+        opened_at: float,
+        max_age_s: float,
+    ) -> None:
         self.client = client
         self.open: dict[int, R] = {}
         self.cache = RunCache()
@@ -67,7 +82,9 @@ class ClientQueue(Generic[R]):
         self._server.drop(self)
 
     def put(self, reply: Reply | StepWaits) -> None:
-        """Send a reply, together with the others that are ready by then. The caller has removed its request from `open`."""
+        """Send a reply, together with the others that are ready by then. The caller has removed its
+        request from `open`.
+        """
         self._replies.append(reply)
         if self._is_flush_due:
             return
@@ -90,15 +107,19 @@ class ClientQueue(Generic[R]):
         return True
 
     def note_early(self, ticket: int) -> None:
-        """Remember the cancellation of an unknown request. Most of these requests have just been answered."""
+        """Remember the cancellation of an unknown request. Most of these requests have just been
+        answered.
+        """
         self._early_cancels[ticket] = None
         if len(self._early_cancels) > MAX_EARLY_CANCELS:
             del self._early_cancels[next(iter(self._early_cancels))]
 
     def _is_stale(self, sent_at: float) -> bool:
-        """Return True if a batch is older than the client allows, for example because the client was suspended.
+        """Return True if a batch is older than the client allows, for example because the client
+        was suspended.
 
-        `sent_at` is from the client's monotonic clock. The fastest message so far gives the offset between the two clocks.
+        `sent_at` is from the client's monotonic clock. The fastest message so far gives the offset
+        between the two clocks.
         """
         delay_s = time.monotonic() - sent_at
         self._min_delay_s = min(self._min_delay_s, delay_s)
@@ -114,7 +135,12 @@ class ClientQueue(Generic[R]):
         if self._next_flush is not None:
             self._next_flush.cancel()
         batch = ReplyBatch(self._unacknowledged, self._replies)
-        self._replies, self._unacknowledged, self._next_flush, self._is_flush_due = [], 0, None, False
+        self._replies, self._unacknowledged, self._next_flush, self._is_flush_due = (
+            [],
+            0,
+            None,
+            False,
+        )
         self._gather_until = time.monotonic() + GATHER_S
         self._channel.send(encode(batch))
 
@@ -130,12 +156,16 @@ class RequestServer(Generic[R]):
 
     Args:
         request_type: The message class of the requests.
-        accept: Called with a client's queue, a batch of its requests, and whether the batch is too old to be executed.
+        accept: Called with a client's queue, a batch of its requests, and whether the batch is too
+            old to be executed.
         forget: Called with the open requests of a client that is gone.
     """
 
     def __init__(
-        self, request_type: Any, accept: Callable[[ClientQueue[R], list[Any], bool], None], forget: Callable[[Iterable[R]], None]
+        self,
+        request_type: Any,
+        accept: Callable[[ClientQueue[R], list[Any], bool], None],
+        forget: Callable[[Iterable[R]], None],
     ) -> None:
         self.batch_type: Any = tuple[float, list[request_type]]
         self.accept = accept
@@ -157,8 +187,12 @@ class RequestServer(Generic[R]):
         """The requests without a reply."""
         return chain.from_iterable(queue.open.values() for queue in self._queues.values())
 
-    def connect(self, channel: Channel, client: str, opened_at: float, max_age_s: float) -> ClientQueue[R]:
-        """Register a client's channel. It replaces an earlier one, whose loss may not have been noticed here."""
+    def connect(
+        self, channel: Channel, client: str, opened_at: float, max_age_s: float
+    ) -> ClientQueue[R]:
+        """Register a client's channel. It replaces an earlier one, whose loss may not have been
+        noticed here.
+        """
         if client in self._queues:
             self.drop(self._queues[client])
         queue = self._queues[client] = ClientQueue(self, client, channel, opened_at, max_age_s)
@@ -170,7 +204,11 @@ class RequestServer(Generic[R]):
 
     def disown(self, stem: str, heir: str) -> None:
         """Drop the clients whose names start with `stem`, except `heir`."""
-        for queue in [queue for queue in self._queues.values() if queue.client.startswith(stem) and queue.client != heir]:
+        for queue in [
+            queue
+            for queue in self._queues.values()
+            if queue.client.startswith(stem) and queue.client != heir
+        ]:
             self.drop(queue)
 
     def drop(self, queue: ClientQueue[R]) -> None:

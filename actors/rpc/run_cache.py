@@ -38,7 +38,8 @@ class CachedRun:
     __slots__ = ("_outputs", "cache", "committed", "size", "task")
 
     def __init__(self, cache: RunCache, task_bytes: int) -> None:
-        self.cache: RunCache | None = cache  # None after eviction; open requests may still read the entry
+        # None after eviction; open requests may still read the entry.
+        self.cache: RunCache | None = cache
         self.size = task_bytes + _ENTRY_BYTES
         self.task: TaskRecord | None = None
         self.committed: dict[int, bytes] = {}
@@ -80,7 +81,9 @@ class RunCache:
         self._runs: dict[str, CachedRun] = {}
 
     def update(self, request: StepRequest | VerdictRequest) -> CachedRun | None:
-        """Apply a request, and return the entry of its run. Return None if it does not use the cache."""
+        """Apply a request, and return the entry of its run. Return None if it does not use the
+        cache.
+        """
         caching = request.caching
         if caching is None:
             return None
@@ -105,7 +108,9 @@ class _IndexEntry:
 
 
 class CacheIndex:
-    """The coordinator's record of the `RunCache` of one peer. It holds digests and sizes, but no data."""
+    """The coordinator's record of the `RunCache` of one peer. It holds digests and sizes, but no
+    data.
+    """
 
     def __init__(self) -> None:
         self._runs: OrderedDict[str, _IndexEntry] = OrderedDict()  # least recently used first
@@ -159,7 +164,11 @@ class CacheIndex:
 
     def _entry(self, request: StepRequest | VerdictRequest) -> _IndexEntry | None:
         entry, caching = self._runs.get(request.run_id), request.caching
-        return entry if entry is not None and caching is not None and entry.version == caching.version else None
+        return (
+            entry
+            if entry is not None and caching is not None and entry.version == caching.version
+            else None
+        )
 
     def _note(self, entry: _IndexEntry, digest: bytes, size: int) -> bool:
         """Record a value, and return whether it is new."""

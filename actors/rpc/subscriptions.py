@@ -1,7 +1,7 @@
 """A coordinator's notifications for programs, which are pushed over one channel per program.
 
-Notifications are lost with their channel. The program then opens another channel and submits its unfinished runs again. Everything in this
-module belongs to one event loop.
+Notifications are lost with their channel. The program then opens another channel and submits its
+unfinished runs again. Everything in this module belongs to one event loop.
 """
 
 from __future__ import annotations
@@ -19,9 +19,13 @@ _MAX_BATCH = 1_000  # notifications in one message
 
 
 class _Outbox:
-    """The notifications for one client. Each message from the client acknowledges the batches sent so far."""
+    """The notifications for one client. Each message from the client acknowledges the batches sent
+    so far.
+    """
 
-    def __init__(self, channel: Channel, clock: Callable[[], float], on_closed: Callable[[], None]) -> None:
+    def __init__(
+        self, channel: Channel, clock: Callable[[], float], on_closed: Callable[[], None]
+    ) -> None:
         self.channel = channel
         self.notifications: list[Notification] = []
         self.unacknowledged = 0
@@ -38,7 +42,11 @@ class _Outbox:
         self._on_closed()
 
     def flush_soon(self) -> None:
-        if self.notifications and not self._is_flush_due and self.unacknowledged < MAX_UNACKNOWLEDGED:
+        if (
+            self.notifications
+            and not self._is_flush_due
+            and self.unacknowledged < MAX_UNACKNOWLEDGED
+        ):
             self._is_flush_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
@@ -54,11 +62,14 @@ class Subscriptions:
     """The channels of a coordinator's clients.
 
     Args:
-        max_silent_s: A client that acknowledges nothing for this many seconds is disconnected, so that its notifications do not pile up.
+        max_silent_s: A client that acknowledges nothing for this many seconds is disconnected, so
+            that its notifications do not pile up.
         clock: Returns monotonic seconds.
     """
 
-    def __init__(self, *, max_silent_s: float = 60.0, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, *, max_silent_s: float = 60.0, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self._max_silent_s = max_silent_s
         self._clock = clock
         self._outboxes: dict[str, _Outbox] = {}
@@ -73,7 +84,9 @@ class Subscriptions:
         return sum(len(outbox.notifications) for outbox in self._outboxes.values())
 
     def connect(self, channel: Channel, client: str) -> Receiver:
-        """Register a client's channel. It replaces an earlier one, whose loss may not have been noticed here."""
+        """Register a client's channel. It replaces an earlier one, whose loss may not have been
+        noticed here.
+        """
         self._drop(client)
         outbox = self._outboxes[client] = _Outbox(channel, self._clock, lambda: self._drop(client))
         return outbox
@@ -88,7 +101,11 @@ class Subscriptions:
     def forget_silent(self) -> None:
         """Disconnect the clients that have stopped reading."""
         cutoff = self._clock() - self._max_silent_s
-        for client in [client for client, outbox in self._outboxes.items() if outbox.unacknowledged and outbox.sent_at < cutoff]:
+        for client in [
+            client
+            for client, outbox in self._outboxes.items()
+            if outbox.unacknowledged and outbox.sent_at < cutoff
+        ]:
             self._drop(client)
 
     def _drop(self, client: str) -> None:

@@ -1,4 +1,6 @@
-"""TCP options that detect a lost machine. An option that the platform lacks is skipped; health checks through Ray still detect the loss."""
+"""TCP options that detect a lost machine. An option that the platform lacks is skipped; health
+checks through Ray still detect the loss.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +21,21 @@ def configure(sock: socket.socket) -> None:
     """Send small messages immediately, and probe an idle connection."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     _set_option(sock, "TCP_NODELAY", 1)
-    for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):  # TCP_KEEPALIVE is the macOS name of TCP_KEEPIDLE
+    # TCP_KEEPALIVE is the macOS name of TCP_KEEPIDLE.
+    for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):
         _set_option(sock, name, _KEEPALIVE_S)
 
 
 def set_user_timeout(sock: socket.socket, timeout_ms: int) -> None:
-    """Close the connection when the peer accepts no data for `timeout_ms`. 0 selects the system's default. Linux only."""
+    """Close the connection when the peer accepts no data for `timeout_ms`. 0 selects the system's
+    default. Linux only.
+    """
     _set_option(sock, "TCP_USER_TIMEOUT", timeout_ms)
 
 
 def _set_option(sock: socket.socket, name: str, value: int) -> None:
     option = getattr(socket, name, None)
     if option is not None:
-        with contextlib.suppress(OSError):  # the kernel lacks the option, or the peer has already closed the connection
+        # The kernel lacks the option, or the peer has already closed the connection.
+        with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, option, value)

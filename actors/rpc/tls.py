@@ -1,10 +1,11 @@
 """Certificates for mutual TLS between machines (decision 0044).
 
-Each deployment generates a certificate authority, which its actors receive with their other secrets. A process generates its own keys and
-sends only the public half through Ray, to the actor that it wants to call. That actor returns a client certificate.
+Each deployment generates a certificate authority, which its actors receive with their other
+secrets. A process generates its own keys and sends only the public half through Ray, to the actor
+that it wants to call. That actor returns a client certificate.
 
-Certificates do not expire. They are useless once their deployment has ended, and dates would only make connections fail on a long-lived
-cluster or on a machine whose clock is wrong.
+Certificates do not expire. They are useless once their deployment has ended, and dates would only
+make connections fail on a long-lived cluster or on a machine whose clock is wrong.
 
 `cryptography` is imported on first use, so that actors on a single machine never load it.
 """
@@ -27,7 +28,8 @@ if TYPE_CHECKING:
 __all__ = ["CertificateAuthority", "PrivateKey", "server_name"]
 
 _NOT_BEFORE = datetime(1970, 1, 1, tzinfo=UTC)
-_NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)  # "no well-defined expiration date" in RFC 5280, section 4.1.2.5
+# "no well-defined expiration date" in RFC 5280, section 4.1.2.5.
+_NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 
 def server_name(incarnation: str) -> str:
@@ -49,8 +51,14 @@ class PrivateKey:
         return self._key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 
     def context(self, certificate: bytes, trusted: bytes, *, is_server: bool) -> ssl.SSLContext:
-        """Return a TLS 1.3 context that presents `certificate` and accepts only peers certified by the authority `trusted`."""
-        from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
+        """Return a TLS 1.3 context that presents `certificate` and accepts only peers certified by
+        the authority `trusted`.
+        """
+        from cryptography.hazmat.primitives.serialization import (
+            BestAvailableEncryption,
+            Encoding,
+            PrivateFormat,
+        )
 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -59,10 +67,16 @@ class PrivateKey:
         context.load_verify_locations(cadata=trusted.decode())
         if is_server:
             context.num_tickets = 0  # sessions are never resumed
-        # `ssl` loads keys only from files. This one has mode 0600, and its password stays in memory.
+        # `ssl` loads keys only from files. This one has mode 0600, and its password stays in
+        # memory.
         password = secrets.token_hex(32).encode()
         with tempfile.NamedTemporaryFile(prefix="agentraft-tls-") as file:
-            file.write(self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)) + certificate)
+            file.write(
+                self._key.private_bytes(
+                    Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)
+                )
+                + certificate
+            )
             file.flush()
             context.load_cert_chain(file.name, password=password)
         return context
@@ -70,7 +84,9 @@ class PrivateKey:
 
 @dataclass(frozen=True)
 class CertificateAuthority:
-    """The certificate authority of one deployment: its self-signed certificate and its private key, both in PEM format."""
+    """The certificate authority of one deployment: its self-signed certificate and its private key,
+    both in PEM format.
+    """
 
     certificate: bytes
     key: bytes = field(repr=False)
@@ -79,7 +95,11 @@ class CertificateAuthority:
     def generate(cls) -> CertificateAuthority:
         """Create an authority with a new key."""
         from cryptography import x509
-        from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+        from cryptography.hazmat.primitives.serialization import (
+            Encoding,
+            NoEncryption,
+            PrivateFormat,
+        )
 
         key, name = _generate_key(), _name(f"AgentRaft deployment {secrets.token_hex(8)}")
         usage = x509.KeyUsage(
@@ -87,17 +107,30 @@ class CertificateAuthority:
             data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
         )  # fmt: skip
         builder = x509.CertificateBuilder().subject_name(name).issuer_name(name)
-        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True).add_extension(usage, critical=True)
-        return cls(_sign(builder, key.public_key(), key), key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        builder = builder.add_extension(
+            x509.BasicConstraints(ca=True, path_length=0), critical=True
+        ).add_extension(usage, critical=True)
+        return cls(
+            _sign(builder, key.public_key(), key),
+            key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
+        )
 
     def issue(self, public_key: bytes, *, server: str = "") -> bytes:
-        """Return a certificate for `public_key`: a server certificate if `server` names one, otherwise a client certificate."""
+        """Return a certificate for `public_key`: a server certificate if `server` names one,
+        otherwise a client certificate.
+        """
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
-        from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
+        from cryptography.hazmat.primitives.serialization import (
+            load_pem_private_key,
+            load_pem_public_key,
+        )
         from cryptography.x509.oid import ExtendedKeyUsageOID
 
-        subject_key, issuer_key = load_pem_public_key(public_key), load_pem_private_key(self.key, None)
+        subject_key, issuer_key = (
+            load_pem_public_key(public_key),
+            load_pem_private_key(self.key, None),
+        )
         assert isinstance(subject_key, ec.EllipticCurvePublicKey)
         assert isinstance(issuer_key, ec.EllipticCurvePrivateKey)
         purpose = ExtendedKeyUsageOID.SERVER_AUTH if server else ExtendedKeyUsageOID.CLIENT_AUTH
@@ -109,7 +142,9 @@ class CertificateAuthority:
             .add_extension(x509.ExtendedKeyUsage([purpose]), critical=False)
         )
         if server:
-            builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(server)]), critical=False)
+            builder = builder.add_extension(
+                x509.SubjectAlternativeName([x509.DNSName(server)]), critical=False
+            )
         return _sign(builder, subject_key, issuer_key)
 
 
@@ -125,7 +160,11 @@ def _name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name)])
 
 
-def _sign(builder: x509.CertificateBuilder, subject_key: ec.EllipticCurvePublicKey, issuer_key: ec.EllipticCurvePrivateKey) -> bytes:
+def _sign(
+    builder: x509.CertificateBuilder,
+    subject_key: ec.EllipticCurvePublicKey,
+    issuer_key: ec.EllipticCurvePrivateKey,
+) -> bytes:
     from cryptography import x509
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.serialization import Encoding
@@ -136,7 +175,10 @@ def _sign(builder: x509.CertificateBuilder, subject_key: ec.EllipticCurvePublicK
         .not_valid_before(_NOT_BEFORE)
         .not_valid_after(_NOT_AFTER)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(subject_key), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()),
+            critical=False,
+        )
         .sign(issuer_key, SHA256())
         .public_bytes(Encoding.PEM)
     )

@@ -1,4 +1,6 @@
-"""Commands that decide about runs through the store, wherever they run: approve, deny, answer, cancel, fork."""
+"""Commands that decide about runs through the store, wherever they run: approve, deny, answer,
+cancel, fork.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,14 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
-from agentraft_ray._cli.options import RunOptions, by_option, client_of, json_option, run_options, store_options
+from agentraft_ray._cli.options import (
+    RunOptions,
+    by_option,
+    client_of,
+    json_option,
+    run_options,
+    store_options,
+)
 from agentraft_ray._cli.output import Printer
 
 if TYPE_CHECKING:
@@ -24,15 +33,26 @@ __all__ = ["answer", "approve", "cancel", "deny", "fork"]
 @click.command()
 @click.argument("run_id")
 @click.argument("step", required=False)
-@click.option("--digest", default="", help="Only if that is still the output that waits (see `show --json`).")
+@click.option(
+    "--digest", default="", help="Only if that is still the output that waits (see `show --json`)."
+)
 @click.option("--note", default="", help="A comment for the log.")
 @by_option
 @json_option
 @store_options
-def approve(run_id: str, step: str | None, digest: str, note: str, by: str, printer: Printer, place: ClusterSettings) -> None:
+def approve(
+    run_id: str,
+    step: str | None,
+    digest: str,
+    note: str,
+    by: str,
+    printer: Printer,
+    place: ClusterSettings,
+) -> None:
     """Approve what a run waits for: exactly the output that it shows now, or the start of a step.
 
-    Without STEP the one that waits. A running coordinator resumes the run at once; if there is none, use `agentraft resume`.
+    Without STEP the one that waits. A running coordinator resumes the run at once; if there is
+    none, use `agentraft resume`.
 
     \b
     Examples:
@@ -45,13 +65,24 @@ def approve(run_id: str, step: str | None, digest: str, note: str, by: str, prin
 @click.command()
 @click.argument("run_id")
 @click.argument("step", required=False)
-@click.option("--digest", default="", help="Only if that is still the output that waits (see `show --json`).")
+@click.option(
+    "--digest", default="", help="Only if that is still the output that waits (see `show --json`)."
+)
 @click.option("--note", default="", help="What is wrong with it: the hint for the next attempt.")
 @by_option
 @json_option
 @store_options
-def deny(run_id: str, step: str | None, digest: str, note: str, by: str, printer: Printer, place: ClusterSettings) -> None:
-    """Refuse what a run waits for: the output is discarded and the step tries again, within its retries.
+def deny(
+    run_id: str,
+    step: str | None,
+    digest: str,
+    note: str,
+    by: str,
+    printer: Printer,
+    place: ClusterSettings,
+) -> None:
+    """Refuse what a run waits for: the output is discarded and the step tries again, within its
+    retries.
 
     \b
     Examples:
@@ -67,7 +98,9 @@ def deny(run_id: str, step: str | None, digest: str, note: str, by: str, printer
 @by_option
 @json_option
 @store_options
-def answer(run_id: str, answer: str, question: str, by: str, printer: Printer, place: ClusterSettings) -> None:
+def answer(
+    run_id: str, answer: str, question: str, by: str, printer: Printer, place: ClusterSettings
+) -> None:
     """Answer a question of a run, or of a child run that it waits for. The first answer counts.
 
     A running coordinator resumes the run at once; if there is none, use `agentraft resume`.
@@ -89,7 +122,10 @@ def answer(run_id: str, answer: str, question: str, by: str, printer: Printer, p
         return
     printer.line(f"{run_id}: answered")
     if unattended is not None:
-        printer.note(f"a server or cluster that serves its pipeline resumes it; else: agentraft resume {unattended}")
+        printer.note(
+            "a server or cluster that serves its pipeline resumes it; else: agentraft resume "
+            f"{unattended}"
+        )
 
 
 @click.command()
@@ -113,16 +149,34 @@ def cancel(run_id: str, by: str, printer: Printer, place: ClusterSettings) -> No
     if printer.as_json:
         printer.document({"run_id": run_id, "is_ended": is_ended})
     else:
-        printer.line(f"{run_id} has ended" if is_ended else f"{run_id} ends as soon as its coordinator reads the request")
+        printer.line(
+            f"{run_id} has ended"
+            if is_ended
+            else f"{run_id} ends as soon as its coordinator reads the request"
+        )
 
 
 @click.command()
 @click.argument("run_id")
 @click.option("--step", required=True, help="The first step that is not shared.")
 @click.option("--id", "new_id", help="The id of the new run (default: random).")
-@click.option("--new-keys", is_flag=True, help="Give its steps new idempotency keys: their effects outside happen again.")
-@click.option("--pipeline", default="", metavar="PIPELINE", help="Continue with this one, named as for `run` (default: that of the run).")
-@click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="What judges the outputs, with --pipeline.")
+@click.option(
+    "--new-keys",
+    is_flag=True,
+    help="Give its steps new idempotency keys: their effects outside happen again.",
+)
+@click.option(
+    "--pipeline",
+    default="",
+    metavar="PIPELINE",
+    help="Continue with this one, named as for `run` (default: that of the run).",
+)
+@click.option(
+    "--verifier",
+    default="",
+    metavar="MODULE:VERIFIER",
+    help="What judges the outputs, with --pipeline.",
+)
 @run_options
 @json_option
 @store_options
@@ -137,10 +191,12 @@ def fork(
     printer: Printer,
     place: ClusterSettings,
 ) -> None:
-    """Begin a new run that shares with another one, which stays as it is, all but a step and what needs that. `resume` runs it.
+    """Begin a new run that shares with another one, which stays as it is, all but a step and what
+    needs that. `resume` runs it.
 
-    With --pipeline it has the current code and steps; unchanged steps keep their outputs. Its steps pass on
-    the same idempotency keys, so that it does not pay twice, unless --new-keys says otherwise.
+    With --pipeline it has the current code and steps; unchanged steps keep their outputs. Its steps
+    pass on the same idempotency keys, so that it does not pay twice, unless --new-keys says
+    otherwise.
 
     \b
     Examples:
@@ -149,11 +205,18 @@ def fork(
       agentraft resume memo-17b
     """
     if not pipeline and (verifier or settings.given):
-        raise click.UsageError("--verifier and the settings of runs go with --pipeline; else the fork has those of its origin")
+        raise click.UsageError(
+            "--verifier and the settings of runs go with --pipeline; else the fork has those of "
+            "its origin"
+        )
 
     async def decide() -> str:
         async with client_of(place) as client:
-            plan = await _plan_here(client.store, pipeline, verifier, settings, place) if pipeline else None
+            plan = (
+                await _plan_here(client.store, pipeline, verifier, settings, place)
+                if pipeline
+                else None
+            )
             return await client.fork(run_id, step, new_id=new_id, plan=plan, new_keys=new_keys)
 
     made = asyncio.run(decide())
@@ -164,8 +227,12 @@ def fork(
         printer.note(f"agentraft resume {made} runs it")
 
 
-async def _plan_here(store: RunStore, pipeline: str, verifier: str, settings: RunOptions, place: ClusterSettings) -> Plan:
-    """The plan of a pipeline as its code is now. Record the import path in the store, for processes that resume the fork."""
+async def _plan_here(
+    store: RunStore, pipeline: str, verifier: str, settings: RunOptions, place: ClusterSettings
+) -> Plan:
+    """The plan of a pipeline as its code is now. Record the import path in the store, for processes
+    that resume the fork.
+    """
     from agentraft_ray._cli.run import work_of  # noqa: PLC0415 - the runtime
     from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
 
@@ -199,7 +266,10 @@ def _decide(
         return
     printer.line(f"{run_id}: {about} {'approved' if kind == 'approve' else 'denied'}")
     if unattended is not None:
-        printer.note(f"a server or cluster that serves its pipeline resumes it; else: agentraft resume {unattended}")
+        printer.note(
+            "a server or cluster that serves its pipeline resumes it; else: agentraft resume "
+            f"{unattended}"
+        )
 
 
 async def _to_resume(client: Client, run_id: str) -> str | None:
@@ -214,9 +284,18 @@ async def _waiting(client: Client, run_id: str) -> str:
     if len(steps) == 1:
         return steps[0]
     if steps:
-        raise click.UsageError(f"run {run_id} waits for several decisions: {', '.join(steps)}; name a STEP")
+        raise click.UsageError(
+            f"run {run_id} waits for several decisions: {', '.join(steps)}; name a STEP"
+        )
     children = dict.fromkeys(wait.run_id for wait in view.child_waits if wait.about != "question")
     if children:
-        raise click.UsageError(f"run {run_id} waits for decisions in its child runs. Pass one of their ids instead: {', '.join(children)}")
-    more = f", but for an answer: agentraft answer {run_id} ANSWER" if view.waits or view.child_waits else ""
+        raise click.UsageError(
+            f"run {run_id} waits for decisions in its child runs. Pass one of their ids instead: "
+            f"{', '.join(children)}"
+        )
+    more = (
+        f", but for an answer: agentraft answer {run_id} ANSWER"
+        if view.waits or view.child_waits
+        else ""
+    )
     raise click.UsageError(f"run {run_id} waits for no decision{more}")

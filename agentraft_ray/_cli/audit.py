@@ -23,16 +23,31 @@ __all__ = ["archive", "audit", "prune"]
 @click.argument("run_ids", nargs=-1)
 @click.option("--all", "is_all", is_flag=True, help="Every run of the store.")
 @click.option(
-    "--export", type=click.Path(dir_okay=False, path_type=Path), help="Write the log of one run to a file, for `--file` elsewhere."
+    "--export",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write the log of one run to a file, for `--file` elsewhere.",
 )
-@click.option("--file", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Audit an exported log instead; needs no store.")
+@click.option(
+    "--file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Audit an exported log instead; needs no store.",
+)
 @json_option
 @store_options
-def audit(run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Path | None, printer: Printer, place: ClusterSettings) -> int:
-    """Check logs from their bytes alone: the hash chain is whole, every record follows from those before it, every commit carries a
-    passing verdict (or a person's approval) about exactly its output, and every output is what its digest says.
+def audit(
+    run_ids: tuple[str, ...],
+    is_all: bool,
+    export: Path | None,
+    file: Path | None,
+    printer: Printer,
+    place: ClusterSettings,
+) -> int:
+    """Check logs from their bytes alone: the hash chain is whole, every record follows from those
+    before it, every commit carries a passing verdict (or a person's approval) about exactly its
+    output, and every output is what its digest says.
 
-    Needs no pipeline, no cluster, and with --file no store. It does not say whether a verifier was right.
+    Needs no pipeline, no cluster, and with --file no store. It does not say whether a verifier was
+    right.
 
     \b
     Examples:
@@ -41,8 +56,12 @@ def audit(run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Pat
       agentraft audit memo-17 --export memo-17.log    # here
       agentraft audit --file memo-17.log              # anywhere
     """
-    if (file is not None) + bool(run_ids) + is_all != 1 or (export is not None and len(run_ids) != 1):
-        raise click.UsageError("name the runs to audit, or --all, or one --file; --export takes one run")
+    if (file is not None) + bool(run_ids) + is_all != 1 or (
+        export is not None and len(run_ids) != 1
+    ):
+        raise click.UsageError(
+            "name the runs to audit, or --all, or one --file; --export takes one run"
+        )
     reports, unlisted = asyncio.run(_audited(run_ids, is_all, export, file, place))
     is_sound = not unlisted and all(report.is_sound for report in reports)
     if printer.as_json:
@@ -53,14 +72,25 @@ def audit(run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Pat
         if export is not None:
             printer.note(f"exported to {export}")
         bad = sum(not report.is_sound for report in reports)
-        printer.line(f"{count(len(reports), 'log')} checked, " + (f"{bad} NOT SOUND" if bad else "all sound"))
+        printer.line(
+            f"{count(len(reports), 'log')} checked, " + (f"{bad} NOT SOUND" if bad else "all sound")
+        )
         if unlisted:
-            printer.line(f"{count(unlisted, 'archived run')} NOT FOUND. If the archive was moved, set AGENTRAFT_ARCHIVE to its location.")
+            printer.line(
+                f"{count(unlisted, 'archived run')} NOT FOUND. If the archive was moved, set "
+                "AGENTRAFT_ARCHIVE to its location."
+            )
     return OK if is_sound else FAILED
 
 
 @click.command()
-@click.option("--older-than", type=Duration(), default="7d", show_default=True, help="Only runs that finished so long ago: 90s, 12h, 7d.")
+@click.option(
+    "--older-than",
+    type=Duration(),
+    default="7d",
+    show_default=True,
+    help="Only runs that finished so long ago: 90s, 12h, 7d.",
+)
 @click.option("--dry-run", is_flag=True, help="Only say what would be removed.")
 @json_option
 @store_options
@@ -88,7 +118,12 @@ def prune(older_than: float, dry_run: bool, printer: Printer, place: ClusterSett
 
 
 @click.command()
-@click.option("--older-than", type=Duration(), default="0s", help="Only runs that finished at least this long ago: 90s, 12h, 7d.")
+@click.option(
+    "--older-than",
+    type=Duration(),
+    default="0s",
+    help="Only runs that finished at least this long ago: 90s, 12h, 7d.",
+)
 @json_option
 @store_options
 def archive(older_than: float, printer: Printer, place: ClusterSettings) -> None:
@@ -110,11 +145,18 @@ def archive(older_than: float, printer: Printer, place: ClusterSettings) -> None
     if printer.as_json:
         printer.document(report)
     else:
-        printer.line(f"{count(report.runs, 'run')} archived in {count(report.files, 'file')}, {report.file_bytes / 1e6:,.1f} MB")
+        printer.line(
+            f"{count(report.runs, 'run')} archived in {count(report.files, 'file')}, "
+            f"{report.file_bytes / 1e6:,.1f} MB"
+        )
 
 
 async def _audited(
-    run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Path | None, place: ClusterSettings
+    run_ids: tuple[str, ...],
+    is_all: bool,
+    export: Path | None,
+    file: Path | None,
+    place: ClusterSettings,
 ) -> tuple[list[AuditReport], int]:
     """Return the reports, and the number of runs that `--all` could not list."""
     if file is not None:
@@ -130,7 +172,9 @@ async def _audited(
 
 
 async def _all_runs(client: Client) -> tuple[list[str], int]:
-    """Return the ids of all runs, and the number of finished runs that lists skip because their archive files are missing."""
+    """Return the ids of all runs, and the number of finished runs that lists skip because their
+    archive files are missing.
+    """
     runs: list[RunSummary] = []
     page = await client.page(limit=500)
     while page.next is not None:
@@ -141,12 +185,19 @@ async def _all_runs(client: Client) -> tuple[list[str], int]:
 
 def _print_report(printer: Printer, report: AuditReport) -> None:
     verdicts = ", ".join(f"{number} by {name}" for name, number in sorted(report.verdicts.items()))
-    printer.line(f"{'ok ' if report.is_sound else 'BAD'}  {report.run_id}  {report.records} records, head {report.head[:16]}")
     printer.line(
-        f"     {count(report.commits, 'commit')} ({verdicts or 'none'}), {count(report.rejections, 'rejection')}, "
-        f"{count(report.rollbacks, 'rollback')}, {count(report.approvals, 'approval')}, {count(report.outputs_checked, 'output')} checked"
+        f"{'ok ' if report.is_sound else 'BAD'}  {report.run_id}  {report.records} records, head "
+        f"{report.head[:16]}"
+    )
+    printer.line(
+        f"     {count(report.commits, 'commit')} ({verdicts or 'none'}), "
+        f"{count(report.rejections, 'rejection')}, {count(report.rollbacks, 'rollback')}, "
+        f"{count(report.approvals, 'approval')}, {count(report.outputs_checked, 'output')} checked"
     )
     if report.guarded_effects or report.blocked:
-        printer.line(f"     {count(report.guarded_effects, 'guarded effect')} checked, {count(report.blocked, 'blocked call')}")
+        printer.line(
+            f"     {count(report.guarded_effects, 'guarded effect')} checked, "
+            f"{count(report.blocked, 'blocked call')}"
+        )
     for problem in report.problems:
         printer.line(f"     {problem}")

@@ -1,4 +1,6 @@
-"""The commands `agentraft batch ...`: run a pipeline over a table, inspect the rows, and export them."""
+"""The commands `agentraft batch ...`: run a pipeline over a table, inspect the rows, and export
+them.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,28 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from agentraft_ray._cli.batch_audit import audit_command
-from agentraft_ray._cli.options import Command, RunOptions, by_option, client_of, json_option, pair, run_options, store_options
-from agentraft_ray._cli.output import APPROVAL, FAILED, INTERRUPTED, OK, STOPPED, SUSPENDED, Printer, ago, count, only_results_on_stdout
+from agentraft_ray._cli.options import (
+    Command,
+    RunOptions,
+    by_option,
+    client_of,
+    json_option,
+    pair,
+    run_options,
+    store_options,
+)
+from agentraft_ray._cli.output import (
+    APPROVAL,
+    FAILED,
+    INTERRUPTED,
+    OK,
+    STOPPED,
+    SUSPENDED,
+    Printer,
+    ago,
+    count,
+    only_results_on_stdout,
+)
 from agentraft_ray._cli.run import cluster_of, work_of
 from agentraft_ray._display import cost_text
 from agentraft_ray._protocol.records import abbreviated
@@ -63,9 +85,8 @@ def batch() -> None:
 
     \b
     Example:
-      agentraft batch run triage:pipeline tickets.parquet --name november --id-column ticket_id --goal "Answer the ticket"
-      agentraft batch status november
-      agentraft batch retry november
+      agentraft batch run triage:pipeline tickets.parquet --name november --id-column ticket_id
+      --goal "Answer the ticket" agentraft batch status november agentraft batch retry november
       agentraft batch export november results.parquet
     """
 
@@ -76,12 +97,30 @@ batch.add_command(audit_command)
 def _filter_options(command: Command) -> Command:
     """Add the options that select rows, and pass them to the command as `filters`."""
 
-    @click.option("--status", "statuses", multiple=True, type=click.Choice(ROW_STATUSES), help="Select rows by status. May be repeated.")
+    @click.option(
+        "--status",
+        "statuses",
+        multiple=True,
+        type=click.Choice(ROW_STATUSES),
+        help="Select rows by status. May be repeated.",
+    )
     @click.option("--cause", help="Select the rows with this cause, as `batch status` lists it.")
-    @click.option("--id", "ids", multiple=True, help="Select the row with this id. May be repeated.")
+    @click.option(
+        "--id", "ids", multiple=True, help="Select the row with this id. May be repeated."
+    )
     @functools.wraps(command)
-    def with_filters(*args: Any, statuses: tuple[Any, ...], cause: str | None, ids: tuple[str, ...], **kwargs: Any) -> Any:
-        return command(*args, filters=RowFilter(status=statuses or None, cause=cause, ids=ids or None), **kwargs)
+    def with_filters(
+        *args: Any,
+        statuses: tuple[Any, ...],
+        cause: str | None,
+        ids: tuple[str, ...],
+        **kwargs: Any,
+    ) -> Any:
+        return command(
+            *args,
+            filters=RowFilter(status=statuses or None, cause=cause, ids=ids or None),
+            **kwargs,
+        )
 
     return with_filters
 
@@ -89,22 +128,50 @@ def _filter_options(command: Command) -> Command:
 def _execution_options(command: Command) -> Command:
     """Add the options that `run` and `retry` share."""
     options = (
-        click.option("--output", "-o", metavar="PATH", help="Export the results there at the end; see `batch export`."),
+        click.option(
+            "--output",
+            "-o",
+            metavar="PATH",
+            help="Export the results there at the end; see `batch export`.",
+        ),
         click.option(
             "--budget",
             "total",
             multiple=True,
             metavar="NAME=N",
-            help="The budget of the whole batch: tokens, usd, reserve_tokens, reserve_usd. It replaces the stored one. Without a "
-            "reserve (the most that one attempt costs) or --row-budget, the cost of the rows in progress is only estimated.",
+            help=(
+                "The budget of the whole batch: tokens, usd, reserve_tokens, reserve_usd. It "
+                "replaces the stored one. Without a reserve (the most that one attempt costs) or "
+                "--row-budget, the cost of the rows in progress is only estimated."
+            ),
         ),
-        click.option("--concurrency", "max_concurrency", type=click.IntRange(1), help="The most rows in progress (default 100)."),
-        click.option("--max-failure-rate", type=click.FloatRange(0, 1), help="Pause above this share of failed rows (default 0.5)."),
-        click.option("--canary", type=click.IntRange(0), help="Start no other row until this many have ended within that rate."),
         click.option(
-            "--verifier", default="", metavar="MODULE:VERIFIER", help="The verifier (default: that of the last run, or as `wrap` finds it)."
+            "--concurrency",
+            "max_concurrency",
+            type=click.IntRange(1),
+            help="The most rows in progress (default 100).",
         ),
-        click.option("--cluster/--no-cluster", default=None, help="Run on Ray (default if RAY_ADDRESS is set) or in this process."),
+        click.option(
+            "--max-failure-rate",
+            type=click.FloatRange(0, 1),
+            help="Pause above this share of failed rows (default 0.5).",
+        ),
+        click.option(
+            "--canary",
+            type=click.IntRange(0),
+            help="Start no other row until this many have ended within that rate.",
+        ),
+        click.option(
+            "--verifier",
+            default="",
+            metavar="MODULE:VERIFIER",
+            help="The verifier (default: that of the last run, or as `wrap` finds it).",
+        ),
+        click.option(
+            "--cluster/--no-cluster",
+            default=None,
+            help="Run on Ray (default if RAY_ADDRESS is set) or in this process.",
+        ),
         click.option("--quiet", is_flag=True, help="Show no progress."),
     )
     command = run_options(json_option(store_options(command)), budget_flag="--row-budget")
@@ -120,40 +187,72 @@ def _execution_options(command: Command) -> Command:
 @click.option("--id-column", help="The column that identifies a row (default: the whole row).")
 @click.option("--goal", help='The goal of every row (default: the column "goal").')
 @_execution_options
-def run(pipeline: str, rows: str | None, name: str, id_column: str | None, goal: str | None, **options: Any) -> int:
+def run(
+    pipeline: str,
+    rows: str | None,
+    name: str,
+    id_column: str | None,
+    goal: str | None,
+    **options: Any,
+) -> int:
     """Run a batch, or continue it. Rows that have ended never run again.
 
-    PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a Parquet, JSONL, CSV or TSV file, or a
-    directory of them, on disk or at an s3:// URL. Without INPUT, only the rows that have started continue.
+    PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a
+    Parquet, JSONL, CSV or TSV file, or a directory of them, on disk or at an s3:// URL. Without
+    INPUT, only the rows that have started continue.
 
     \b
     Examples:
       agentraft batch run triage:pipeline in.csv --name test --goal "Answer the ticket" -o out.jsonl
-      agentraft batch run triage:pipeline s3://tickets/in/ --name november --id-column ticket_id --budget usd=20 --canary 20 --cluster
+      agentraft batch run triage:pipeline s3://tickets/in/ --name november --id-column ticket_id
+      --budget usd=20 --canary 20 --cluster
     """
     job = _Job(name, **options)
-    return job.execute(pipeline, lambda one, progress: one.run(progress=progress), rows=rows, id_column=id_column, goal=goal)
+    return job.execute(
+        pipeline,
+        lambda one, progress: one.run(progress=progress),
+        rows=rows,
+        id_column=id_column,
+        goal=goal,
+    )
 
 
 @batch.command(epilog=_EXIT_CODES)
 @click.argument("name")
 @_filter_options
-@click.option("--pipeline", default="", metavar="MODULE:PIPELINE", help="The pipeline (default: the one that ran the batch last).")
+@click.option(
+    "--pipeline",
+    default="",
+    metavar="MODULE:PIPELINE",
+    help="The pipeline (default: the one that ran the batch last).",
+)
 @click.option("--step", help="Also run this committed step again, and the steps that depend on it.")
-@click.option("--fresh", is_flag=True, help="Replay no recorded call of the failed step. Its effects still do not run again.")
+@click.option(
+    "--fresh",
+    is_flag=True,
+    help="Replay no recorded call of the failed step. Its effects still do not run again.",
+)
 @by_option
 @_execution_options
-def retry(name: str, filters: RowFilter, pipeline: str, step: str | None, fresh: bool, by: str, **options: Any) -> int:
+def retry(
+    name: str,
+    filters: RowFilter,
+    pipeline: str,
+    step: str | None,
+    fresh: bool,
+    by: str,
+    **options: Any,
+) -> int:
     """Run rows again, by default the failed ones, with the current code of the pipeline.
 
-    Committed steps are kept unless their `version` has changed, and no effect runs twice. An output or question that waits for a human
-    is discarded.
+    Committed steps are kept unless their `version` has changed, and no effect runs twice. An output
+    or question that waits for a human is discarded.
 
     \b
     Examples:
-      agentraft batch retry november
-      agentraft batch retry november --status failed --status waiting --pipeline triage:with_new_prompt
-      agentraft batch retry november --status succeeded --step reply
+      agentraft batch retry november agentraft batch retry november --status failed --status waiting
+      --pipeline triage:with_new_prompt agentraft batch retry november --status succeeded --step
+      reply
     """
     job = _Job(name, **options)
     if all(value is None for value in filters.values()):
@@ -192,20 +291,37 @@ class _Job:
         self._line = None if quiet else ProgressLine()
         self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
 
-    def execute(self, pipeline: str, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]], **source: Any) -> int:
+    def execute(
+        self,
+        pipeline: str,
+        start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]],
+        **source: Any,
+    ) -> int:
         """Call `start` with the batch, print the result, and return the exit code."""
         from agentraft_ray.batch._export import check_destination  # noqa: PLC0415 - the runtime is slow to import
 
         if self._output is not None:
             check_destination(self._output, source.get("rows"))
         sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
-        with only_results_on_stdout(), _sigterm_as_ctrl_c(), _file_errors(), self._warnings(), self._coordinator(pipeline) as coordinator:
+        with (
+            only_results_on_stdout(),
+            _sigterm_as_ctrl_c(),
+            _file_errors(),
+            self._warnings(),
+            self._coordinator(pipeline) as coordinator,
+        ):
             one = coordinator.batch(name=self._name, **source, **self._limits).aio
             try:
-                (status, causes), is_interrupted = coordinator.connection.block_on(self._run(one, start), may_block_loop=False), False
+                (status, causes), is_interrupted = (
+                    coordinator.connection.block_on(self._run(one, start), may_block_loop=False),
+                    False,
+                )
             except KeyboardInterrupt:
                 try:
-                    (status, causes), is_interrupted = coordinator.connection.block_on(_summary(one), may_block_loop=False), True
+                    (status, causes), is_interrupted = (
+                        coordinator.connection.block_on(_summary(one), may_block_loop=False),
+                        True,
+                    )
                 except BatchNotFound:
                     raise KeyboardInterrupt from None
         if self._line is not None:
@@ -217,13 +333,22 @@ class _Job:
             return INTERRUPTED
         if self._output is not None:
             is_written = status.state in ("finished", "waiting")
-            self._printer.note(f"Wrote {self._output}." if is_written else f"{self._output} was not written, because rows remain.")
+            self._printer.note(
+                f"Wrote {self._output}."
+                if is_written
+                else f"{self._output} was not written, because rows remain."
+            )
         return _exit_code(status)
 
     @contextmanager
     def _warnings(self) -> Iterator[None]:
-        """Keep the tracebacks of thousands of failing rows off the terminal, unless the user has configured logging."""
-        logger, handler = logging.getLogger("agentraft_ray"), _FirstWarnings(self._printer, self._line)
+        """Keep the tracebacks of thousands of failing rows off the terminal, unless the user has
+        configured logging.
+        """
+        logger, handler = (
+            logging.getLogger("agentraft_ray"),
+            _FirstWarnings(self._printer, self._line),
+        )
         if not logger.hasHandlers():
             logger.addHandler(handler)
         try:
@@ -234,12 +359,17 @@ class _Job:
     def _how_to_continue(self, status: BatchStatus, source: Mapping[str, Any]) -> str:
         if source:
             return "Repeat the command to continue. Rows that have ended will not run again."
-        return f"To continue without retrying any row a second time: agentraft batch retry {status.name} --status pending"
+        return (
+            "To continue without retrying any row a second time: agentraft batch retry "
+            f"{status.name} --status pending"
+        )
 
     async def _run(
         self, one: AsyncBatch, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]]
     ) -> tuple[BatchStatus, dict[str, int]]:
-        status = await start(one, lambda status: None if self._line is None else self._line(progress_text(status)))
+        status = await start(
+            one, lambda status: None if self._line is None else self._line(progress_text(status))
+        )
         if self._output is not None and status.state in ("finished", "waiting"):
             await one.export(self._output)
         return status, await one.causes()
@@ -257,12 +387,18 @@ class _Job:
                 yield cluster.coordinator(path, verifier or None, settings, None)
             return
         found, store = load_reference(path, verifier, settings), store_of(place)
-        coordinator = coordinator_of(found.compiled, store, cipher_of(place), owns_store=True, lease_ttl_s=place.lease_ttl_s)
-        coordinator.connection.block_on(coordinator.connection.call(keep(store, found)), may_block_loop=False)
+        coordinator = coordinator_of(
+            found.compiled, store, cipher_of(place), owns_store=True, lease_ttl_s=place.lease_ttl_s
+        )
+        coordinator.connection.block_on(
+            coordinator.connection.call(keep(store, found)), may_block_loop=False
+        )
         yield coordinator
 
     def _definition(self, pipeline: str) -> tuple[str, str, RunSettings]:
-        """Return the pipeline, verifier and settings: those of the batch's last run, unless the command gives others."""
+        """Return the pipeline, verifier and settings: those of the batch's last run, unless the
+        command gives others.
+        """
         try:
             last = _with_client(self._place, self._last_definition, follows=True)
         except BatchNotFound:
@@ -270,10 +406,20 @@ class _Job:
                 raise
             last = None
         if pipeline:
-            work = work_of(pipeline, self._verifier, self._settings, self._place, None, last.settings if last else None)
+            work = work_of(
+                pipeline,
+                self._verifier,
+                self._settings,
+                self._place,
+                None,
+                last.settings if last else None,
+            )
             return work.pipeline, work.verifier or (last.verifier if last else ""), work.settings
         if last is None or not last.pipeline:
-            raise InvalidConfig(f"The store has no import path for the pipeline of batch {self._name!r}. Pass --pipeline MODULE:PIPELINE.")
+            raise InvalidConfig(
+                f"The store has no import path for the pipeline of batch {self._name!r}. Pass "
+                "--pipeline MODULE:PIPELINE."
+            )
         return last.pipeline, self._verifier or last.verifier, self._settings.over(last.settings)
 
     async def _last_definition(self, client: Client) -> Definition | None:
@@ -285,10 +431,13 @@ class _Job:
         if not head.definition:
             return None
         own: Definition = decode(head.definition, Definition)
-        # All pipelines with this fingerprint share the document. It exists only if their verifier can be imported.
+        # All pipelines with this fingerprint share the document. It exists only if their verifier
+        # can be imported.
         if (shared := await client.store.document(document_name(head.fingerprint))) is None:
             return Definition("", own.verifier, own.settings)
-        return Definition(own.pipeline, own.verifier or decode(shared, Definition).verifier, own.settings)
+        return Definition(
+            own.pipeline, own.verifier or decode(shared, Definition).verifier, own.settings
+        )
 
 
 class _FirstWarnings(logging.Handler):
@@ -307,7 +456,14 @@ class _FirstWarnings(logging.Handler):
         if self._line is not None:
             self._line.erase()
         text = self.format(record) if number == 1 else record.getMessage().partition("\n")[0]
-        self._printer.note(text + (" (Similar messages are hidden from now on.)" if number == _MAX_SIMILAR_WARNINGS else ""))
+        self._printer.note(
+            text
+            + (
+                " (Similar messages are hidden from now on.)"
+                if number == _MAX_SIMILAR_WARNINGS
+                else ""
+            )
+        )
 
 
 @contextmanager
@@ -344,7 +500,17 @@ def list_command(printer: Printer, place: ClusterSettings) -> int:
         printer.note("The store has no batches. Start one with `agentraft batch run`.")
     else:
         printer.table(
-            ("batch", "pipeline", "state", "rows", "succeeded", "failed", "waiting", "cost", "updated"),
+            (
+                "batch",
+                "pipeline",
+                "state",
+                "rows",
+                "succeeded",
+                "failed",
+                "waiting",
+                "cost",
+                "updated",
+            ),
             [
                 (
                     one.name,
@@ -365,7 +531,11 @@ def list_command(printer: Printer, place: ClusterSettings) -> int:
 
 @batch.command("status", epilog=_EXIT_CODES)
 @click.argument("name")
-@click.option("--wait", is_flag=True, help="Show the progress until no process runs the batch, and exit as `batch run` does.")
+@click.option(
+    "--wait",
+    is_flag=True,
+    help="Show the progress until no process runs the batch, and exit as `batch run` does.",
+)
 @json_option
 @store_options
 def status_command(name: str, wait: bool, printer: Printer, place: ClusterSettings) -> int:
@@ -395,10 +565,14 @@ def status_command(name: str, wait: bool, printer: Printer, place: ClusterSettin
 @click.argument("name")
 @_filter_options
 @click.option("--start", type=click.IntRange(0), default=0, help="The first position to consider.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="The most rows to list.")
+@click.option(
+    "--limit", type=click.IntRange(1), default=50, show_default=True, help="The most rows to list."
+)
 @json_option
 @store_options
-def rows_command(name: str, filters: RowFilter, start: int, limit: int, printer: Printer, place: ClusterSettings) -> int:
+def rows_command(
+    name: str, filters: RowFilter, start: int, limit: int, printer: Printer, place: ClusterSettings
+) -> int:
     """List rows with their runs, for `agentraft show`. --json adds their inputs and effects.
 
     \b
@@ -406,14 +580,25 @@ def rows_command(name: str, filters: RowFilter, start: int, limit: int, printer:
       agentraft batch rows november --status failed
       agentraft batch rows november --id "ZD #4411" --json
     """
-    rows = _with_client(place, lambda client: client.batch(name).rows(start=start, limit=limit, with_inputs=printer.as_json, **filters))
+    rows = _with_client(
+        place,
+        lambda client: client.batch(name).rows(
+            start=start, limit=limit, with_inputs=printer.as_json, **filters
+        ),
+    )
     if printer.as_json:
         printer.document({"rows": [row.to_dict() for row in rows]})
         return OK
-    texts = [abbreviated(row.reason or ("" if row.output is None else str(row.output)), _MAX_CELL_CHARS) for row in rows]
+    texts = [
+        abbreviated(row.reason or ("" if row.output is None else str(row.output)), _MAX_CELL_CHARS)
+        for row in rows
+    ]
     printer.table(
         ("position", "id", "status", "run", "output or reason"),
-        [(row.position, row.id, row.status, row.run_id, text) for row, text in zip(rows, texts, strict=True)],
+        [
+            (row.position, row.id, row.status, row.run_id, text)
+            for row, text in zip(rows, texts, strict=True)
+        ],
     )
     if len(rows) == limit:
         printer.note(f"For the next rows, add --start {rows[-1].position + 1}")
@@ -426,10 +611,13 @@ def rows_command(name: str, filters: RowFilter, start: int, limit: int, printer:
 @_filter_options
 @json_option
 @store_options
-def export(name: str, destination: str, filters: RowFilter, printer: Printer, place: ClusterSettings) -> int:
+def export(
+    name: str, destination: str, filters: RowFilter, printer: Printer, place: ClusterSettings
+) -> int:
     """Write the results in the order of the input, replacing an earlier export.
 
-    DESTINATION is a .parquet, .jsonl or .csv file, or a directory for Parquet files, on disk or at an s3:// URL.
+    DESTINATION is a .parquet, .jsonl or .csv file, or a directory for Parquet files, on disk or at
+    an s3:// URL.
 
     \b
     Examples:
@@ -451,18 +639,31 @@ def export(name: str, destination: str, filters: RowFilter, printer: Printer, pl
 @batch.command()
 @click.argument("name")
 @_filter_options
-@click.option("--all", "everything", is_flag=True, help="Approve every waiting row. Required if no filter is given.")
+@click.option(
+    "--all",
+    "everything",
+    is_flag=True,
+    help="Approve every waiting row. Required if no filter is given.",
+)
 @click.option("--step", help="Approve only this step.")
 @click.option("--note", default="", help="A note for the logs.")
 @by_option
 @json_option
 @store_options
 def approve(
-    name: str, filters: RowFilter, everything: bool, step: str | None, note: str, by: str, printer: Printer, place: ClusterSettings
+    name: str,
+    filters: RowFilter,
+    everything: bool,
+    step: str | None,
+    note: str,
+    by: str,
+    printer: Printer,
+    place: ClusterSettings,
 ) -> int:
     """Approve the outputs and step starts that rows wait for. Questions need `agentraft answer`.
 
-    The rows continue automatically on a cluster or while the batch is running, and otherwise with the next `batch run`.
+    The rows continue automatically on a cluster or while the batch is running, and otherwise with
+    the next `batch run`.
 
     \b
     Examples:
@@ -471,18 +672,34 @@ def approve(
     """
     _require_selection(filters, everything or step is not None)
     return _print_count(
-        printer, "Approved", _with_client(place, lambda client: client.batch(name).approve(step, by=by, note=note, **filters))
+        printer,
+        "Approved",
+        _with_client(
+            place, lambda client: client.batch(name).approve(step, by=by, note=note, **filters)
+        ),
     )
 
 
 @batch.command()
 @click.argument("name")
 @_filter_options
-@click.option("--all", "everything", is_flag=True, help="Cancel every unfinished row and pause the batch. Required without a filter.")
+@click.option(
+    "--all",
+    "everything",
+    is_flag=True,
+    help="Cancel every unfinished row and pause the batch. Required without a filter.",
+)
 @by_option
 @json_option
 @store_options
-def cancel(name: str, filters: RowFilter, everything: bool, by: str, printer: Printer, place: ClusterSettings) -> int:
+def cancel(
+    name: str,
+    filters: RowFilter,
+    everything: bool,
+    by: str,
+    printer: Printer,
+    place: ClusterSettings,
+) -> int:
     """Cancel rows that have not ended. `batch retry --status cancelled` runs them again.
 
     \b
@@ -491,7 +708,11 @@ def cancel(name: str, filters: RowFilter, everything: bool, by: str, printer: Pr
       agentraft batch cancel november --all
     """
     _require_selection(filters, everything)
-    return _print_count(printer, "Cancelled", _with_client(place, lambda client: client.batch(name).cancel(by=by, **filters)))
+    return _print_count(
+        printer,
+        "Cancelled",
+        _with_client(place, lambda client: client.batch(name).cancel(by=by, **filters)),
+    )
 
 
 def _require_selection(filters: RowFilter, everything: bool) -> None:
@@ -499,7 +720,9 @@ def _require_selection(filters: RowFilter, everything: bool) -> None:
         raise click.UsageError("Select rows with --status, --cause or --id, or pass --all.")
 
 
-def _with_client(place: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False) -> T:
+def _with_client(
+    place: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False
+) -> T:
     async def call() -> T:
         async with client_of(place, follows=follows) as client:
             return await work(client)
@@ -529,17 +752,26 @@ def _print_count(printer: Printer, verb: str, rows: int) -> int:
     return OK
 
 
-def _print_status(printer: Printer, status: BatchStatus, causes: Mapping[str, int], *, advises: bool = True) -> None:
+def _print_status(
+    printer: Printer, status: BatchStatus, causes: Mapping[str, int], *, advises: bool = True
+) -> None:
     if printer.as_json:
         printer.document(status.to_dict() | {"causes": causes})
         return
-    counts = ", ".join(f"{number:,} {name}" for name in ROW_STATUSES if (number := getattr(status, name)))
+    counts = ", ".join(
+        f"{number:,} {name}" for name in ROW_STATUSES if (number := getattr(status, name))
+    )
     printer.line(f"Batch {status.name} is {status.state}: {counts or 'no rows'}")
-    printer.line(progress_text(status) if status.state == "running" else f"Cost: {cost_text(status.cost)}")
+    printer.line(
+        progress_text(status) if status.state == "running" else f"Cost: {cost_text(status.cost)}"
+    )
     if status.reason:
         printer.line(status.reason)
     if causes:
-        printer.table(("rows", "cause"), [(f"{number:,}", cause) for cause, number in list(causes.items())[:_MAX_CAUSES]])
+        printer.table(
+            ("rows", "cause"),
+            [(f"{number:,}", cause) for cause, number in list(causes.items())[:_MAX_CAUSES]],
+        )
     if len(causes) > _MAX_CAUSES:
         printer.note(f"--json lists all {len(causes):,} causes.")
     for line in _advice(status) if advises else ():
@@ -554,4 +786,7 @@ def _advice(status: BatchStatus) -> Iterator[str]:
         yield f"To run them again: agentraft batch retry {status.name}"
     if status.waiting:
         yield f"To see the waiting rows: agentraft batch rows {status.name} --status waiting"
-        yield f"After `agentraft batch approve` or `agentraft answer`: agentraft batch run PIPELINE --name {status.name}"
+        yield (
+            "After `agentraft batch approve` or `agentraft answer`: agentraft batch run PIPELINE "
+            f"--name {status.name}"
+        )

@@ -1,4 +1,6 @@
-"""The command `batch audit`: labels a random sample of a batch's outputs, and reports its error rate."""
+"""The command `batch audit`: labels a random sample of a batch's outputs, and reports its error
+rate.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,14 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
 
 @click.command("audit")
 @click.argument("name")
-@click.option("--count", "limit", type=click.IntRange(0), default=100, show_default=True, help="The number of outputs to show.")
+@click.option(
+    "--count",
+    "limit",
+    type=click.IntRange(0),
+    default=100,
+    show_default=True,
+    help="The number of outputs to show.",
+)
 @click.option(
     "--label",
     "labels",
@@ -36,9 +45,19 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
     metavar="RUN LABEL",
     help="Record or correct a label (right, wrong or unsure) without a prompt. May be repeated.",
 )
-@click.option("--cases", type=click.Path(dir_okay=False, path_type=Path), help="Add the labels to a file of cases, for calibration.")
-@click.option("--redraw", is_flag=True, help="Draw the sample again, to include rows that have run since.")
-@click.option("--seed", type=click.IntRange(0), help="The seed of a new sample (default: that of the last one, or 0).")
+@click.option(
+    "--cases",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Add the labels to a file of cases, for calibration.",
+)
+@click.option(
+    "--redraw", is_flag=True, help="Draw the sample again, to include rows that have run since."
+)
+@click.option(
+    "--seed",
+    type=click.IntRange(0),
+    help="The seed of a new sample (default: that of the last one, or 0).",
+)
 @json_option
 @store_options
 def audit_command(
@@ -53,8 +72,9 @@ def audit_command(
 ) -> int:
     """Measure how many outputs of a batch are wrong, by labelling a random sample.
 
-    Each label is stored immediately. Stop at any time, and continue later here or in the monitor. With --json, --label or --cases there
-    are no prompts, and --json also lists the next outputs to label.
+    Each label is stored immediately. Stop at any time, and continue later here or in the monitor.
+    With --json, --label or --cases there are no prompts, and --json also lists the next outputs to
+    label.
 
     \b
     Examples:
@@ -69,7 +89,12 @@ def audit_command(
         if cases is not None:
             _save_cases(printer, cases, runner.run(audit.cases()))
         if printer.as_json:
-            printer.document({"estimate": runner.run(audit.estimate()), "unlabelled": runner.run(audit.unlabelled(limit))})
+            printer.document(
+                {
+                    "estimate": runner.run(audit.estimate()),
+                    "unlabelled": runner.run(audit.unlabelled(limit)),
+                }
+            )
             return OK
         for _ in range(0 if labels or cases else limit):
             items = runner.run(audit.unlabelled())
@@ -82,7 +107,9 @@ def audit_command(
 
 @contextmanager
 def _opened(place: ClusterSettings, name: str) -> Iterator[tuple[asyncio.Runner, BatchAudit]]:
-    """Yield an audit and its event loop. The loop does not run during a prompt, so that Ctrl-C can interrupt the prompt."""
+    """Yield an audit and its event loop. The loop does not run during a prompt, so that Ctrl-C can
+    interrupt the prompt.
+    """
     from agentraft_ray.evaluation import BatchAudit  # noqa: PLC0415 - the runtime is slow to import
 
     with asyncio.Runner() as runner:
@@ -96,11 +123,19 @@ def _opened(place: ClusterSettings, name: str) -> Iterator[tuple[asyncio.Runner,
 def _ask(printer: Printer, item: AuditItem) -> Judgment | None:
     """Show an output and return its label, or None if the reviewer stops."""
     printer.line(f"--- {item.run_id}")
-    for title, text in (("Given", item.given), ("Effects", "\n".join(item.effects)), ("Output", item.output)):
+    for title, text in (
+        ("Given", item.given),
+        ("Effects", "\n".join(item.effects)),
+        ("Output", item.output),
+    ):
         if text:
             printer.line(f"{title}:\n{textwrap.indent(text, '    ')}")
     try:
-        key = click.prompt("[r]ight, [w]rong, [u]nsure or [q]uit", type=click.Choice([*_KEYS, "q"]), show_choices=False)
+        key = click.prompt(
+            "[r]ight, [w]rong, [u]nsure or [q]uit",
+            type=click.Choice([*_KEYS, "q"]),
+            show_choices=False,
+        )
     except click.Abort:  # Ctrl-C, or the end of the input
         key = "q"
     printer.line()
@@ -112,8 +147,13 @@ def _save_cases(printer: Printer, path: Path, cases: Sequence[LabelledCase]) -> 
 
     places = {case.place for case in cases}
     try:
-        others = [case for case in read_cases(path) if case.place not in places] if path.exists() else []
+        others = (
+            [case for case in read_cases(path) if case.place not in places] if path.exists() else []
+        )
         write_cases(path, [*others, *cases])
     except OSError as error:
         raise click.FileError(str(path), error.strerror) from None
-    printer.note(f"Wrote {count(len(cases), 'case')} to {path}: an equal share of each stratum, as calibration requires.")
+    printer.note(
+        f"Wrote {count(len(cases), 'case')} to {path}: an equal share of each stratum, as "
+        "calibration requires."
+    )

@@ -41,13 +41,26 @@ def cluster() -> None:
 
 
 @cluster.command()
-@click.option("--name", help="Of the deployment (default: as configured); several can share a Ray cluster.")
-@click.option("--workers", type=click.IntRange(1), help="Workers for steps that ask for no resources.")
-@click.option("--coordinators", type=click.IntRange(1), help="Coordinators; runs are spread over them by their ids.")
 @click.option(
-    "--resume-all", is_flag=True, default=None, help="Resume every unfinished run of the store, except those that wait for a person."
+    "--name", help="Of the deployment (default: as configured); several can share a Ray cluster."
 )
-@click.option("--detach", is_flag=True, help="Leave it running in the background; `cluster down` ends it.")
+@click.option(
+    "--workers", type=click.IntRange(1), help="Workers for steps that ask for no resources."
+)
+@click.option(
+    "--coordinators",
+    type=click.IntRange(1),
+    help="Coordinators; runs are spread over them by their ids.",
+)
+@click.option(
+    "--resume-all",
+    is_flag=True,
+    default=None,
+    help="Resume every unfinished run of the store, except those that wait for a person.",
+)
+@click.option(
+    "--detach", is_flag=True, help="Leave it running in the background; `cluster down` ends it."
+)
 @json_option
 @store_options
 def up(
@@ -59,8 +72,8 @@ def up(
     printer: Printer,
     place: ClusterSettings,
 ) -> None:
-    """Launch a deployment on the Ray cluster that RAY_ADDRESS names, or on a Ray that is started here, and keep it up until Ctrl-C, which
-    drains it: every run in progress is suspended.
+    """Launch a deployment on the Ray cluster that RAY_ADDRESS names, or on a Ray that is started
+    here, and keep it up until Ctrl-C, which drains it: every run in progress is suspended.
 
     \b
     Examples:
@@ -69,7 +82,12 @@ def up(
       RAY_ADDRESS=head:6379 agentraft cluster up --store redis://db:6379/0
     """
     require_extra("A cluster", "cluster")
-    given = {"name": name, "workers": workers, "coordinators": coordinators, "resume_all": resume_all}
+    given = {
+        "name": name,
+        "workers": workers,
+        "coordinators": coordinators,
+        "resume_all": resume_all,
+    }
     settings: dict[str, Any] = {one: getattr(place, one) for one in place.model_fields_set}
     settings |= {one: value for one, value in given.items() if value is not None}
     chosen = name or place.name
@@ -77,7 +95,8 @@ def up(
         _detach(printer, place, chosen)
         return
     here = str(Path.cwd())
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))  # for the workers of a Ray started here
+    # For the workers of a Ray started here.
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
     sys.path.insert(0, here)
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray
     from agentraft_ray.cluster import _ray_session as ray_session  # noqa: PLC0415
@@ -86,9 +105,14 @@ def up(
         reached = {"address": ray_session.address(), "auth_mode": ray_session.auth_mode()}
         note({"pid": os.getpid(), "name": launched.name, **reached, "is_ready": True})
         if printer.as_json:
-            printer.document({"name": launched.name, "coordinators": launched.coordinators, "pid": os.getpid()})
+            printer.document(
+                {"name": launched.name, "coordinators": launched.coordinators, "pid": os.getpid()}
+            )
         else:
-            printer.line(f"cluster {launched.name!r} is up; programs join it with Cluster.connect(), Ctrl-C drains and ends it")
+            printer.line(
+                f"cluster {launched.name!r} is up; programs join it with Cluster.connect(), "
+                "Ctrl-C drains and ends it"
+            )
         sys.stdout.flush()
         wait_for_stop_signal()
 
@@ -98,7 +122,8 @@ def up(
 @json_option
 @store_options
 def down(name: str | None, printer: Printer, place: ClusterSettings) -> int:
-    """Drain and end the deployment that `cluster up` keeps up on this machine. Its runs can be resumed afterwards.
+    """Drain and end the deployment that `cluster up` keeps up on this machine. Its runs can be
+    resumed afterwards.
 
     \b
     Examples:
@@ -116,13 +141,23 @@ def down(name: str | None, printer: Printer, place: ClusterSettings) -> int:
     if printer.as_json:
         printer.document({"name": name, "is_down": still is None})
     else:
-        printer.line(f"cluster {name!r} has ended" if still is None else f"cluster {name!r} still drains after {_DOWN_S:.0f} s")
+        printer.line(
+            f"cluster {name!r} has ended"
+            if still is None
+            else f"cluster {name!r} still drains after {_DOWN_S:.0f} s"
+        )
     return OK if still is None else FAILED
 
 
 @cluster.command()
 @click.option("--name", help="Of the deployment (default: as configured).")
-@click.option("--address", help="Of the Ray cluster (default: RAY_ADDRESS, else what `cluster up` keeps up here, else the Ray found here).")
+@click.option(
+    "--address",
+    help=(
+        "Of the Ray cluster (default: RAY_ADDRESS, else what `cluster up` keeps up here, else the "
+        "Ray found here)."
+    ),
+)
 @json_option
 @store_options
 def status(name: str | None, address: str | None, printer: Printer, place: ClusterSettings) -> None:
@@ -146,7 +181,11 @@ def status(name: str | None, address: str | None, printer: Printer, place: Clust
     printer.line(f"cluster {name!r}: {count(len(stats), 'actor')}")
     rows = []
     for actor, figures in sorted(stats.items()):
-        text = ", ".join(f"{key} {value}" for key, value in figures.items() if isinstance(value, int | float) and value)
+        text = ", ".join(
+            f"{key} {value}"
+            for key, value in figures.items()
+            if isinstance(value, int | float) and value
+        )
         rows.append((actor, text))
     printer.table(("actor", "figures"), rows)
 
@@ -179,8 +218,10 @@ def fleet(name: str | None, address: str | None, printer: Printer, place: Cluste
 
 
 def find_here(place: ClusterSettings, name: str) -> None:
-    """Point this process at the Ray that `cluster up` uses from here, unless RAY_ADDRESS names one. Call it before Ray is
-    imported, because Ray reads only then whether a token is required; an address does not tell it."""
+    """Point this process at the Ray that `cluster up` uses from here, unless RAY_ADDRESS names one.
+    Call it before Ray is imported, because Ray reads only then whether a token is required; an
+    address does not tell it.
+    """
     known = _known(_file(place, name)) or {}
     if "address" in known and not os.environ.get("RAY_ADDRESS"):
         os.environ["RAY_ADDRESS"] = known["address"]
@@ -209,16 +250,22 @@ def _detach(printer: Printer, place: ClusterSettings, name: str) -> None:
             if printer.as_json:
                 printer.document(known)
             else:
-                printer.line(f"cluster {name!r} is up (process {process.pid}); `agentraft cluster down` ends it")
+                printer.line(
+                    f"cluster {name!r} is up (process {process.pid}); `agentraft cluster down` "
+                    "ends it"
+                )
             return
         time.sleep(_POLL_S)
     tail = file.with_suffix(".log").read_text(errors="replace")[-_LOG_TAIL_CHARS:]
-    raise AgentRaftError(f"cluster {name!r} did not come up; the end of {file.with_suffix('.log')}:\n{tail}")
+    raise AgentRaftError(
+        f"cluster {name!r} did not come up; the end of {file.with_suffix('.log')}:\n{tail}"
+    )
 
 
 def _file(place: ClusterSettings, name: str) -> Path:
-    """Where the process that keeps a deployment up records it. The process holds a lock on the file; without the lock, the file is
-    stale."""
+    """Where the process that keeps a deployment up records it. The process holds a lock on the
+    file; without the lock, the file is stale.
+    """
     from agentraft_ray.actors.rpc.names import check_deployment  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
 
@@ -227,7 +274,9 @@ def _file(place: ClusterSettings, name: str) -> Path:
 
 @contextlib.contextmanager
 def _alone(place: ClusterSettings, name: str) -> Iterator[Any]:
-    """Lock the file while the deployment is up; yields a function that writes to it. Raises InvalidConfig where another one holds it."""
+    """Lock the file while the deployment is up; yields a function that writes to it. Raises
+    InvalidConfig where another one holds it.
+    """
     file = _file(place, name)
     private_folder(file.parent)
     with open_private(file, "a+") as held:
@@ -250,7 +299,9 @@ def _alone(place: ClusterSettings, name: str) -> Iterator[Any]:
 
 
 def _is_up(name: str) -> InvalidConfig:
-    return InvalidConfig(f"a cluster {name!r} is kept up from here already; `agentraft cluster down` ends it")
+    return InvalidConfig(
+        f"a cluster {name!r} is kept up from here already; `agentraft cluster down` ends it"
+    )
 
 
 def _known(file: Path) -> dict[str, Any] | None:

@@ -18,14 +18,19 @@ if TYPE_CHECKING:
 __all__ = ["completion", "config", "init"]
 
 _TEMPLATE = Path(__file__).parent / "project"
-_NAMES = {"gitignore": ".gitignore", "pipeline.py.txt": "pipeline.py", "test_pipeline.py.txt": "test_pipeline.py"}
+_NAMES = {
+    "gitignore": ".gitignore",
+    "pipeline.py.txt": "pipeline.py",
+    "test_pipeline.py.txt": "test_pipeline.py",
+}
 
 
 @click.command()
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @json_option
 def init(directory: Path, printer: Printer) -> None:
-    """Create a project: a pipeline of three steps that runs at once, a test of it, and the settings to serve it.
+    """Create a project: a pipeline of three steps that runs at once, a test of it, and the settings
+    to serve it.
 
     \b
     Examples:
@@ -33,7 +38,11 @@ def init(directory: Path, printer: Printer) -> None:
       agentraft run memo --goal "rollbacks"
     """
     made = []
-    files = {file: directory / _NAMES.get(file.name, file.name) for file in sorted(_TEMPLATE.iterdir()) if file.is_file()}
+    files = {
+        file: directory / _NAMES.get(file.name, file.name)
+        for file in sorted(_TEMPLATE.iterdir())
+        if file.is_file()
+    }
     there = [str(target) for target in files.values() if target.exists()]
     if there:
         raise click.UsageError(f"{there[0]} already exists; choose another directory")
@@ -55,14 +64,22 @@ def config() -> None:
 
 
 @config.command()
-@click.option("--sources", is_flag=True, help="Show where each value comes from, and what it means.")
-@click.option("--config", "file", type=click.Path(exists=True, dir_okay=False), help="A file of settings instead of agentraft.toml.")
+@click.option(
+    "--sources", is_flag=True, help="Show where each value comes from, and what it means."
+)
+@click.option(
+    "--config",
+    "file",
+    type=click.Path(exists=True, dir_okay=False),
+    help="A file of settings instead of agentraft.toml.",
+)
 @json_option
 def show(sources: bool, file: str | None, printer: Printer) -> None:
     """Show every setting of the store, the cluster and the server. Secrets are shown as stars.
 
-    Options win over environment variables (AGENTRAFT_WORKERS, AGENTRAFT_SERVE_PORT), those over agentraft.toml (or the file that
-    AGENTRAFT_CONFIG names), that over [tool.agentraft] in pyproject.toml.
+    Options win over environment variables (AGENTRAFT_WORKERS, AGENTRAFT_SERVE_PORT), those over
+    agentraft.toml (or the file that AGENTRAFT_CONFIG names), that over [tool.agentraft] in
+    pyproject.toml.
 
     \b
     Examples:
@@ -78,13 +95,19 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
     found = {"store and cluster": explain_here(), "serve": explain(ServeSettings)}
     if printer.as_json:
         names = {"store and cluster": "cluster", "serve": "serve"}
-        document = {names[title]: {one.name: _displayed(one, sources) for one in settings} for title, settings in found.items()}
+        document = {
+            names[title]: {one.name: _displayed(one, sources) for one in settings}
+            for title, settings in found.items()
+        }
         printer.document(document)
         return
     for title, settings in found.items():
         printer.line(f"[{title}]")
         if sources:
-            printer.table(("setting", "value", "from", "meaning"), [(one.name, one.value, one.source, one.meaning) for one in settings])
+            printer.table(
+                ("setting", "value", "from", "meaning"),
+                [(one.name, one.value, one.source, one.meaning) for one in settings],
+            )
         else:
             printer.table(("setting", "value"), [(one.name, one.value) for one in settings])
         printer.line()
@@ -108,11 +131,20 @@ def completion(shell: str) -> None:
 
 
 def _displayed(setting: Setting, sources: bool) -> object:
-    value = setting.value if isinstance(setting.value, int | float | str | bool | None) else _plain(setting.value)
-    return {"value": value, "source": setting.source, "meaning": setting.meaning} if sources else value
+    value = (
+        setting.value
+        if isinstance(setting.value, int | float | str | bool | None)
+        else _plain(setting.value)
+    )
+    return (
+        {"value": value, "source": setting.source, "meaning": setting.meaning} if sources else value
+    )
 
 
 def _plain(value: object) -> object:
     if isinstance(value, dict):
-        return {name: one.model_dump(mode="json") if hasattr(one, "model_dump") else str(one) for name, one in value.items()}
+        return {
+            name: one.model_dump(mode="json") if hasattr(one, "model_dump") else str(one)
+            for name, one in value.items()
+        }
     return list(value) if isinstance(value, tuple) else str(value)

@@ -1,4 +1,6 @@
-"""Commands that check this machine: doctor says what is missing, and bench measures the store and the runtime."""
+"""Commands that check this machine: doctor says what is missing, and bench measures the store and
+the runtime.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +30,9 @@ _SIGNS = {"ok": "✓", "warning": "!", "missing": "✗"}
 @json_option
 @store_options
 def doctor(printer: Printer, place: ClusterSettings) -> int:
-    """Check what runs need here: versions, the store with its durability, eviction and clock, runs without an owner, credentials of model
-    providers, GPUs, Ray, optional packages. Changes nothing. Ends with 1 where something is missing that runs cannot do without.
+    """Check what runs need here: versions, the store with its durability, eviction and clock, runs
+    without an owner, credentials of model providers, GPUs, Ray, optional packages. Changes nothing.
+    Ends with 1 where something is missing that runs cannot do without.
 
     \b
     Examples:
@@ -55,13 +58,26 @@ _WRITES = 50
 
 @click.command()
 @click.option("--runs", type=click.IntRange(1), default=300, show_default=True, help="Runs in all.")
-@click.option("--steps", type=click.IntRange(1), default=10, show_default=True, help="Trivial steps of each.")
-@click.option("--concurrency", "widths", multiple=True, type=click.IntRange(1), default=(1, 64), show_default=True, help="Runs at once.")
+@click.option(
+    "--steps", type=click.IntRange(1), default=10, show_default=True, help="Trivial steps of each."
+)
+@click.option(
+    "--concurrency",
+    "widths",
+    multiple=True,
+    type=click.IntRange(1),
+    default=(1, 64),
+    show_default=True,
+    help="Runs at once.",
+)
 @json_option
 @store_options
-def bench(runs: int, steps: int, widths: tuple[int, ...], printer: Printer, place: ClusterSettings) -> None:
-    """Measure what a verified, durable step costs here: chains of trivial steps on the store, in this process, beside one bare durable
-    write. The runs are removed afterwards. (`python -m benchmarks` in a checkout measures more.)
+def bench(
+    runs: int, steps: int, widths: tuple[int, ...], printer: Printer, place: ClusterSettings
+) -> None:
+    """Measure what a verified, durable step costs here: chains of trivial steps on the store, in
+    this process, beside one bare durable write. The runs are removed afterwards.
+    (`python -m benchmarks` in a checkout measures more.)
 
     \b
     Examples:
@@ -75,13 +91,20 @@ def bench(runs: int, steps: int, widths: tuple[int, ...], printer: Printer, plac
     printer.line(f"{figures['store']}, {figures['cpus']} CPUs, Python {platform.python_version()}")
     printer.line(f"a bare durable write: {figures['write_ms']:.2f} ms (median of {_WRITES})")
     rows = [
-        (one["max_concurrency"], f"{one['steps_per_s']:,.0f}", f"{one['step_ms']:.2f}", f"{one['cpu_us_per_step']:,.0f}")
+        (
+            one["max_concurrency"],
+            f"{one['steps_per_s']:,.0f}",
+            f"{one['step_ms']:.2f}",
+            f"{one['cpu_us_per_step']:,.0f}",
+        )
         for one in figures["loads"]
     ]
     printer.table(("runs at a time", "steps/s", "ms per step", "CPU us per step"), rows)
 
 
-async def _measured(place: ClusterSettings, runs: int, steps: int, widths: tuple[int, ...]) -> dict[str, Any]:
+async def _measured(
+    place: ClusterSettings, runs: int, steps: int, widths: tuple[int, ...]
+) -> dict[str, Any]:
     from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
     from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
 
@@ -93,16 +116,26 @@ async def _measured(place: ClusterSettings, runs: int, steps: int, widths: tuple
             started = time.perf_counter()
             await store.put_document("bench", b"")
             writes.append((time.perf_counter() - started) * 1e3)
-        loads = [await _load(store, runs if width > 1 else max(1, runs // 10), steps, width) for width in widths]
+        loads = [
+            await _load(store, runs if width > 1 else max(1, runs // 10), steps, width)
+            for width in widths
+        ]
     finally:
         await store.close()
-    return {"store": redact(store.url), "cpus": os.cpu_count(), "write_ms": statistics.median(writes), "loads": loads}
+    return {
+        "store": redact(store.url),
+        "cpus": os.cpu_count(),
+        "write_ms": statistics.median(writes),
+        "loads": loads,
+    }
 
 
 async def _load(store: RunStore, runs: int, steps: int, width: int) -> dict[str, Any]:
     from agentraft_ray import Pipeline, RulesVerifier, Step, Task, wrap  # noqa: PLC0415
 
-    pipeline = Pipeline([Step(f"s{number}", lambda ctx: ctx.step_name) for number in range(steps)], name="bench")
+    pipeline = Pipeline(
+        [Step(f"s{number}", lambda ctx: ctx.step_name) for number in range(steps)], name="bench"
+    )
     room, stem = asyncio.Semaphore(width), f"bench-{secrets.token_hex(4)}"
     taken: list[float] = []
     async with wrap(pipeline, verifier=RulesVerifier(), store=store) as coordinator:  # type: ignore[arg-type]

@@ -19,7 +19,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray._cli.options import RunOptions, client_of, json_option, pair, store_options
-from agentraft_ray._cli.output import FAILED, OK, STOPPED, Printer, as_json, echo, only_results_on_stdout
+from agentraft_ray._cli.output import (
+    FAILED,
+    OK,
+    STOPPED,
+    Printer,
+    as_json,
+    echo,
+    only_results_on_stdout,
+)
 from agentraft_ray._cli.run import work_of
 from agentraft_ray._in_evaluation import evaluation_process
 from agentraft_ray._runtime.import_paths import import_object
@@ -37,53 +45,179 @@ if TYPE_CHECKING:
 __all__ = ["eval_command"]
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_NOT_REPRODUCED = {"recent", "run_ids", "trial", "name", "yes", "budget", "reports", "compare", "max_silent_rate", "as_json", "quiet"}
+_NOT_REPRODUCED = {
+    "recent",
+    "run_ids",
+    "trial",
+    "name",
+    "yes",
+    "budget",
+    "reports",
+    "compare",
+    "max_silent_rate",
+    "as_json",
+    "quiet",
+}
 _PROGRESS_S = 2.0
 
 
 @click.command("eval")
 @click.argument("pipeline", metavar="PIPELINE")
 @click.option("--tasks", type=_FILE, help='A line {"goal", "inputs", "id"} for each task.')
-@click.option("--run", "run_ids", multiple=True, metavar="ID", help="A stored run to start from. May be repeated.")
-@click.option("--recent", type=click.IntRange(1), metavar="N", help="Start from the pipeline's N latest runs that succeeded.")
-@click.option("--fault", multiple=True, metavar="NAME", help="A built-in fault or MODULE:FAULT. May be repeated (default: all built in).")
-@click.option("--step", multiple=True, metavar="NAME", help="A step in which to inject faults. May be repeated (default: all).")
-@click.option("--detect", is_flag=True, help="Only ask whether verifiers and guards detect each fault. The agent makes no model call.")
-@click.option("--scorer", metavar="MODULE:FUNCTION", help="Decides whether a run is correct (default: equality with the clean run).")
-@click.option("--controls", type=click.IntRange(0), default=1, show_default=True, help="Fault-free repetitions of each task.")
-@click.option("--unprotected", is_flag=True, help="Also score each task without verifiers and guards.")
-@click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="The seed of the faults.")
-@click.option("--repeats", type=click.IntRange(1), default=1, show_default=True, help="Seeds for each fault and site.")
-@click.option("--trial", default="", metavar="ID", help="Make only this trial, and show it in full.")
-@click.option("--read-only", multiple=True, metavar="TOOL", help="A tool that is safe to run again. May be repeated.")
-@click.option("--independent-read", multiple=True, metavar="TOOL", help="A read-only tool whose results no effect changes.")
-@click.option("--stubs", metavar="MODULE:DICT", help="The results of effects by name, or functions of their arguments.")
-@click.option("--answer", metavar="TEXT", help="The answer to each question that the clean run has not answered.")
-@click.option("--yes", "-y", is_flag=True, help="Let undeclared tools, and I/O that bypasses the context, run again without asking.")
-@click.option("--budget", multiple=True, metavar="NAME=N", help="A limit on the whole evaluation: tokens or usd.")
-@click.option("--name", help="The name under which results are stored. The same name resumes the evaluation (default: a new one).")
-@click.option("--ignore-code-changes", is_flag=True, help="Resume although the application's source has changed.")
-@click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="The verifier (default: as for `run`).")
+@click.option(
+    "--run",
+    "run_ids",
+    multiple=True,
+    metavar="ID",
+    help="A stored run to start from. May be repeated.",
+)
+@click.option(
+    "--recent",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Start from the pipeline's N latest runs that succeeded.",
+)
+@click.option(
+    "--fault",
+    multiple=True,
+    metavar="NAME",
+    help="A built-in fault or MODULE:FAULT. May be repeated (default: all built in).",
+)
+@click.option(
+    "--step",
+    multiple=True,
+    metavar="NAME",
+    help="A step in which to inject faults. May be repeated (default: all).",
+)
+@click.option(
+    "--detect",
+    is_flag=True,
+    help="Only ask whether verifiers and guards detect each fault. The agent makes no model call.",
+)
+@click.option(
+    "--scorer",
+    metavar="MODULE:FUNCTION",
+    help="Decides whether a run is correct (default: equality with the clean run).",
+)
+@click.option(
+    "--controls",
+    type=click.IntRange(0),
+    default=1,
+    show_default=True,
+    help="Fault-free repetitions of each task.",
+)
+@click.option(
+    "--unprotected", is_flag=True, help="Also score each task without verifiers and guards."
+)
+@click.option(
+    "--seed", type=click.IntRange(0), default=0, show_default=True, help="The seed of the faults."
+)
+@click.option(
+    "--repeats",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    help="Seeds for each fault and site.",
+)
+@click.option(
+    "--trial", default="", metavar="ID", help="Make only this trial, and show it in full."
+)
+@click.option(
+    "--read-only",
+    multiple=True,
+    metavar="TOOL",
+    help="A tool that is safe to run again. May be repeated.",
+)
+@click.option(
+    "--independent-read",
+    multiple=True,
+    metavar="TOOL",
+    help="A read-only tool whose results no effect changes.",
+)
+@click.option(
+    "--stubs",
+    metavar="MODULE:DICT",
+    help="The results of effects by name, or functions of their arguments.",
+)
+@click.option(
+    "--answer",
+    metavar="TEXT",
+    help="The answer to each question that the clean run has not answered.",
+)
+@click.option(
+    "--yes",
+    "-y",
+    is_flag=True,
+    help="Let undeclared tools, and I/O that bypasses the context, run again without asking.",
+)
+@click.option(
+    "--budget",
+    multiple=True,
+    metavar="NAME=N",
+    help="A limit on the whole evaluation: tokens or usd.",
+)
+@click.option(
+    "--name",
+    help=(
+        "The name under which results are stored. The same name resumes the evaluation (default: "
+        "a new one)."
+    ),
+)
+@click.option(
+    "--ignore-code-changes",
+    is_flag=True,
+    help="Resume although the application's source has changed.",
+)
+@click.option(
+    "--verifier",
+    default="",
+    metavar="MODULE:VERIFIER",
+    help="The verifier (default: as for `run`).",
+)
 @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2).")
-@click.option("--cluster/--no-cluster", default=None, help="Run on Ray (default: if RAY_ADDRESS is set) or in this process.")
-@click.option("--concurrency", type=click.IntRange(1), default=16, show_default=True, help="The maximum number of concurrent jobs.")
-@click.option("--report", "reports", multiple=True, type=click.Path(dir_okay=False, path_type=Path), help="Write a .json or .html report.")
-@click.option("--compare", type=_FILE, help="The JSON report of an earlier evaluation to compare with.")
-@click.option("--max-silent-rate", type=click.FloatRange(0, 1), help="Exit with code 1 if a larger share of the faults is silent.")
+@click.option(
+    "--cluster/--no-cluster",
+    default=None,
+    help="Run on Ray (default: if RAY_ADDRESS is set) or in this process.",
+)
+@click.option(
+    "--concurrency",
+    type=click.IntRange(1),
+    default=16,
+    show_default=True,
+    help="The maximum number of concurrent jobs.",
+)
+@click.option(
+    "--report",
+    "reports",
+    multiple=True,
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write a .json or .html report.",
+)
+@click.option(
+    "--compare", type=_FILE, help="The JSON report of an earlier evaluation to compare with."
+)
+@click.option(
+    "--max-silent-rate",
+    type=click.FloatRange(0, 1),
+    help="Exit with code 1 if a larger share of the faults is silent.",
+)
 @click.option("--quiet", is_flag=True, help="Show no progress.")
 @json_option
 @store_options
 def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> int:
-    """Inject faults into a pipeline, and report which of them its verifiers and guards catch. PIPELINE is as for `run`.
+    """Inject faults into a pipeline, and report which of them its verifiers and guards catch.
+    PIPELINE is as for `run`.
 
-    Each task runs once without a fault. For each fault, that run is replayed up to the fault and continued from there, with and without
-    verification. Declared effects never run. Other tools, and I/O that bypasses the step's context, do run, so the command asks first.
+    Each task runs once without a fault. For each fault, that run is replayed up to the fault and
+    continued from there, with and without verification. Declared effects never run. Other tools,
+    and I/O that bypasses the step's context, do run, so the command asks first.
 
     \b
     Examples:
-      agentraft eval support:pipeline --tasks tickets.jsonl --read-only lookup_order --report report.html
-      agentraft eval support:pipeline --recent 200 --detect
-      agentraft eval support:pipeline --tasks tickets.jsonl --yes --budget usd=5 --max-silent-rate 0.05
+      agentraft eval support:pipeline --tasks tickets.jsonl --read-only lookup_order --report
+      report.html agentraft eval support:pipeline --recent 200 --detect agentraft eval
+      support:pipeline --tasks tickets.jsonl --yes --budget usd=5 --max-silent-rate 0.05
     """
     from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - the runtime is slow to import
     from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415
@@ -93,12 +227,21 @@ def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> in
         raise click.UsageError("give the tasks: --tasks FILE, --run ID or --recent N")
     _check_reports(options["reports"])
     sys.path.insert(0, str(Path.cwd()))
-    earlier = None if options["compare"] is None else EvaluationReport.load(options["compare"]).evaluation
-    name, retries = options["name"] or new_name(), {} if options["max_retries"] is None else {"max_retries": options["max_retries"]}
+    earlier = (
+        None if options["compare"] is None else EvaluationReport.load(options["compare"]).evaluation
+    )
+    name, retries = (
+        options["name"] or new_name(),
+        {} if options["max_retries"] is None else {"max_retries": options["max_retries"]},
+    )
     work = work_of(options["pipeline"], options["verifier"], RunOptions(retries), place, None)
     compile_pipeline = partial(_compiled, work.pipeline, work.verifier, work.settings)
     with only_results_on_stdout(), evaluation_process():
-        recent = asyncio.run(_recent(place, compile_pipeline().pipeline.name, options["recent"])) if options["recent"] else []
+        recent = (
+            asyncio.run(_recent(place, compile_pipeline().pipeline.name, options["recent"]))
+            if options["recent"]
+            else []
+        )
         runs = sorted({*options["run_ids"], *recent})
         campaign = Campaign(
             [] if options["tasks"] is None else _tasks_of(options["tasks"]),
@@ -125,12 +268,16 @@ def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> in
 def _check_reports(paths: Sequence[Path]) -> None:
     for path in paths:
         if path.suffix.lower() not in (".json", ".html") or not path.parent.is_dir():
-            raise click.UsageError(f"--report must be a .json or .html file in an existing directory, got {path}.")
+            raise click.UsageError(
+                f"--report must be a .json or .html file in an existing directory, got {path}."
+            )
         try:
             with path.open("ab") if path.exists() else tempfile.TemporaryFile(dir=path.parent):
                 pass
         except OSError as error:
-            raise click.UsageError(f"--report must be writable, got {path}: {error.strerror}.") from None
+            raise click.UsageError(
+                f"--report must be writable, got {path}: {error.strerror}."
+            ) from None
 
 
 def _compiled(pipeline: str, verifier: str, settings: RunSettings) -> CompiledPipeline:
@@ -139,7 +286,12 @@ def _compiled(pipeline: str, verifier: str, settings: RunSettings) -> CompiledPi
     return load_reference(pipeline, verifier, settings).compiled
 
 
-def _experiment(compile_pipeline: Callable[[], CompiledPipeline], options: Mapping[str, Any], path: str, command: str) -> Experiment:
+def _experiment(
+    compile_pipeline: Callable[[], CompiledPipeline],
+    options: Mapping[str, Any],
+    path: str,
+    command: str,
+) -> Experiment:
     from agentraft_ray.evaluation._engine import faults_named  # noqa: PLC0415
     from agentraft_ray.evaluation._injection import Safety  # noqa: PLC0415
     from agentraft_ray.evaluation._jobs import Experiment  # noqa: PLC0415
@@ -159,7 +311,9 @@ def _experiment(compile_pipeline: Callable[[], CompiledPipeline], options: Mappi
         scorer=None if options["scorer"] is None else import_object(options["scorer"]),
         answer=None if options["answer"] is None else partial(_constant, options["answer"]),
         independent_reads=frozenset(options["independent_read"]),
-        safety=Safety(frozenset((*options["read_only"], *options["independent_read"])), dict(stubs)),
+        safety=Safety(
+            frozenset((*options["read_only"], *options["independent_read"])), dict(stubs)
+        ),
         command=command,
         path=path,
     )
@@ -175,18 +329,27 @@ def _constant(answer: str, _: str) -> str:
 
 
 def _command(name: str) -> str:
-    """Return the command line with the options that a trial depends on. The engine adds the stored runs that it needs."""
+    """Return the command line with the options that a trial depends on. The engine adds the stored
+    runs that it needs.
+    """
     ctx = click.get_current_context()
     words = ["agentraft", "eval", ctx.params["pipeline"]]
     for option in ctx.command.params[1:]:
         key = option.name or ""
-        if key in _NOT_REPRODUCED or ctx.get_parameter_source(key) is not click.core.ParameterSource.COMMANDLINE:
+        if (
+            key in _NOT_REPRODUCED
+            or ctx.get_parameter_source(key) is not click.core.ParameterSource.COMMANDLINE
+        ):
             continue
         value = ctx.params[key]
         if isinstance(value, bool):
             words += option.opts[:1] if value else option.secondary_opts[:1]
         else:
-            words += [word for one in (value if isinstance(value, tuple) else [value]) for word in (option.opts[0], str(one))]
+            words += [
+                word
+                for one in (value if isinstance(value, tuple) else [value])
+                for word in (option.opts[0], str(one))
+            ]
     return shlex.join([*words, "--name", name])
 
 
@@ -196,15 +359,23 @@ async def _recent(place: ClusterSettings, pipeline: str, count: int) -> list[str
     found: list[str] = []
     async with client_of(place) as client:
         page = await client.page(wanted := RunFilter(frozenset({"succeeded"}), pipeline))
-        while len(found := found + [run.run_id for run in page.runs]) < count and page.next is not None:
+        while (
+            len(found := found + [run.run_id for run in page.runs]) < count
+            and page.next is not None
+        ):
             page = await client.page(wanted, after=page.next)
     if not found:
-        raise InvalidConfig(f"the store must have a run of pipeline {pipeline!r} that has succeeded, got none. Use --tasks.")
+        raise InvalidConfig(
+            f"the store must have a run of pipeline {pipeline!r} that has succeeded, got none. "
+            "Use --tasks."
+        )
     return found[:count]
 
 
 @contextmanager
-def _deployment(place: ClusterSettings, on_cluster: bool | None) -> Iterator[Callable[..., Coordinator]]:
+def _deployment(
+    place: ClusterSettings, on_cluster: bool | None
+) -> Iterator[Callable[..., Coordinator]]:
     """Yield `wrap` with the store or the cluster of the settings."""
     from agentraft_ray._api import wrap  # noqa: PLC0415
 
@@ -219,7 +390,13 @@ def _deployment(place: ClusterSettings, on_cluster: bool | None) -> Iterator[Cal
     find_here(place, place.name)
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - imports Ray
 
-    with Cluster.auto(**{name: value for name in place.model_fields_set if (value := getattr(place, name)) is not None}) as cluster:
+    with Cluster.auto(
+        **{
+            name: value
+            for name in place.model_fields_set
+            if (value := getattr(place, name)) is not None
+        }
+    ) as cluster:
         yield partial(wrap, cluster=cluster)
 
 
@@ -234,9 +411,15 @@ class _Confirmation:
 
     def __call__(self, tools: Sequence[str]) -> bool:
         if self._is_first:
-            self._printer.note("Declared effects will not run. Step code will, so I/O that bypasses the step's context runs again.")
+            self._printer.note(
+                "Declared effects will not run. Step code will, so I/O that bypasses the step's "
+                "context runs again."
+            )
         if tools:
-            self._printer.note(f"These tools are declared neither as effects nor as read-only, and would run again: {', '.join(tools)}")
+            self._printer.note(
+                "These tools are declared neither as effects nor as read-only, and would run "
+                f"again: {', '.join(tools)}"
+            )
         try:
             is_confirmed = self._is_given or click.confirm("Continue?", err=True)
         except click.Abort:  # there is no input
@@ -255,7 +438,10 @@ class _Progress:
     def __call__(self, status: BatchStatus) -> None:
         if time.monotonic() - self._shown_at >= _PROGRESS_S:
             self._shown_at = time.monotonic()
-            self._printer.note(f"{status.done:,} jobs done, {status.cost.tokens:,} tokens, ${status.cost.usd_at_least:,.4f}")
+            self._printer.note(
+                f"{status.done:,} jobs done, {status.cost.tokens:,} tokens, "
+                f"${status.cost.usd_at_least:,.4f}"
+            )
 
 
 def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, Any]) -> int:
@@ -271,14 +457,18 @@ def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, An
             printer.note(warning)
     else:
         printer.line(str(report))
-    if options["max_silent_rate"] is not None and (reason := report.violation(options["max_silent_rate"])):
+    if options["max_silent_rate"] is not None and (
+        reason := report.violation(options["max_silent_rate"])
+    ):
         printer.note(reason)
         return FAILED
     return STOPPED if report.evaluation.incomplete else OK
 
 
 def _tasks_of(file: Path) -> list[Task]:
-    """Return the tasks in a file. The default id is derived from the file's name, the line number and the task."""
+    """Return the tasks in a file. The default id is derived from the file's name, the line number
+    and the task.
+    """
     try:
         text = file.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError as error:
@@ -292,18 +482,34 @@ def _tasks_of(file: Path) -> list[Task]:
             goal, inputs = words["goal"], words.get("inputs", {})
             unknown = set(words) - {"goal", "inputs", "id"}
         except (json.JSONDecodeError, KeyError, TypeError, AttributeError) as error:
-            raise click.UsageError(f'{file}, line {number}: a task is {{"goal": ..., "inputs": {{...}}, "id": ...}}: {error!r}') from None
+            raise click.UsageError(
+                f'{file}, line {number}: a task is {{"goal": ..., "inputs": {{...}}, "id": ...}}: '
+                f"{error!r}"
+            ) from None
         if unknown or not isinstance(goal, str) or not isinstance(inputs, dict):
-            raise click.UsageError(f"{file}, line {number}: a task has a goal (text), inputs (an object) and an id, nothing else")
+            raise click.UsageError(
+                f"{file}, line {number}: a task has a goal (text), inputs (an object) and an id, "
+                "nothing else"
+            )
         given = words.get("id")
-        tasks.append(Task(goal, inputs, f"{_stem(file)}-{number}-{_digest(goal, inputs)}" if given in (None, "") else str(given)))
+        tasks.append(
+            Task(
+                goal,
+                inputs,
+                f"{_stem(file)}-{number}-{_digest(goal, inputs)}"
+                if given in (None, "")
+                else str(given),
+            )
+        )
     if not tasks:
         raise click.UsageError(f"{file} holds no task")
     return tasks
 
 
 def _stem(file: Path) -> str:
-    return "".join(char if char.isascii() and (char.isalnum() or char in "._-") else "-" for char in file.stem)[:60]
+    return "".join(
+        char if char.isascii() and (char.isalnum() or char in "._-") else "-" for char in file.stem
+    )[:60]
 
 
 def _digest(goal: str, inputs: dict[str, Any]) -> str:

@@ -1,5 +1,6 @@
-"""Runs in the process of a command: one store, one coordinator per pipeline, a limited number of runs at a time, and a clean stop at
-Ctrl-C."""
+"""Runs in the process of a command: one store, one coordinator per pipeline, a limited number of
+runs at a time, and a clean stop at Ctrl-C.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +17,12 @@ from agentraft_ray._identity import check_run_id
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray._runtime.window import OnWaiting, RunWindow, undecided
 from agentraft_ray.client._coordinator import Coordinator, follow_item
-from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference, reference_of_run
+from agentraft_ray.cluster._pipeline_references import (
+    PipelineReference,
+    keep,
+    load_reference,
+    reference_of_run,
+)
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import cipher_of, store_of
 from agentraft_ray.errors import AgentRaftError
@@ -41,9 +47,13 @@ class RetryOptions(NamedTuple):
 
 
 class LocalDriver:
-    """An async context: inside, runs are driven; the first Ctrl-C or SIGTERM puts all of them aside, the second one ends the process."""
+    """An async context: inside, runs are driven; the first Ctrl-C or SIGTERM puts all of them
+    aside, the second one ends the process.
+    """
 
-    def __init__(self, place: ClusterSettings, settings: RunSettings, hook: Callable[[Event], None] | None) -> None:
+    def __init__(
+        self, place: ClusterSettings, settings: RunSettings, hook: Callable[[Event], None] | None
+    ) -> None:
         self._store = store_of(place)
         self._cipher = cipher_of(place)
         self._lease_ttl_s = place.lease_ttl_s
@@ -61,7 +71,12 @@ class LocalDriver:
         await self._store.open()
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         if self._ending is not None:
             await self._ending
         await self._drain()
@@ -69,10 +84,14 @@ class LocalDriver:
         for number in _SIGNALS:
             asyncio.get_running_loop().remove_signal_handler(number)
 
-    async def drive(self, what: Task | str, pipeline: str, verifier: str, again: RetryOptions | None = None) -> RunResult:
-        """Run a task with the named pipeline, or resume a run by its id: with that pipeline, or with the one that the store has recorded.
+    async def drive(
+        self, what: Task | str, pipeline: str, verifier: str, again: RetryOptions | None = None
+    ) -> RunResult:
+        """Run a task with the named pipeline, or resume a run by its id: with that pipeline, or
+        with the one that the store has recorded.
 
-        `again`: that run has failed, and is tried again."""
+        `again`: that run has failed, and is tried again.
+        """
         coordinator = await self._coordinator_for(what, pipeline, verifier)
         if again is not None and not isinstance(what, Task):
             return await coordinator.retry(what, **again._asdict())
@@ -89,17 +108,30 @@ class LocalDriver:
         """Whether it was interrupted."""
         return self._interrupt.is_set()
 
-    async def drive_all(self, wanted: Sequence[Task | str], pipeline: str, verifier: str) -> list[RunResult]:
-        """`drive` several runs in turn. Return their results, with the runs that wait for a human last."""
+    async def drive_all(
+        self, wanted: Sequence[Task | str], pipeline: str, verifier: str
+    ) -> list[RunResult]:
+        """`drive` several runs in turn. Return their results, with the runs that wait for a human
+        last.
+        """
 
         async def follow(what: Task | str, on_waiting: OnWaiting) -> RunResult:
-            return await follow_item(await self._coordinator_for(what, pipeline, verifier), what, on_waiting)
+            return await follow_item(
+                await self._coordinator_for(what, pipeline, verifier), what, on_waiting
+            )
 
         window = RunWindow(follow, lambda run_ids: undecided(self._store, run_ids), 1)
-        return [result async for result in window.results(itertools.takewhile(lambda _: not self.is_interrupted, wanted))]
+        return [
+            result
+            async for result in window.results(
+                itertools.takewhile(lambda _: not self.is_interrupted, wanted)
+            )
+        ]
 
     async def named(self, pipeline: str, verifier: str) -> Coordinator:
-        """The coordinator of the named pipeline. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable."""
+        """The coordinator of the named pipeline. Raises InvalidConfig, InvalidPipeline,
+        VerifierUnavailable.
+        """
         if self._named is None:
             found = load_reference(pipeline, verifier, self._settings)
             self._named = self._coordinator(found)

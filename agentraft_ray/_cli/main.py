@@ -1,4 +1,6 @@
-"""The entry point: the commands, their order, and how errors of AgentRaft end a command. Imports nothing heavy."""
+"""The entry point: the commands, their order, and how errors of AgentRaft end a command. Imports
+nothing heavy.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +31,14 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
     "Run": {
         "init": _Command("config", "init", "Make a project that runs."),
         "run": _Command("run", "run", "Run a pipeline on a task."),
-        "batch": _Command("batch", "batch", "Run a pipeline on each row of a table, and export the results."),
+        "batch": _Command(
+            "batch", "batch", "Run a pipeline on each row of a table, and export the results."
+        ),
         "resume": _Command("run", "resume", "Resume a run from its log."),
         "retry": _Command("run", "retry", "Try a run again that has failed."),
-        "eval": _Command("eval", "eval_command", "Inject faults into a pipeline, and measure what gets through."),
+        "eval": _Command(
+            "eval", "eval_command", "Inject faults into a pipeline, and measure what gets through."
+        ),
     },
     "Look": {
         "ls": _Command("show", "ls", "List runs, newest first."),
@@ -45,7 +51,9 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         "deny": _Command("approve", "deny", "Refuse what a run waits for."),
         "answer": _Command("approve", "answer", "Answer a question that a step of a run asks."),
         "cancel": _Command("approve", "cancel", "End a run."),
-        "fork": _Command("approve", "fork", "Begin a new run that shares the first steps of another."),
+        "fork": _Command(
+            "approve", "fork", "Begin a new run that shares the first steps of another."
+        ),
     },
     "Care": {
         "audit": _Command("audit", "audit", "Check logs: hash chain, certificates, outputs."),
@@ -56,7 +64,9 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         "config": _Command("config", "config", "Show the settings and where they come from."),
     },
     "Train": {
-        "verifier": _Command("verifier", "verifier", "Make a small verifier of your own, and measure it."),
+        "verifier": _Command(
+            "verifier", "verifier", "Make a small verifier of your own, and measure it."
+        ),
     },
     "Serve": {
         "serve": _Command("serve", "serve", "Serve the HTTP API and the monitor."),
@@ -84,9 +94,11 @@ class _Group(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
-        except BrokenPipeError:  # the reader of `agentraft tail` has closed the pipe; click would call that a failure
+        except BrokenPipeError:
+            # The reader of `agentraft tail` has closed the pipe; click would call that a failure.
             nowhere = os.open(os.devnull, os.O_WRONLY)
-            for stream in (sys.stdout, sys.stderr):  # for what they still hold when the process ends
+            # For what they still hold when the process ends.
+            for stream in (sys.stdout, sys.stderr):
                 os.dup2(nowhere, stream.fileno())
             return OK
 
@@ -96,7 +108,11 @@ class _Group(click.Group):
                 formatter.write_dl([(name, known.help) for name, known in family.items()])
 
 
-@click.group(cls=_Group, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110}, epilog=EXIT_CODES)
+@click.group(
+    cls=_Group,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
+    epilog=EXIT_CODES,
+)
 @click.version_option(__version__, prog_name="agentraft")
 def cli() -> None:
     """Run agent pipelines whose every step is verified, fenced and durable before it counts.
@@ -108,15 +124,23 @@ def cli() -> None:
       agentraft ls
       agentraft monitor
 
-    Runs live in a store: a server of our own in .agentraft, or the one that --store, AGENTRAFT_STORE, agentraft.toml or REDIS_URL
-    names. All commands but `verifier` and `completion` take --json.
+    Runs live in a store: a server of our own in .agentraft, or the one that --store,
+    AGENTRAFT_STORE, agentraft.toml or REDIS_URL names. All commands but `verifier` and `completion`
+    take --json.
     """
 
 
 def main(arguments: Sequence[str] | None = None) -> Any:
     """The console script. Ends the process with one of the documented exit codes."""
     try:
-        sys.exit(cli.main(args=None if arguments is None else list(arguments), prog_name="agentraft", standalone_mode=False) or 0)
+        sys.exit(
+            cli.main(
+                args=None if arguments is None else list(arguments),
+                prog_name="agentraft",
+                standalone_mode=False,
+            )
+            or 0
+        )
     except click.exceptions.Exit as ended:
         sys.exit(ended.exit_code)
     except click.ClickException as error:

@@ -42,11 +42,26 @@ _PLACE = ("store", "directory", "prefix", "durability")
 def store_options(command: Command) -> Command:
     """``--store``, ``--directory`` ... : the command gets the settings as `place`."""
 
-    @click.option("--store", metavar="URL", help="A Redis or Valkey server, or 'embedded': a server of our own on this machine.")
-    @click.option("--directory", type=click.Path(path_type=Path), help="Data directory of the embedded store (default .agentraft).")
+    @click.option(
+        "--store",
+        metavar="URL",
+        help="A Redis or Valkey server, or 'embedded': a server of our own on this machine.",
+    )
+    @click.option(
+        "--directory",
+        type=click.Path(path_type=Path),
+        help="Data directory of the embedded store (default .agentraft).",
+    )
     @click.option("--prefix", help="How the store's keys begin (default agentraft).")
-    @click.option("--durability", help="What the store must promise: fsync, replicated(n), memory or trust-server.")
-    @click.option("--config", type=click.Path(exists=True, dir_okay=False), help="A file of settings instead of agentraft.toml.")
+    @click.option(
+        "--durability",
+        help="What the store must promise: fsync, replicated(n), memory or trust-server.",
+    )
+    @click.option(
+        "--config",
+        type=click.Path(exists=True, dir_okay=False),
+        help="A file of settings instead of agentraft.toml.",
+    )
     @functools.wraps(command)
     def with_place(*args: Any, config: str | None, **words: Any) -> Any:
         from agentraft_ray.cluster._stores import settings_here  # noqa: PLC0415 - pydantic takes its time
@@ -65,8 +80,9 @@ def _refuse_password(url: str) -> None:
 
     if redact(url) != url:
         raise click.UsageError(
-            "--store with a password shows it to every user of this machine, in the list of processes: set AGENTRAFT_STORE, or write "
-            "store = ... to a file that only you can read, and name that by --config"
+            "--store with a password shows it to every user of this machine, in the list of "
+            "processes: set AGENTRAFT_STORE, or write store = ... to a file that only you can "
+            "read, and name that by --config"
         )
 
 
@@ -83,7 +99,11 @@ def json_option(command: Command) -> Command:
 
 def by_option(command: Command) -> Command:
     """``--by``: who decides, for the log."""
-    return click.option("--by", default=lambda: os.environ.get("USER", ""), help="Who decides, for the log (default: $USER).")(command)
+    return click.option(
+        "--by",
+        default=lambda: os.environ.get("USER", ""),
+        help="Who decides, for the log (default: $USER).",
+    )(command)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,13 +118,19 @@ class RunOptions:
         from agentraft_ray.limits import Price, RateLimit  # noqa: PLC0415
 
         tables = {
-            "prices": _with_fields(base.prices, self.given.get("prices", ()), Price, float, "--price"),
-            "rate_limits": _with_fields(base.rate_limits, self.given.get("rate_limits", ()), RateLimit, int, "--rate-limit"),
+            "prices": _with_fields(
+                base.prices, self.given.get("prices", ()), Price, float, "--price"
+            ),
+            "rate_limits": _with_fields(
+                base.rate_limits, self.given.get("rate_limits", ()), RateLimit, int, "--rate-limit"
+            ),
         }
         return with_settings(base, {**self.given, **tables})
 
 
-def _with_fields(table: Mapping[str, Any], options: Sequence[str], kind: type, number: type, flag: str) -> dict[str, Any]:
+def _with_fields(
+    table: Mapping[str, Any], options: Sequence[str], kind: type, number: type, flag: str
+) -> dict[str, Any]:
     """Return a table of dataclasses, changed by options of the form ``NAME.FIELD=N``."""
     entries, known = {name: asdict(entry) for name, entry in table.items()}, fields(kind)
     names = [field.name for field in known]
@@ -112,13 +138,21 @@ def _with_fields(table: Mapping[str, Any], options: Sequence[str], kind: type, n
         key, _, value = option.rpartition("=")
         name, _, field = key.rpartition(".")
         if not name or field not in names:
-            raise click.UsageError(f"{flag} must be NAME.FIELD=N with one of the fields {', '.join(names)}, got {option!r}.")
+            raise click.UsageError(
+                f"{flag} must be NAME.FIELD=N with one of the fields {', '.join(names)}, got "
+                f"{option!r}."
+            )
         try:
             entries.setdefault(name, {})[field] = number(value)
         except ValueError:
-            raise click.UsageError(f"{flag} {key} must be {'an integer' if number is int else 'a number'}, got {value!r}.") from None
+            raise click.UsageError(
+                f"{flag} {key} must be {'an integer' if number is int else 'a number'}, got "
+                f"{value!r}."
+            ) from None
     for name, entry in entries.items():
-        if missing := [field.name for field in known if field.default is MISSING and field.name not in entry]:
+        if missing := [
+            field.name for field in known if field.default is MISSING and field.name not in entry
+        ]:
             raise click.UsageError(f"{flag} must also set {name}.{missing[0]}.")
     return {name: kind(**entry) for name, entry in entries.items()}
 
@@ -138,11 +172,26 @@ def budget_option(command: Command, flag: str = "--budget") -> Command:
 def run_options(command: Command, budget_flag: str = "--budget") -> Command:
     """``--max-retries``, ``--budget`` ... : the command gets them as `settings`, a `RunOptions`."""
 
-    @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2, advised at most 3).")
-    @click.option("--failure-threshold", type=click.IntRange(1), help="Rejections in a row that open a step's breaker (default 5).")
-    @click.option("--cooldown", "cooldown_seconds", type=float, help="Seconds that a breaker stays open (default 30).")
     @click.option(
-        "--on-breaker-open", type=click.Choice(["fail", "park"]), help="What a run does at an open breaker (default park: it waits)."
+        "--max-retries",
+        type=click.IntRange(0),
+        help="Retries per step (default 2, advised at most 3).",
+    )
+    @click.option(
+        "--failure-threshold",
+        type=click.IntRange(1),
+        help="Rejections in a row that open a step's breaker (default 5).",
+    )
+    @click.option(
+        "--cooldown",
+        "cooldown_seconds",
+        type=float,
+        help="Seconds that a breaker stays open (default 30).",
+    )
+    @click.option(
+        "--on-breaker-open",
+        type=click.Choice(["fail", "park"]),
+        help="What a run does at an open breaker (default park: it waits).",
     )
     @click.option(
         "--outage-timeout",
@@ -156,18 +205,32 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
         "rate_limits",
         multiple=True,
         metavar="NAME.FIELD=N",
-        help="A rate limit, such as openai.requests_per_minute=600. The other fields are tokens_per_minute and max_concurrency.",
+        help=(
+            "A rate limit, such as openai.requests_per_minute=600. The other fields are "
+            "tokens_per_minute and max_concurrency."
+        ),
     )
     @click.option(
         "--price",
         "prices",
         multiple=True,
         metavar="MODEL.FIELD=USD",
-        help="The price of a million tokens, such as my-model.input=0.15. The other fields are output, cached_input and cache_write.",
+        help=(
+            "The price of a million tokens, such as my-model.input=0.15. The other fields are "
+            "output, cached_input and cache_write."
+        ),
     )
-    @click.option("--require-model", is_flag=True, default=None, help="Refuse to judge HIGH steps by rules alone.")
     @click.option(
-        "--keep-rejected", is_flag=True, default=None, help="Keep rejected outputs beside the log, for `agentraft verifier logs`."
+        "--require-model",
+        is_flag=True,
+        default=None,
+        help="Refuse to judge HIGH steps by rules alone.",
+    )
+    @click.option(
+        "--keep-rejected",
+        is_flag=True,
+        default=None,
+        help="Keep rejected outputs beside the log, for `agentraft verifier logs`.",
     )
     @functools.wraps(command)
     def with_settings(*args: Any, **words: Any) -> Any:
@@ -181,7 +244,11 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
             "keep_rejected",
         )
         given = {name: value for name in names if (value := words.pop(name)) is not None}
-        given |= {name: value for name in ("budget", "prices", "rate_limits") if (value := words.pop(name))}
+        given |= {
+            name: value
+            for name in ("budget", "prices", "rate_limits")
+            if (value := words.pop(name))
+        }
         return command(*args, settings=RunOptions(given), **words)
 
     return with_settings
@@ -189,7 +256,8 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
 
 @asynccontextmanager
 async def client_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIterator[Client]:
-    """The client of the store that the settings name, open. Who `follows` runs waits for a store as long as they do, others but a moment.
+    """The client of the store that the settings name, open. Who `follows` runs waits for a store as
+    long as they do, others but a moment.
 
     Raises InvalidConfig, StoreUnavailable, DurabilityUnverified.
     """
@@ -199,7 +267,12 @@ async def client_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIt
     from agentraft_ray.cluster._stores import LOOK_S, cipher_of, store_of  # noqa: PLC0415
 
     has_runs = place.store != "embedded" or data_directory(place.directory).is_dir()
-    store = store_of(place, wait_s=None if follows else LOOK_S) if has_runs else InMemoryCheckpointStore()  # a look makes no directory
+    # A look makes no directory.
+    store = (
+        store_of(place, wait_s=None if follows else LOOK_S)
+        if has_runs
+        else InMemoryCheckpointStore()
+    )
     client = Client(store, cipher_of(place), lease_ttl_s=place.lease_ttl_s)
     try:
         await store.open()
@@ -214,7 +287,9 @@ class Duration(click.ParamType[float]):
 
     name = "duration"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
         if isinstance(value, float):
             return value
         match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", str(value))

@@ -1,4 +1,6 @@
-"""The output of commands: exit codes, JSON documents for programs, tables and lines for people, colours only on a terminal."""
+"""The output of commands: exit codes, JSON documents for programs, tables and lines for people,
+colours only on a terminal.
+"""
 
 from __future__ import annotations
 
@@ -84,9 +86,11 @@ def worst(codes: Iterable[int]) -> int:
     return next((code for code in _BY_SEVERITY if code in found), OK)
 
 
-# What commands print: JSON documents for programs, tables and lines for people, colours only on a terminal.
+# What commands print: JSON documents for programs, tables and lines for people, colours only on a
+# terminal.
 #
-# Texts of runs come from models and other people; none of their control characters reaches a terminal.
+# Texts of runs come from models and other people; none of their control characters reaches a
+# terminal.
 
 _STYLES = {
     "succeeded": "green",
@@ -124,14 +128,30 @@ class Printer:
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         """Print rows in aligned columns. click removes the colours unless the output is a terminal."""
         texts = [[_cell(one) for one in row] for row in rows]
-        widths = [max(len(row[place]) for row in [list(columns), *texts]) for place in range(len(columns))]
-        echo(click.style("  ".join(name.upper().ljust(width) for name, width in zip(columns, widths, strict=True)).rstrip(), bold=True))
+        widths = [
+            max(len(row[place]) for row in [list(columns), *texts]) for place in range(len(columns))
+        ]
+        echo(
+            click.style(
+                "  ".join(
+                    name.upper().ljust(width) for name, width in zip(columns, widths, strict=True)
+                ).rstrip(),
+                bold=True,
+            )
+        )
         for row in texts:
-            echo("  ".join(_coloured(text) + " " * (width - len(text)) for text, width in zip(row, widths, strict=True)).rstrip())
+            echo(
+                "  ".join(
+                    _coloured(text) + " " * (width - len(text))
+                    for text, width in zip(row, widths, strict=True)
+                ).rstrip()
+            )
 
 
 def echo(text: str, *, err: bool = False) -> None:
-    """Print a line. A reader that closes the pipe changes nothing: the command continues, and its exit code gives the outcome."""
+    """Print a line. A reader that closes the pipe changes nothing: the command continues, and its
+    exit code gives the outcome.
+    """
     try:
         click.echo(text, err=err)
     except BrokenPipeError:
@@ -142,7 +162,9 @@ def echo(text: str, *, err: bool = False) -> None:
 
 @contextmanager
 def only_results_on_stdout() -> Iterator[None]:
-    """What steps print, and the programs that they call, goes to standard error: the next program in a pipe expects the result alone."""
+    """What steps print, and the programs that they call, goes to standard error: the next program
+    in a pipe expects the result alone.
+    """
     sys.stdout.flush()
     kept = os.dup(1)
     os.dup2(2, 1)
@@ -155,13 +177,17 @@ def only_results_on_stdout() -> Iterator[None]:
 
 
 def as_json(plain: Any, indent: int | None = None) -> str:
-    """JSON for programs that a terminal can show as well: control and direction characters are escaped, letters stay as they are."""
+    """JSON for programs that a terminal can show as well: control and direction characters are
+    escaped, letters stay as they are.
+    """
     text = json.dumps(plain, indent=indent, ensure_ascii=False, default=str)
     return written_out(text, lambda char, times: json.dumps(char)[1:-1] * times)
 
 
 def clean(text: str) -> str:
-    """A text for people: what a terminal would take for a command, and what hides, is written as its code point. Lines and tabs stay."""
+    """A text for people: what a terminal would take for a command, and what hides, is written as
+    its code point. Lines and tabs stay.
+    """
     return written_out(text.replace("\r\n", "\n"), coded)
 
 
@@ -190,7 +216,11 @@ def describe_action(action: Action | ActionView, run_id: str) -> str:
 def describe_block(call: BlockedAction | BlockedView, run_id: str) -> str:
     """Return one line about a blocked or refused call."""
     rule = f" [rule {call.rule}]" if call.rule else ""
-    return describe_action(call, run_id) + rule + (" [shadow mode: it ran anyway]" if call.is_shadow else "")
+    return (
+        describe_action(call, run_id)
+        + rule
+        + (" [shadow mode: it ran anyway]" if call.is_shadow else "")
+    )
 
 
 def _cell(value: Any) -> str:

@@ -22,14 +22,44 @@ __all__ = ["monitor", "serve"]
 
 
 @click.command()
-@click.option("--host", help="Where to listen (default 127.0.0.1); beyond loopback only with --tokens-file.")
-@click.option("--port", type=click.IntRange(0, 65_535), help="The port (default 8700); 0 takes one that is free.")
-@click.option("--pipeline", "pipelines", multiple=True, metavar="MODULE:PIPELINE", help="What may be submitted, besides [serve.pipelines].")
-@click.option("--tokens-file", type=click.Path(path_type=Path), help="Who may do what: a line 'NAME SCOPES SHA256' for each token.")
-@click.option("--new-token", metavar="NAME", help="Make a token: print it, and its line for --tokens-file; serves nothing.")
-@click.option("--scope", "scopes", multiple=True, type=click.Choice(["read", "submit", "operate"]), help="Of the new token (default: all).")
-@click.option("--allow-host", "hosts", multiple=True, help="A name under which the server is reached.")
-@click.option("--cluster", is_flag=True, help="Let a cluster drive the runs: join it, or launch one.")
+@click.option(
+    "--host", help="Where to listen (default 127.0.0.1); beyond loopback only with --tokens-file."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    help="The port (default 8700); 0 takes one that is free.",
+)
+@click.option(
+    "--pipeline",
+    "pipelines",
+    multiple=True,
+    metavar="MODULE:PIPELINE",
+    help="What may be submitted, besides [serve.pipelines].",
+)
+@click.option(
+    "--tokens-file",
+    type=click.Path(path_type=Path),
+    help="Who may do what: a line 'NAME SCOPES SHA256' for each token.",
+)
+@click.option(
+    "--new-token",
+    metavar="NAME",
+    help="Make a token: print it, and its line for --tokens-file; serves nothing.",
+)
+@click.option(
+    "--scope",
+    "scopes",
+    multiple=True,
+    type=click.Choice(["read", "submit", "operate"]),
+    help="Of the new token (default: all).",
+)
+@click.option(
+    "--allow-host", "hosts", multiple=True, help="A name under which the server is reached."
+)
+@click.option(
+    "--cluster", is_flag=True, help="Let a cluster drive the runs: join it, or launch one."
+)
 @click.option("--ray-serve", is_flag=True, help="Serve by Ray Serve, on the cluster.")
 @json_option
 @store_options
@@ -46,11 +76,13 @@ def serve(
     printer: Printer,
     place: ClusterSettings,
 ) -> None:
-    """Serve the HTTP API and the monitor. Submitted runs are executed here (or, with --cluster, by a cluster); so are runs of the same
-    pipelines that have no owner. Ctrl-C suspends the runs in progress; the next `serve` resumes them.
+    """Serve the HTTP API and the monitor. Submitted runs are executed here (or, with --cluster, by
+    a cluster); so are runs of the same pipelines that have no owner. Ctrl-C suspends the runs in
+    progress; the next `serve` resumes them.
 
-    Only pipelines that are listed can be submitted. Every request needs a token. Without tokens of your own the server only listens to
-    this machine, and makes one when it starts: it is in the link to the monitor, and --json prints it.
+    Only pipelines that are listed can be submitted. Every request needs a token. Without tokens of
+    your own the server only listens to this machine, and makes one when it starts: it is in the
+    link to the monitor, and --json prints it.
 
     \b
     Examples:
@@ -67,10 +99,17 @@ def serve(
     from agentraft_ray.cluster._settings import made  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
-    given: dict[str, Any] = {"host": host, "port": port, "tokens_file": tokens_file, "allowed_hosts": hosts or None}
+    given: dict[str, Any] = {
+        "host": host,
+        "port": port,
+        "tokens_file": tokens_file,
+        "allowed_hosts": hosts or None,
+    }
     given = {name: value for name, value in given.items() if value is not None}
     listed = {name: one.model_dump() for name, one in made(ServeSettings).pipelines.items()}
-    settings = made(ServeSettings, **given, pipelines={**listed, **{path: {"path": path} for path in pipelines}})
+    settings = made(
+        ServeSettings, **given, pipelines={**listed, **{path: {"path": path} for path in pipelines}}
+    )
     if cluster or ray_serve:
         from agentraft_ray._cli.cluster import find_here  # noqa: PLC0415
 
@@ -94,13 +133,20 @@ def serve(
 
 
 @click.command()
-@click.option("--port", type=click.IntRange(0, 65_535), default=0, help="The port; by default one that is free.")
-@click.option("--open/--no-open", "opens", default=True, help="Open it in a browser, where there is one.")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    default=0,
+    help="The port; by default one that is free.",
+)
+@click.option(
+    "--open/--no-open", "opens", default=True, help="Open it in a browser, where there is one."
+)
 @json_option
 @store_options
 def monitor(port: int, opens: bool, printer: Printer, place: ClusterSettings) -> None:
-    """Show the runs of a store in a browser, wherever they run, and decide about them. Executes no runs: an approval stays in the run's
-    inbox until a coordinator reads it.
+    """Show the runs of a store in a browser, wherever they run, and decide about them. Executes no
+    runs: an approval stays in the run's inbox until a coordinator reads it.
 
     \b
     Examples:
@@ -114,7 +160,13 @@ def monitor(port: int, opens: bool, printer: Printer, place: ClusterSettings) ->
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
     # Whatever [serve] contains: it answers only this machine, and imports nothing.
-    nothing: dict[str, Any] = {"pipelines": {}, "tokens_file": None, "tokens": None, "proxy_token": "", "approvers": 1}
+    nothing: dict[str, Any] = {
+        "pipelines": {},
+        "tokens_file": None,
+        "tokens": None,
+        "proxy_token": "",
+        "approvers": 1,
+    }
     settings = made(ServeSettings, host="127.0.0.1", port=port).model_copy(update=nothing)
 
     with TemporaryDirectory(prefix="agentraft-") as private:
@@ -131,14 +183,21 @@ def _ready(printer: Printer, address: ListenAddress) -> None:
     if printer.as_json:
         printer.document({"url": address.url} | ({"token": address.token} if address.token else {}))
     else:
-        printer.line(f"{address.link}  the monitor;  {address.url}/v1/openapi.json  the API;  Ctrl-C stops")
+        printer.line(
+            f"{address.link}  the monitor;  {address.url}/v1/openapi.json  the API;  Ctrl-C stops"
+        )
     sys.stdout.flush()
 
 
 def _way_to(address: ListenAddress, private: Path) -> str:
-    """A page that leads to the monitor: everybody on this machine can read how a browser was called, but not what is in that folder."""
+    """A page that leads to the monitor: everybody on this machine can read how a browser was
+    called, but not what is in that folder.
+    """
     page = private / "monitor.html"
-    page.write_text(f'<!doctype html><meta charset="utf-8"><meta http-equiv="refresh" content="0; url={address.link}">')
+    page.write_text(
+        '<!doctype html><meta charset="utf-8"><meta http-equiv="refresh" content="0; '
+        f'url={address.link}">'
+    )
     return page.as_uri()
 
 
@@ -150,5 +209,7 @@ def _print_token(printer: Printer, name: str, scopes: tuple[str, ...]) -> None:
         printer.document({"token": secret, "line": line})
         return
     printer.line(secret)
-    printer.note("this is shown once; keep it secret. The line that makes it known, for the file of tokens:")
+    printer.note(
+        "this is shown once; keep it secret. The line that makes it known, for the file of tokens:"
+    )
     printer.note(line)

@@ -13,12 +13,30 @@ import click
 import msgspec
 
 from agentraft_ray._cli.options import client_of, json_option, store_options
-from agentraft_ray._cli.output import Printer, ago, as_json, clean, count, describe_action, describe_block, echo
+from agentraft_ray._cli.output import (
+    Printer,
+    ago,
+    as_json,
+    clean,
+    count,
+    describe_action,
+    describe_block,
+    echo,
+)
 from agentraft_ray._cli.transcript import highlighted, print_transcript, print_value
 from agentraft_ray._protocol.records import abbreviated, in_words
 
 if TYPE_CHECKING:
-    from agentraft_ray.client import Client, EntryView, OutputView, RunSummary, RunView, Transcript, VerdictView, WaitView
+    from agentraft_ray.client import (
+        Client,
+        EntryView,
+        OutputView,
+        RunSummary,
+        RunView,
+        Transcript,
+        VerdictView,
+        WaitView,
+    )
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.events import Event
 
@@ -49,10 +67,21 @@ _MARKS = {
 
 
 @click.command()
-@click.option("--status", multiple=True, type=click.Choice(_STATUSES), help="Only runs of this status; may be given several times.")
+@click.option(
+    "--status",
+    multiple=True,
+    type=click.Choice(_STATUSES),
+    help="Only runs of this status; may be given several times.",
+)
 @click.option("--pipeline", default="", help="Only runs of this pipeline.")
 @click.option("--text", default="", help="Only runs with this text in their id or goal.")
-@click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="How many to list at the most.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 500),
+    default=50,
+    show_default=True,
+    help="How many to list at the most.",
+)
 @click.option("--after", help="Where the page before has ended: its 'next'.")
 @click.option("--all", "is_all", is_flag=True, help="List every one there is.")
 @json_option
@@ -95,20 +124,42 @@ def ls(
         return
     if not runs:
         where = _where(place)
-        printer.note(f"no such runs in {where}" if status or pipeline or text else f"no runs in {where} yet; `agentraft run` makes one")
+        printer.note(
+            f"no such runs in {where}"
+            if status or pipeline or text
+            else f"no runs in {where} yet; `agentraft run` makes one"
+        )
         return
-    printer.table(("run", "pipeline", "status", "steps", "age", "goal"), [_row(run) for run in runs])
+    printer.table(
+        ("run", "pipeline", "status", "steps", "age", "goal"), [_row(run) for run in runs]
+    )
     if next_page is not None:
         printer.note(f"there are more: --after {next_page}, or --all")
 
 
 @click.command()
 @click.argument("run_id")
-@click.option("--log/--no-log", default=None, help="Show the log, one record per line. This is the default without --transcript.")
-@click.option("--outputs", is_flag=True, help="Show the outputs of the steps, including rejected outputs that were kept.")
-@click.option("--transcript", is_flag=True, help="Show the prompts, responses and tool calls of each step's latest attempt.")
+@click.option(
+    "--log/--no-log",
+    default=None,
+    help="Show the log, one record per line. This is the default without --transcript.",
+)
+@click.option(
+    "--outputs",
+    is_flag=True,
+    help="Show the outputs of the steps, including rejected outputs that were kept.",
+)
+@click.option(
+    "--transcript",
+    is_flag=True,
+    help="Show the prompts, responses and tool calls of each step's latest attempt.",
+)
 @click.option("--step", help="Show the transcript of this step only.")
-@click.option("--attempt", type=click.IntRange(0), help="Show the transcript of this attempt, starting at 0. Requires --step.")
+@click.option(
+    "--attempt",
+    type=click.IntRange(0),
+    help="Show the transcript of this attempt, starting at 0. Requires --step.",
+)
 @click.option("--full", is_flag=True, help="Do not shorten long values.")
 @json_option
 @store_options
@@ -123,7 +174,8 @@ def show(
     printer: Printer,
     place: ClusterSettings,
 ) -> None:
-    """Show one run: its status, input, output, effects, steps and log, or the transcript of its calls.
+    """Show one run: its status, input, output, effects, steps and log, or the transcript of its
+    calls.
 
     \b
     Examples:
@@ -139,7 +191,9 @@ def show(
 
     async def read() -> _Report:
         async with client_of(place) as client:
-            report = await _read_report(client, run_id, log=not transcript if log is None else log, outputs=outputs)
+            report = await _read_report(
+                client, run_id, log=not transcript if log is None else log, outputs=outputs
+            )
             if transcript:
                 report.transcripts = await _read_transcripts(client, report.view, step, attempt)
             return report
@@ -152,13 +206,17 @@ def show(
     if outputs:
         document |= {"outputs": report.outputs, "rejected": report.rejected}
     if report.transcripts is not None:
-        document["transcripts"] = [msgspec.to_builtins(one) | {"output": output} for one, output in report.transcripts]
+        document["transcripts"] = [
+            msgspec.to_builtins(one) | {"output": output} for one, output in report.transcripts
+        ]
     printer.document(document)
 
 
 @dataclass
 class _Report:
-    """The data that `show` prints. `is_decided` is True if a decision is waiting in the run's inbox."""
+    """The data that `show` prints. `is_decided` is True if a decision is waiting in the run's
+    inbox.
+    """
 
     view: RunView
     is_decided: bool
@@ -172,14 +230,22 @@ class _Report:
 
 async def _read_report(client: Client, run_id: str, *, log: bool, outputs: bool) -> _Report:
     view = await client.view(run_id, steps_count=_PAGE)
-    report = _Report(view, bool(view.waits and not view.parent and await client.store.inbox(run_id)))
-    report.inputs = (await client.output(run_id, position=0)).text if view.inputs is None else view.inputs
+    report = _Report(
+        view, bool(view.waits and not view.parent and await client.store.inbox(run_id))
+    )
+    report.inputs = (
+        (await client.output(run_id, position=0)).text if view.inputs is None else view.inputs
+    )
     report.output = await _output_at(client, run_id, view.output_position)
     if log:
         report.entries = await _entries(client, run_id)
     if outputs:
         proposed = {wait.step for wait in view.waits if wait.about == "output"}
-        names = [step.name for step in view.steps_shown if step.status == "committed" or step.name in proposed]
+        names = [
+            step.name
+            for step in view.steps_shown
+            if step.status == "committed" or step.name in proposed
+        ]
         report.outputs = {name: await client.output(run_id, name) for name in names}
         report.rejected = await client.rejected(run_id)
     return report
@@ -191,10 +257,13 @@ async def _read_transcripts(
     names = [step] if step is not None else [one.name for one in view.steps_shown if one.attempts]
     if len(names) > _MAX_TRANSCRIPTS:  # each one reads the whole log
         raise click.UsageError(
-            f"--transcript shows at most {_MAX_TRANSCRIPTS} steps, but this run has started more. Choose one with --step."
+            f"--transcript shows at most {_MAX_TRANSCRIPTS} steps, but this run has started more. "
+            "Choose one with --step."
         )
     transcripts = [await client.transcript(view.run_id, name, attempt) for name in names]
-    return [(one, await _output_at(client, view.run_id, one.output_position)) for one in transcripts]
+    return [
+        (one, await _output_at(client, view.run_id, one.output_position)) for one in transcripts
+    ]
 
 
 async def _output_at(client: Client, run_id: str, position: int | None) -> OutputView | None:
@@ -219,17 +288,24 @@ def _print_report(printer: Printer, report: _Report, *, full: bool) -> None:
     for entry in report.entries:
         printer.line(_entry_line(entry))
     if report.transcripts is None and any(step.calls for step in view.steps_shown):
-        printer.line(f"\nTo see prompts, responses and tool calls: agentraft show {view.run_id} --transcript")
+        printer.line(
+            f"\nTo see prompts, responses and tool calls: agentraft show {view.run_id} --transcript"
+        )
 
 
 @click.command()
 @click.argument("run_id", required=False)
-@click.option("--follow/--no-follow", default=True, help="Wait for further events until the run ends.")
+@click.option(
+    "--follow/--no-follow", default=True, help="Wait for further events until the run ends."
+)
 @click.option("--after", metavar="EVENT", help="Only what comes behind the event with this id.")
 @json_option
 @store_options
-def tail(run_id: str | None, follow: bool, after: str | None, printer: Printer, place: ClusterSettings) -> None:
-    """Follow the events of a run, the newest one if none is named. Each event comes once; Ctrl-C stops looking, not the run.
+def tail(
+    run_id: str | None, follow: bool, after: str | None, printer: Printer, place: ClusterSettings
+) -> None:
+    """Follow the events of a run, the newest one if none is named. Each event comes once; Ctrl-C
+    stops looking, not the run.
 
     \b
     Examples:
@@ -259,7 +335,9 @@ def event_line(event: Event) -> str:
     words = {
         "step_start": "",
         "step_committed": "COMMITTED",
-        "step_failed": verdict.error_type.value if verdict is not None and not verdict.passed else "FAILED",
+        "step_failed": verdict.error_type.value
+        if verdict is not None and not verdict.passed
+        else "FAILED",
         "step_rollback": f"rollback → {event.detail}" if event.detail else "rollback",
         "step_retry": f"retry {event.detail}".rstrip(),
         "step_waiting": "waits",
@@ -272,7 +350,9 @@ def event_line(event: Event) -> str:
     more = ""
     if kind in {"step_committed", "step_failed", "step_waiting"}:
         more = _remarks(verdict.reasoning, verdict.hint) if verdict is not None else event.detail
-    return f"{_time(event.at)}  {_MARKS.get(kind, '·')} {about} {words}".rstrip() + (f"  {more}" if more else "")
+    return f"{_time(event.at)}  {_MARKS.get(kind, '·')} {about} {words}".rstrip() + (
+        f"  {more}" if more else ""
+    )
 
 
 def _without_id(command: str) -> str:
@@ -282,11 +362,15 @@ def _without_id(command: str) -> str:
 
 
 def _where(place: ClusterSettings) -> str:
-    """The store, as people know it: looking in another directory than the one of the runs is an easy mistake."""
+    """The store, as people know it: looking in another directory than the one of the runs is an
+    easy mistake.
+    """
     from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
 
-    return str(data_directory(place.directory)) if place.store == "embedded" else redact(place.store)
+    return (
+        str(data_directory(place.directory)) if place.store == "embedded" else redact(place.store)
+    )
 
 
 async def _newest(client: Client, place: ClusterSettings) -> str:
@@ -308,7 +392,14 @@ async def _entries(client: Client, run_id: str) -> list[EntryView]:
 
 def _row(run: RunSummary) -> tuple[Any, ...]:
     steps = f"{'?' if run.committed is None else f'{run.committed:,}'}/{run.steps:,}"
-    return run.run_id, run.pipeline, run.status, steps, ago(run.updated_at or run.started_at), run.error or run.goal
+    return (
+        run.run_id,
+        run.pipeline,
+        run.status,
+        steps,
+        ago(run.updated_at or run.started_at),
+        run.error or run.goal,
+    )
 
 
 def _print_actions(printer: Printer, view: RunView) -> None:
@@ -323,14 +414,23 @@ def _print_actions(printer: Printer, view: RunView) -> None:
 
 
 def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None:
-    printer.line(f"{view.run_id}  {view.status}  {view.pipeline}  {view.committed}/{view.steps} steps")
+    printer.line(
+        f"{view.run_id}  {view.status}  {view.pipeline}  {view.committed}/{view.steps} steps"
+    )
     printer.line(f"goal      {view.goal}".replace("\n", "\n          | "))
     printer.line(f"started   {_date(view.started_at)}, last record {ago(view.updated_at)} ago")
-    spent = f"{view.cost.tokens:,} tokens, " + ("unknown price" if view.cost.usd is None else f"${view.cost.usd:.4f}")
-    used = f"{count(view.attempts, 'attempt')}, {count(view.rollbacks, 'rollback')}, {spent}, {view.cost.seconds:.1f} s of work"
+    spent = f"{view.cost.tokens:,} tokens, " + (
+        "unknown price" if view.cost.usd is None else f"${view.cost.usd:.4f}"
+    )
+    used = (
+        f"{count(view.attempts, 'attempt')}, {count(view.rollbacks, 'rollback')}, {spent}, "
+        f"{view.cost.seconds:.1f} s of work"
+    )
     printer.line(f"used      {used}")
     if view.budget:
-        printer.line("budget    " + ", ".join(f"{name} {limit:g}" for name, limit in view.budget.items()))
+        printer.line(
+            "budget    " + ", ".join(f"{name} {limit:g}" for name, limit in view.budget.items())
+        )
     if view.forked_from:
         printer.line(f"forked    from {view.forked_from}")
     if view.parent:
@@ -347,8 +447,23 @@ def _print_steps(printer: Printer, view: RunView) -> None:
     rows = []
     for step in view.steps_shown:
         verdict = step.verdict
-        said = "" if verdict is None else verdict.kind if verdict.kind != "reject" else verdict.error_type
-        rows.append((step.name, step.status, step.attempts, said, verdict.verifier if verdict else "", f"{step.cost.seconds * 1e3:,.0f}"))
+        said = (
+            ""
+            if verdict is None
+            else verdict.kind
+            if verdict.kind != "reject"
+            else verdict.error_type
+        )
+        rows.append(
+            (
+                step.name,
+                step.status,
+                step.attempts,
+                said,
+                verdict.verifier if verdict else "",
+                f"{step.cost.seconds * 1e3:,.0f}",
+            )
+        )
     printer.table(("step", "status", "attempts", "verdict", "verifier", "ms"), rows)
     for step in view.steps_shown:
         if step.traceback:
@@ -361,17 +476,28 @@ def _print_waits(printer: Printer, view: RunView) -> None:
     """What the run waits for, or that it has no owner, and the command that resumes it."""
     if view.waiting_for:
         since = f", for {ago(view.waits_since)}" if view.waits_since else ""
-        reasons = [abbreviated(one) if one.startswith("answer:") else one for one in view.waiting_for]  # questions follow in full
+        # Questions follow in full.
+        reasons = [
+            abbreviated(one) if one.startswith("answer:") else one for one in view.waiting_for
+        ]
         printer.line(f"waits for {in_words(reasons)}{since}".replace("\n", " "))
     if view.status == "running" and not view.owner_alive:
-        printer.line("owner     none; a server or cluster that serves this pipeline will resume the run")
+        printer.line(
+            "owner     none; a server or cluster that serves this pipeline will resume the run"
+        )
     waits = (*view.waits, *view.child_waits)
-    if not waits and not view.parent and view.status in ("running", "waiting") and not view.owner_alive:
+    if (
+        not waits
+        and not view.parent
+        and view.status in ("running", "waiting")
+        and not view.owner_alive
+    ):
         printer.line(f"          agentraft resume {view.run_id}")
     for wait in waits:
         if wait.run_id != view.run_id:
             printer.line(f"child     {wait.run_id}, step {wait.step}")
-        if wait.verdict is not None and wait.verdict.kind != "abstain":  # an abstention is what it waits for, with its reasons
+        # An abstention is what it waits for, with its reasons.
+        if wait.verdict is not None and wait.verdict.kind != "abstain":
             printer.line(f"          {_verdict(wait.verdict)}")
         if wait.about == "question":
             _print_question(printer, wait)
@@ -382,7 +508,8 @@ def _print_waits(printer: Printer, view: RunView) -> None:
 
 
 def _print_question(printer: Printer, wait: WaitView) -> None:
-    for line in clean(wait.question).split("\n"):  # each line is marked, so that the text cannot imitate this command's own lines
+    # Each line is marked, so that the text cannot imitate this command's own lines.
+    for line in clean(wait.question).split("\n"):
         printer.line(f"        | {line}")
     if wait.form is not None:
         printer.line(f"          the answer is {_form_in_words(wait.form)}")
@@ -398,22 +525,40 @@ def _form_in_words(form: dict[str, Any]) -> str:
     def said(one: dict[str, Any]) -> str:
         one = known.get(one.get("$ref", "").rpartition("/")[2], one)
         if "properties" in one:
-            return "{" + ", ".join(f'"{name}": {said(part)}' for name, part in one["properties"].items()) + "}"
+            return (
+                "{"
+                + ", ".join(f'"{name}": {said(part)}' for name, part in one["properties"].items())
+                + "}"
+            )
         if "enum" in one:
             return " or ".join(map(json.dumps, one["enum"]))
-        return " or ".join(map(said, one["anyOf"])) if "anyOf" in one else str(one.get("format") or one.get("type", "any value"))
+        return (
+            " or ".join(map(said, one["anyOf"]))
+            if "anyOf" in one
+            else str(one.get("format") or one.get("type", "any value"))
+        )
 
     return said(form)
 
 
 def _print_output(printer: Printer, run_id: str, output: OutputView) -> None:
-    said = f", {_verdict(output.verdict)}" if output.state == "rejected" and output.verdict is not None else ""
+    said = (
+        f", {_verdict(output.verdict)}"
+        if output.state == "rejected" and output.verdict is not None
+        else ""
+    )
     attempt = f", attempt {output.attempt}" if output.state == "rejected" else ""
     kind = "text" if output.is_text else "data"
-    printer.line(f"\n--- {output.step} ({output.state}{attempt}, {kind} of {output.size_bytes:,} bytes){said}")
+    printer.line(
+        f"\n--- {output.step} ({output.state}{attempt}, {kind} of {output.size_bytes:,} "
+        f"bytes){said}"
+    )
     echo(highlighted(output))
     if output.state == "proposed":
-        printer.line(f"--- to approve exactly this: agentraft approve {run_id} {output.step} --digest {output.digest}")
+        printer.line(
+            f"--- to approve exactly this: agentraft approve {run_id} {output.step} --digest "
+            f"{output.digest}"
+        )
 
 
 def _verdict(verdict: VerdictView) -> str:
@@ -427,9 +572,17 @@ def _remarks(reasoning: str, hint: str | None) -> str:
 
 
 def _entry_line(entry: EntryView) -> str:
-    place = f"{entry.step} #{entry.attempt}" if entry.step and entry.kind != "command" else entry.step
-    parts = filter(None, [place, "" if entry.verdict is None else _verdict(entry.verdict), entry.detail])
-    return f"{entry.position:>5}  {_time(entry.at)}  {entry.kind:<11} {'  '.join(parts)}".rstrip().replace("\n", "\n        | ")
+    place = (
+        f"{entry.step} #{entry.attempt}" if entry.step and entry.kind != "command" else entry.step
+    )
+    parts = filter(
+        None, [place, "" if entry.verdict is None else _verdict(entry.verdict), entry.detail]
+    )
+    return (
+        (f"{entry.position:>5}  {_time(entry.at)}  {entry.kind:<11} {'  '.join(parts)}")
+        .rstrip()
+        .replace("\n", "\n        | ")
+    )
 
 
 def _time(at: float) -> str:

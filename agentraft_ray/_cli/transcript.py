@@ -1,4 +1,6 @@
-"""Prints transcripts for ``agentraft show``. Every line of a value starts with a bar, so that it cannot imitate the command's own lines."""
+"""Prints transcripts for ``agentraft show``. Every line of a value starts with a bar, so that it
+cannot imitate the command's own lines.
+"""
 
 from __future__ import annotations
 
@@ -22,20 +24,39 @@ _MAX_INDENT = 6
 _LABEL_WIDTH = 10
 
 
-def print_transcript(printer: Printer, transcript: Transcript, output: OutputView | None, *, full: bool) -> None:
-    """Print the calls and the outcome of one attempt. Long values are shortened unless `full` is set."""
+def print_transcript(
+    printer: Printer, transcript: Transcript, output: OutputView | None, *, full: bool
+) -> None:
+    """Print the calls and the outcome of one attempt. Long values are shortened unless `full` is
+    set.
+    """
     totals = ", ".join([count(transcript.total, "call"), *_usage(transcript.cost)])
-    printer.line(f"\n--- {transcript.step}, attempt {transcript.attempt}: {transcript.status.replace('_', ' ')}, {totals}")
+    printer.line(
+        f"\n--- {transcript.step}, attempt {transcript.attempt}: "
+        f"{transcript.status.replace('_', ' ')}, {totals}"
+    )
     for call in transcript.calls:
         indent = "  " * min(call.depth, _MAX_INDENT)
-        printer.line(f"{call.index + 1:>3} {_bar(call.span)} {indent}{_heading(call, transcript.attempt)}".replace("\n", " "))
+        printer.line(
+            (
+                f"{call.index + 1:>3} {_bar(call.span)} "
+                f"{indent}{_heading(call, transcript.attempt)}"
+            ).replace("\n", " ")
+        )
         for label, value in _parts(call):
             print_value(printer, label, value, full=full, indent="    " + indent)
     for question in transcript.questions:
         print_value(printer, "waiting on", question, full=True, indent="    ")
     _print_outcome(printer, transcript, output, full=full)
-    if others := [f"{one.attempt} ({one.status})" for one in transcript.attempts if one.attempt != transcript.attempt]:
-        printer.line(f"    Other attempts: {', '.join(others)}. Use --step {shlex.quote(transcript.step)} --attempt N.")
+    if others := [
+        f"{one.attempt} ({one.status})"
+        for one in transcript.attempts
+        if one.attempt != transcript.attempt
+    ]:
+        printer.line(
+            f"    Other attempts: {', '.join(others)}. Use --step {shlex.quote(transcript.step)} "
+            "--attempt N."
+        )
 
 
 def print_value(printer: Printer, label: str, value: Any, *, full: bool, indent: str = "") -> None:
@@ -44,14 +65,22 @@ def print_value(printer: Printer, label: str, value: Any, *, full: bool, indent:
     shown = text if full else "\n".join(text[:_MAX_CHARS].split("\n")[:_MAX_LINES])
     _print_lines(label, clean(shown), indent)
     if len(shown) < len(text):
-        printer.line(f"{indent}{'':<{_LABEL_WIDTH}}({count(len(text) - len(shown), 'more character')}; use --full)")
+        printer.line(
+            f"{indent}{'':<{_LABEL_WIDTH}}({count(len(text) - len(shown), 'more character')}; use "
+            "--full)"
+        )
 
 
 def highlighted(output: OutputView) -> str:
-    """Return the text of an output without control characters. The offending words are in reverse video, which only a terminal receives."""
+    """Return the text of an output without control characters. The offending words are in reverse
+    video, which only a terminal receives.
+    """
     pieces, end = [], 0
     for start, stop in output.highlights:
-        marked = [click.style(line, fg="red", reverse=True) for line in clean(output.text[start:stop]).split("\n")]
+        marked = [
+            click.style(line, fg="red", reverse=True)
+            for line in clean(output.text[start:stop]).split("\n")
+        ]
         pieces += [clean(output.text[end:start]), "\n".join(marked)]
         end = stop
     return "".join(pieces) + clean(output.text[end:])
@@ -63,19 +92,33 @@ def _print_lines(label: str, text: str, indent: str) -> None:
         echo(f"{indent}{'' if number else label:<{_LABEL_WIDTH - 1}} | {line}")
 
 
-def _print_outcome(printer: Printer, transcript: Transcript, output: OutputView | None, *, full: bool) -> None:
+def _print_outcome(
+    printer: Printer, transcript: Transcript, output: OutputView | None, *, full: bool
+) -> None:
     if transcript.calls:
         printer.line()
-    if output is not None and output.highlights:  # never shortened, because that could hide the offending words
+    # Never shortened, because that could hide the offending words.
+    if output is not None and output.highlights:
         _print_lines("output", highlighted(output), "    ")
     elif output is not None:
         print_value(printer, "output", output.text, full=full, indent="    ")
     elif transcript.status == "rejected":
-        printer.line("    The rejected output was not kept. To keep it in new runs, use wrap(keep_rejected=True) or --keep-rejected.")
+        printer.line(
+            "    The rejected output was not kept. To keep it in new runs, use "
+            "wrap(keep_rejected=True) or --keep-rejected."
+        )
     parts = [("error", transcript.traceback or transcript.error)]
     if verdict := transcript.verdict:
-        summary = f"{verdict.verifier}: {verdict.error_type if verdict.kind == 'reject' else verdict.kind}"
-        parts += [("verdict", summary), ("reason", verdict.reasoning), ("evidence", "\n".join(verdict.evidence)), ("hint", verdict.hint)]
+        summary = (
+            f"{verdict.verifier}: "
+            f"{verdict.error_type if verdict.kind == 'reject' else verdict.kind}"
+        )
+        parts += [
+            ("verdict", summary),
+            ("reason", verdict.reasoning),
+            ("evidence", "\n".join(verdict.evidence)),
+            ("hint", verdict.hint),
+        ]
     for label, text in parts:
         if text:
             print_value(printer, label, text, full=True, indent="    ")
@@ -89,11 +132,17 @@ def _bar(span: tuple[float, float]) -> str:
 def _usage(cost: CostView) -> list[str]:
     if not cost.tokens and cost.usd == 0:
         return []
-    return [count(cost.tokens, "token"), "unknown price" if cost.usd is None else f"${cost.usd:.4f}"]
+    return [
+        count(cost.tokens, "token"),
+        "unknown price" if cost.usd is None else f"${cost.usd:.4f}",
+    ]
 
 
 def _heading(call: CallView, attempt: int) -> str:
-    facts = [f"{call.seconds * 1e3:,.0f} ms" if call.seconds < 1 else f"{call.seconds:,.1f} s", *_usage(call.cost)]
+    facts = [
+        f"{call.seconds * 1e3:,.0f} ms" if call.seconds < 1 else f"{call.seconds:,.1f} s",
+        *_usage(call.cost),
+    ]
     if call.attempt < attempt:
         facts.append(f"from attempt {call.attempt}")
     if call.is_repeat:
@@ -109,8 +158,17 @@ def _parts(call: CallView) -> list[tuple[str, Any]]:
     if call.child_run_id:
         parts.append(("run", f"agentraft show {call.child_run_id} --transcript"))
     for rule in call.rules:
-        outcome = f"{rule.outcome} (shadow mode: the call ran)" if call.is_shadow and rule.outcome != "pass" else rule.outcome
-        parts.append(("guard", f"{rule.rule or 'approval'}: {outcome}" + (f". {rule.hint}" if rule.hint else "")))
+        outcome = (
+            f"{rule.outcome} (shadow mode: the call ran)"
+            if call.is_shadow and rule.outcome != "pass"
+            else rule.outcome
+        )
+        parts.append(
+            (
+                "guard",
+                f"{rule.rule or 'approval'}: {outcome}" + (f". {rule.hint}" if rule.hint else ""),
+            )
+        )
     if call.status == "succeeded":
         parts += _response(call)
     elif call.error and call.status not in ("blocked", "refused"):
@@ -120,8 +178,13 @@ def _parts(call: CallView) -> list[tuple[str, Any]]:
 
 def _request(call: CallView) -> list[tuple[str, Any]]:
     match call.kind, call.arguments:
-        case "model", {"messages": list(messages), **rest} if not rest and _have_keys(messages, "role", "content"):
-            return [(str(message["role"])[: _LABEL_WIDTH - 1], message["content"]) for message in messages]
+        case "model", {"messages": list(messages), **rest} if not rest and _have_keys(
+            messages, "role", "content"
+        ):
+            return [
+                (str(message["role"])[: _LABEL_WIDTH - 1], message["content"])
+                for message in messages
+            ]
         case "question", {"question": question}:
             return [("question", question)]
         case _:
@@ -130,8 +193,12 @@ def _request(call: CallView) -> list[tuple[str, Any]]:
 
 def _response(call: CallView) -> list[tuple[str, Any]]:
     match call.kind, call.result:
-        case "model", {"content": content, "tool_calls": list(tools), **rest} if not rest and _have_keys(tools, "name", "arguments"):
-            requests = [("requests", f"{tool['name']} {as_json(tool['arguments'])}") for tool in tools]
+        case "model", {"content": content, "tool_calls": list(tools), **rest} if (
+            not rest and _have_keys(tools, "name", "arguments")
+        ):
+            requests = [
+                ("requests", f"{tool['name']} {as_json(tool['arguments'])}") for tool in tools
+            ]
             return [("assistant", content), *requests] if content else requests
         case _:
             return [("answer" if call.kind == "question" else "result", call.result)]

@@ -1,6 +1,7 @@
 """The protocol: a state machine of one run. No clock, no randomness, no async, no logging, no I/O.
 
-Events go in, records and commands come out. The host appends the records to the run's log, and then acts on the commands. To read it:
+Events go in, records and commands come out. The host appends the records to the run's log, and then
+acts on the commands. To read it:
 
     plan          what a run has to do: its steps, and the policies that it runs under
     records       what its log holds

@@ -1,5 +1,6 @@
-"""The events of a record, for observers. A pure function of the record and the state after it, so that a stream can be replayed from
-any log position without a gap."""
+"""The events of a record, for observers. A pure function of the record and the state after it, so
+that a stream can be replayed from any log position without a gap.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +35,33 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
         case RunAdmitted():
             return [Announce("run_start", -1, 0, position, 0, at=record.at)]
         case OwnerClaimed():
-            return [Announce("run_claimed", -1, 0, position, 0, detail=f"epoch {record.epoch}", at=record.at)] if position > 1 else []
+            return (
+                [
+                    Announce(
+                        "run_claimed",
+                        -1,
+                        0,
+                        position,
+                        0,
+                        detail=f"epoch {record.epoch}",
+                        at=record.at,
+                    )
+                ]
+                if position > 1
+                else []
+            )
         case StepCommitted(certificate=certificate):
-            return [Announce("step_committed", certificate.step, certificate.attempt, position, 0, certificate, at=record.at)]
+            return [
+                Announce(
+                    "step_committed",
+                    certificate.step,
+                    certificate.attempt,
+                    position,
+                    0,
+                    certificate,
+                    at=record.at,
+                )
+            ]
         case AttemptRejected(certificate=certificate):
             failed = Announce(
                 "step_failed",
@@ -49,26 +74,93 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                 record.reasoning,
                 record.at,
             )
-            return [failed, *_after_failure(state, certificate.step, certificate.attempt, record.hint, position, record.at, True)]
+            return [
+                failed,
+                *_after_failure(
+                    state,
+                    certificate.step,
+                    certificate.attempt,
+                    record.hint,
+                    position,
+                    record.at,
+                    True,
+                ),
+            ]
         case AttemptFailed():
             failed = Announce(
-                "step_failed", record.step, record.attempt, position, 0, detail=f"{record.cause}: {record.message}", at=record.at
+                "step_failed",
+                record.step,
+                record.attempt,
+                position,
+                0,
+                detail=f"{record.cause}: {record.message}",
+                at=record.at,
             )
             hint = state.history(record.step).hint or ""
-            return [failed, *_after_failure(state, record.step, record.attempt, hint, position, record.at, False)]
+            return [
+                failed,
+                *_after_failure(
+                    state, record.step, record.attempt, hint, position, record.at, False
+                ),
+            ]
         case RolledBack():
             detail = ", ".join(state.plan.name(step) for step, _ in record.removed)
-            return [Announce("step_rollback", record.suspect, 0, position, 0, verdict_in(record), record.hint, detail, record.at)]
+            return [
+                Announce(
+                    "step_rollback",
+                    record.suspect,
+                    0,
+                    position,
+                    0,
+                    verdict_in(record),
+                    record.hint,
+                    detail,
+                    record.at,
+                )
+            ]
         case SuspectCleared():
             detail = f"accused by {state.plan.name(record.accuser)}"
-            return [Announce("suspect_cleared", record.suspect, 0, position, 0, record.certificate, detail=detail, at=record.at)]
+            return [
+                Announce(
+                    "suspect_cleared",
+                    record.suspect,
+                    0,
+                    position,
+                    0,
+                    record.certificate,
+                    detail=detail,
+                    at=record.at,
+                )
+            ]
         case CommandTaken():
             detail = f"{record.kind} {record.id}" + ("" if record.applied else " (no effect)")
-            return [Announce("command_taken", record.step, 0, position, 0, detail=detail, at=record.at)]
+            return [
+                Announce("command_taken", record.step, 0, position, 0, detail=detail, at=record.at)
+            ]
         case RunParked():
-            return [Announce("run_parked", -1, 0, position, 0, detail="; ".join(map(abbreviated, record.reasons)), at=record.at)]
+            return [
+                Announce(
+                    "run_parked",
+                    -1,
+                    0,
+                    position,
+                    0,
+                    detail="; ".join(map(abbreviated, record.reasons)),
+                    at=record.at,
+                )
+            ]
         case RunReopened():
-            return [Announce("run_reopened", -1, 0, position, 0, detail=f"by {record.by}" if record.by else "", at=record.at)]
+            return [
+                Announce(
+                    "run_reopened",
+                    -1,
+                    0,
+                    position,
+                    0,
+                    detail=f"by {record.by}" if record.by else "",
+                    at=record.at,
+                )
+            ]
         case RunFinished():
             return _finished(record, position)
         case _:
@@ -78,12 +170,35 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
 def _called(record: CallRecorded, position: int) -> list[Announce]:
     if record.details is None:
         return []
-    call = CallSummary(record.details.kind, record.details.name, "started" if record.stage == "began" else status_of(record))
+    call = CallSummary(
+        record.details.kind,
+        record.details.name,
+        "started" if record.stage == "began" else status_of(record),
+    )
     detail = f"{call.kind} {call.name} {call.status}"
-    announced = [Announce("step_call", record.step, record.attempt, position, 0, detail=detail, at=record.at, summary=call)]
+    announced = [
+        Announce(
+            "step_call",
+            record.step,
+            record.attempt,
+            position,
+            0,
+            detail=detail,
+            at=record.at,
+            summary=call,
+        )
+    ]
     if record.check is not None and record.check.is_new_block:
         announced.append(
-            Announce("action_blocked", record.step, record.attempt, position, 1, detail=_describe_block(record.check), at=record.at)
+            Announce(
+                "action_blocked",
+                record.step,
+                record.attempt,
+                position,
+                1,
+                detail=_describe_block(record.check),
+                at=record.at,
+            )
         )
     return announced
 
@@ -92,16 +207,42 @@ def _describe_block(check: GuardCheck) -> str:
     """Name the tool and the rules. Hints are left out, because they may quote arguments."""
     if check.objections[0].outcome == "refused":
         return f"{check.tool} was refused by a human"
-    return f"{check.tool} {'would have been' if check.is_shadow else 'was'} blocked by {', '.join(one.rule for one in check.objections)}"
+    return (
+        f"{check.tool} {'would have been' if check.is_shadow else 'was'} blocked by "
+        f"{', '.join(one.rule for one in check.objections)}"
+    )
 
 
-def _after_failure(state: RunState, step: int, attempt: int, hint: str, position: int, at: float, rejected: bool) -> list[Announce]:
+def _after_failure(
+    state: RunState, step: int, attempt: int, hint: str, position: int, at: float, rejected: bool
+) -> list[Announce]:
     if state.exhausted(step) or step in state.accusations:
         return []
     announced: list[Announce] = []
     if rejected and state.plan.policies.rollback_on_failure:
-        announced.append(Announce("step_rollback", step, attempt, position, 1, detail=f"checkpoint_{state.committed}", at=at))
-    announced.append(Announce("step_retry", step, attempt + 1, position, 2, hint=hint, detail="with hint" if hint else "", at=at))
+        announced.append(
+            Announce(
+                "step_rollback",
+                step,
+                attempt,
+                position,
+                1,
+                detail=f"checkpoint_{state.committed}",
+                at=at,
+            )
+        )
+    announced.append(
+        Announce(
+            "step_retry",
+            step,
+            attempt + 1,
+            position,
+            2,
+            hint=hint,
+            detail="with hint" if hint else "",
+            at=at,
+        )
+    )
     return announced
 
 
@@ -111,5 +252,7 @@ def _finished(record: RunFinished, position: int) -> list[Announce]:
     message = record.error.message if record.error else record.outcome
     announced = [Announce("run_failed", -1, 0, position, 1, detail=message, at=record.at)]
     if record.error is not None and record.error.kind == "CircuitBreakerOpen":
-        announced.insert(0, Announce("breaker_open", -1, 0, position, 0, detail=message, at=record.at))
+        announced.insert(
+            0, Announce("breaker_open", -1, 0, position, 0, detail=message, at=record.at)
+        )
     return announced

@@ -1,4 +1,6 @@
-"""The work in progress on a step: lost in a crash, and started again from the log by the next owner. Also the votes of its samples."""
+"""The work in progress on a step: lost in a crash, and started again from the log by the next
+owner. Also the votes of its samples.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +22,13 @@ T = TypeVar("T")
 
 
 class Phase(Enum):
-    """What an attempt waits for. The first seven pass by themselves, the last six need something from outside the run."""
+    """What an attempt waits for. The first seven pass by themselves, the last six need something
+    from outside the run.
+    """
 
-    __hash__ = object.__hash__  # members are singletons; Enum's own hash is slow Python, and phases key the table of transitions
+    # Members are singletons; Enum's own hash is slow Python, and phases key the table of
+    # transitions.
+    __hash__ = object.__hash__
 
     BACKOFF = "the delay before its retry"
     PERMIT = "the breaker's answer"
@@ -39,13 +45,16 @@ class Phase(Enum):
     BLOCKED = "a verifier that does not answer"
 
 
-WAITS_OUTSIDE = frozenset({Phase.GATE, Phase.APPROVAL, Phase.ANSWER, Phase.BREAKER, Phase.AWAY, Phase.BLOCKED})
+WAITS_OUTSIDE = frozenset(
+    {Phase.GATE, Phase.APPROVAL, Phase.ANSWER, Phase.BREAKER, Phase.AWAY, Phase.BLOCKED}
+)
 ASKING = frozenset({Phase.PERMIT, Phase.PROBE})
 """It has asked the breaker, which a run may do while it is parked."""
 
 
 class RunningEffect(msgspec.Struct, gc=False, eq=False):
-    """An effect that the execution `call` has begun and not finished. If that execution ends first, the run waits for it until `due`.
+    """An effect that the execution `call` has begun and not finished. If that execution ends first,
+    the run waits for it until `due`.
 
     `guarded_path` is its path in the journal if it has a guard, or else None.
     """
@@ -61,8 +70,9 @@ class RunningEffect(msgspec.Struct, gc=False, eq=False):
 class Attempt(msgspec.Struct, gc=False, eq=False):
     """One open attempt at the step that `spec` describes.
 
-    `calls` maps the numbers of its open calls to the purpose of each (sample number, or -1). `due` is when time alone moves it on (None:
-    never). `cost` sums what it used so far. `votes` holds samples by digest.
+    `calls` maps the numbers of its open calls to the purpose of each (sample number, or -1). `due`
+    is when time alone moves it on (None: never). `cost` sums what it used so far. `votes` holds
+    samples by digest.
     """
 
     step: int
@@ -94,14 +104,16 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     unmade: int = 0  # calls that found the service unavailable
     is_probe: bool = False  # it tries whether an open breaker may close
     parked: bool = False  # it has waited for a verifier: asking again does not wake a parked run
-    acknowledged: dict[int, tuple[int, CallAcknowledged]] = {}  # the sequence number and reply of each call's latest `StepCalled`
+    # The sequence number and reply of each call's latest `StepCalled`.
+    acknowledged: dict[int, tuple[int, CallAcknowledged]] = {}
     children: tuple[Wait, ...] = ()  # why its child runs wait, while it is suspended
     children_due: float | None = None
     is_woken: bool = False  # a wait may have ended while the step was still running
 
 
 def leader(votes: Mapping[T, int]) -> tuple[T | None, int]:
-    """First-to-ahead-by-k: the answer with most votes (the earliest if they tie), and its lead; (None, 0) without a vote.
+    """First-to-ahead-by-k: the answer with most votes (the earliest if they tie), and its lead;
+    (None, 0) without a vote.
 
     >>> leader({"a": 1, "b": 3})
     ('b', 2)

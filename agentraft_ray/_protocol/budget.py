@@ -1,4 +1,6 @@
-"""The budget of a run: what is reserved before a dispatch, what a verdict may cost, and the end of a run that has used it up."""
+"""The budget of a run: what is reserved before a dispatch, what a verdict may cost, and the end of
+a run that has used it up.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +15,15 @@ from agentraft_ray.taxonomy import FREE, Allowance
 __all__ = ["UNPRICED", "allowance", "exceeded", "fail", "reserve", "share", "used_up"]
 
 UNPRICED = (
-    "A call with an unknown price exhausts any budget in dollars. Set the model's price with wrap(prices={'model': Price(...)}), install "
-    "agentraft-ray[prices] for list prices, or reserve an amount per attempt with Budget(reserve=Cost(usd=...))"
+    "A call with an unknown price exhausts any budget in dollars. Set the model's price with "
+    "wrap(prices={'model': Price(...)}), install agentraft-ray[prices] for list prices, or "
+    "reserve an amount per attempt with Budget(reserve=Cost(usd=...))"
 )
 
 
-def reserve(run: Run, step: int, lineage: int, number: int, sample: int) -> tuple[str, float] | None:
+def reserve(
+    run: Run, step: int, lineage: int, number: int, sample: int
+) -> tuple[str, float] | None:
     """Reserve the cost of one execution. Return (resource, limit) if the budget does not allow it."""
     budget = run.policies.budget
     if budget is None:
@@ -30,14 +35,18 @@ def reserve(run: Run, step: int, lineage: int, number: int, sample: int) -> tupl
 
 
 def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
-    """Return (resource, limit) of the first limit that one more execution could exceed, or one more verdict if not `starts`."""
+    """Return (resource, limit) of the first limit that one more execution could exceed, or one more
+    verdict if not `starts`.
+    """
     budget, state = run.policies.budget, run.state
     if budget is None:
         return None
     charged, needed = state.charged, budget.reserved if starts else FREE
     if starts and budget.attempts is not None and state.attempts_started >= budget.attempts:
         return "attempts", budget.attempts
-    if budget.tokens is not None and (charged.tokens + needed.tokens > budget.tokens or charged.tokens >= budget.tokens):
+    if budget.tokens is not None and (
+        charged.tokens + needed.tokens > budget.tokens or charged.tokens >= budget.tokens
+    ):
         return "tokens", budget.tokens
     # An unknown price could be any: it ends what money is left.
     usd = float("inf") if charged.usd is None else charged.usd
@@ -49,11 +58,20 @@ def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
 
 
 def allowance(run: Run, attempt: Attempt) -> Allowance | None:
-    """Return the most that a verdict on the attempt's output may cost: the remaining budget plus the attempt's reservation."""
+    """Return the most that a verdict on the attempt's output may cost: the remaining budget plus
+    the attempt's reservation.
+    """
     budget = run.policies.budget
     if budget is None or (budget.tokens is None and budget.usd is None):
         return None
-    own = sum((one for key, one in run.state.reservations.items() if key[:2] == (attempt.step, attempt.number)), FREE)
+    own = sum(
+        (
+            one
+            for key, one in run.state.reservations.items()
+            if key[:2] == (attempt.step, attempt.number)
+        ),
+        FREE,
+    )
     used = attempt.cost.less(attempt.booked)
     total = run.state.charged.less(own) + run.late + run.state.priced(used, own)
     usd = float("inf") if total.usd is None else total.usd
@@ -75,8 +93,9 @@ def used_up(run: Run, attempt: Attempt) -> tuple[str, float] | None:
 
 
 def share(run: Run, attempt: Attempt) -> BudgetSpec | None:
-    """What a run that the attempt begins may use: all that is left now. What several of them use is booked as each ends. When the time of
-    this run is over, it ends them."""
+    """What a run that the attempt begins may use: all that is left now. What several of them use is
+    booked as each ends. When the time of this run is over, it ends them.
+    """
     budget, left = run.policies.budget, allowance(run, attempt) or Allowance()
     return budget and replace(budget, tokens=left.tokens, usd=left.usd, seconds=None)
 
@@ -85,8 +104,8 @@ def fail(run: Run, step: int, resource: str, limit: float) -> None:
     """End the run: its budget of `resource` does not allow `step` to continue."""
     unit = resource.removesuffix("s") if limit == 1 and resource != "usd" else resource
     message = (
-        f"step {run.plan.name(step)!r}: the run's budget of {limit} {unit} does not allow the next attempt or verdict; "
-        "try the run again with a larger one"
+        f"step {run.plan.name(step)!r}: the run's budget of {limit} {unit} does not allow the "
+        "next attempt or verdict; try the run again with a larger one"
     )
     budget = run.policies.budget
     if resource == "usd" and budget is not None and not budget.reserved.usd:

@@ -1,4 +1,6 @@
-"""The rules for the calls of a running step: recording them, running each effect once, and waiting for answers and child runs."""
+"""The rules for the calls of a running step: recording them, running each effect once, and waiting
+for answers and child runs.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +9,33 @@ from msgspec.structs import replace
 from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase, RunningEffect
 from agentraft_ray._protocol.journal import WHOLE_STEP
-from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownChild, KnownEffect, Replay, StepCalled
-from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallDetails, CallRecorded, CallsForgotten, Payload, Wait
+from agentraft_ray._protocol.messages import (
+    CallAcknowledged,
+    InnerCall,
+    KnownChild,
+    KnownEffect,
+    Replay,
+    StepCalled,
+)
+from agentraft_ray._protocol.records import (
+    EFFECT_END_STAGES,
+    CallDetails,
+    CallRecorded,
+    CallsForgotten,
+    Payload,
+    Wait,
+)
 from agentraft_ray._protocol.run import Run
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
-__all__ = ["await_answers", "called", "called_late", "forget_after_failure", "forget_causes", "replay_for"]
+__all__ = [
+    "await_answers",
+    "called",
+    "called_late",
+    "forget_after_failure",
+    "forget_causes",
+    "replay_for",
+]
 
 _INTERRUPTIONS = frozenset({FailureCause.TIMED_OUT, FailureCause.WORKER_LOST})
 
@@ -31,18 +54,32 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         for path in paths.get(name, (b"",))
     )
     entries = () if journal is None else journal.to_replay()
-    questions = (*state.questions.get(attempt.step, ()), *(() if journal is None else journal.answers))
+    questions = (
+        *state.questions.get(attempt.step, ()),
+        *(() if journal is None else journal.answers),
+    )
     feedback = state.history(attempt.step).feedback
     children = tuple(
-        KnownChild(name, one.position, one.path) for name, one in state.started_children.items() if one.step in (attempt.step, None)
+        KnownChild(name, one.position, one.path)
+        for name, one in state.started_children.items()
+        if one.step in (attempt.step, None)
     )
-    return Replay(entries, effects, feedback, bool(attempt.away_since), questions, state.blocks.get(attempt.step, ()), children)
+    return Replay(
+        entries,
+        effects,
+        feedback,
+        bool(attempt.away_since),
+        questions,
+        state.blocks.get(attempt.step, ()),
+        children,
+    )
 
 
 def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     """Record the calls of a running step, and acknowledge them after the append.
 
-    Only the last event of a message may begin something, except that a message may end with the starts of several child runs.
+    Only the last event of a message may begin something, except that a message may end with the
+    starts of several child runs.
     """
     sequence, earlier = attempt.acknowledged.get(event.call.number, (-1, None))
     if earlier is not None and event.sequence <= sequence:  # the message was delivered twice
@@ -52,9 +89,12 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     children: list[CallAcknowledged] = []
     for made in event.made:
         if made.stage == "began":
-            if short is not None or made.kind == "call":  # a plain call only checks the budget and reads the trace
+            # A plain call only checks the budget and reads the trace.
+            if short is not None or made.kind == "call":
                 break
-            known = _already_begun(run, attempt, made, reply) or _held_by_guard(run, attempt, event.call.number, made, reply)
+            known = _already_begun(run, attempt, made, reply) or _held_by_guard(
+                run, attempt, event.call.number, made, reply
+            )
             if made.kind == "run":
                 children.append(replace(known or reply, used=run.state.children.get(made.name)))
             if known is not None:
@@ -68,9 +108,16 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         reply = replace(reply, is_abandoned=True)
     elif children:
         share = budget.share(run, attempt)
-        reply = replace(children.pop(), budget=share, earlier=tuple([replace(one, budget=share) for one in children]))
+        reply = replace(
+            children.pop(),
+            budget=share,
+            earlier=tuple([replace(one, budget=share) for one in children]),
+        )
     elif made.kind == "call" and made.stage == "began":
-        reply = replace(reply, trace=run.state.trace_of(attempt.step, attempt.calls[event.call.number]).positions)
+        reply = replace(
+            reply,
+            trace=run.state.trace_of(attempt.step, attempt.calls[event.call.number]).positions,
+        )
     if short is None and budget.used_up(run, attempt) is not None:
         reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)
@@ -83,18 +130,26 @@ def _record_live(run: Run, attempt: Attempt, call: int, made: InnerCall, cost: C
     attempt.cost, attempt.booked = attempt.cost + cost, attempt.booked + cost
     if made.kind == "effect" and made.stage == "began":
         path = None if made.check is None else made.path
-        run.running_effects[made.id] = RunningEffect(call, attempt.step, attempt.lineage, attempt.number, None, path)
+        run.running_effects[made.id] = RunningEffect(
+            call, attempt.step, attempt.lineage, attempt.number, None, path
+        )
     elif attempt.away_since and made.stage == "ended" and made.error is None:
         outage.ended(run, attempt)
 
 
-def _already_begun(run: Run, attempt: Attempt, made: InnerCall, reply: CallAcknowledged) -> CallAcknowledged | None:
+def _already_begun(
+    run: Run, attempt: Attempt, made: InnerCall, reply: CallAcknowledged
+) -> CallAcknowledged | None:
     """Return the reply for a question or effect that must not begin again, or None if it may begin."""
     state = run.state
     if made.kind == "question":
         journal = state.journals.get(attempt.step)
         answer = None if journal is None else journal.answers.get(made.id)
-        return replace(reply, answer=answer) if answer is not None or made.id in state.questions.get(attempt.step, ()) else None
+        return (
+            replace(reply, answer=answer)
+            if answer is not None or made.id in state.questions.get(attempt.step, ())
+            else None
+        )
     effect = state.effects.get(made.id)
     is_running = made.id in run.running_effects
     if effect is None or (effect.position == made.restarts and not is_running):
@@ -102,8 +157,11 @@ def _already_begun(run: Run, attempt: Attempt, made: InnerCall, reply: CallAckno
     return replace(reply, position=effect.position, is_over=effect.is_over, is_running=is_running)
 
 
-def _held_by_guard(run: Run, attempt: Attempt, call: int, made: InnerCall, reply: CallAcknowledged) -> CallAcknowledged | None:
-    """Return the reply for a guarded effect that must wait for another one or lacks verdicts, or None if it may begin.
+def _held_by_guard(
+    run: Run, attempt: Attempt, call: int, made: InnerCall, reply: CallAcknowledged
+) -> CallAcknowledged | None:
+    """Return the reply for a guarded effect that must wait for another one or lacks verdicts, or
+    None if it may begin.
 
     An effect does not wait for the guarded effects that enclose it.
     """
@@ -111,25 +169,48 @@ def _held_by_guard(run: Run, attempt: Attempt, call: int, made: InnerCall, reply
         return None
     for other in run.running_effects.values():
         path = other.guarded_path
-        if other.step == attempt.step and path is not None and not (other.call == call and made.path.startswith(path)):
+        if (
+            other.step == attempt.step
+            and path is not None
+            and not (other.call == call and made.path.startswith(path))
+        ):
             return replace(reply, is_running=True)
     return None if made.check.allows(made.arguments) else replace(reply, needs_verdicts=True)
 
 
 def _confirmed_once(run: Run, made: InnerCall) -> InnerCall:
-    """Let a human's confirmation end an effect only if no other request has ended or restarted that effect since the question."""
+    """Let a human's confirmation end an effect only if no other request has ended or restarted that
+    effect since the question.
+    """
     if made.stage != "ended" or made.restarts < 0:
         return made
     effect = run.state.effects.get(made.id)
-    return made if effect is not None and effect.position == made.restarts else replace(made, stage="reused")
+    return (
+        made
+        if effect is not None and effect.position == made.restarts
+        else replace(made, stage="reused")
+    )
 
 
 def called_late(run: Run, event: StepCalled) -> None:
-    """Record the results of effects that outlived their attempt. All other calls of a closed attempt are ignored."""
+    """Record the results of effects that outlived their attempt. All other calls of a closed
+    attempt are ignored.
+    """
     for made in event.made:
         effect = run.running_effects.get(made.id)
-        if effect is not None and effect.call == event.call.number and made.stage in EFFECT_END_STAGES:
-            _record(run, effect.step, effect.lineage, effect.attempt, replace(made, is_delivered=False), FREE)
+        if (
+            effect is not None
+            and effect.call == event.call.number
+            and made.stage in EFFECT_END_STAGES
+        ):
+            _record(
+                run,
+                effect.step,
+                effect.lineage,
+                effect.attempt,
+                replace(made, is_delivered=False),
+                FREE,
+            )
 
 
 def _record(run: Run, step: int, lineage: int, number: int, made: InnerCall, cost: Cost) -> None:
@@ -167,18 +248,31 @@ def _record(run: Run, step: int, lineage: int, number: int, made: InnerCall, cos
 
 def _stored_details(run: Run, details: CallDetails) -> CallDetails:
     def stored(payload: Payload | None) -> Payload | None:
-        return None if payload is None or payload.data is None else run.stored(run.state.payload_of(payload.data))
+        return (
+            None
+            if payload is None or payload.data is None
+            else run.stored(run.state.payload_of(payload.data))
+        )
 
-    return replace(details, arguments=stored(details.arguments), view=stored(details.view), actions=stored(details.actions))
+    return replace(
+        details,
+        arguments=stored(details.arguments),
+        view=stored(details.view),
+        actions=stored(details.actions),
+    )
 
 
 def await_answers(run: Run, attempt: Attempt) -> None:
     """Make a suspended attempt wait for the answers to its questions and for its child runs."""
     questions = run.state.questions.get(attempt.step, {}).values()
     attempt.phase = Phase.ANSWER
-    attempt.due = min(filter(None, [attempt.children_due, *(one.until for one in questions)]), default=None)
+    attempt.due = min(
+        filter(None, [attempt.children_due, *(one.until for one in questions)]), default=None
+    )
     text = "; ".join(one.text for one in questions)
-    attempt.waits_for = Wait("answer", f"{run.plan.name(attempt.step)}: {text}") if questions else None
+    attempt.waits_for = (
+        Wait("answer", f"{run.plan.name(attempt.step)}: {text}") if questions else None
+    )
 
 
 def forget_causes(run: Run, attempt: Attempt, causes: tuple[bytes, ...]) -> None:
@@ -187,11 +281,14 @@ def forget_causes(run: Run, attempt: Attempt, causes: tuple[bytes, ...]) -> None
         run.persist(CallsForgotten(attempt.step, causes, run.now))
 
 
-def forget_after_failure(run: Run, attempt: Attempt, cause: FailureCause, message: str, causes: tuple[bytes, ...]) -> None:
+def forget_after_failure(
+    run: Run, attempt: Attempt, cause: FailureCause, message: str, causes: tuple[bytes, ...]
+) -> None:
     """Decide which part of the journal the next attempt replays.
 
-    After a timeout or a lost worker it replays everything. After an exception it repeats the failed calls that caused it. If that
-    did not help, an earlier result may be the cause, so the journal is rewound to the last effect.
+    After a timeout or a lost worker it replays everything. After an exception it repeats the failed
+    calls that caused it. If that did not help, an earlier result may be the cause, so the journal
+    is rewound to the last effect.
     """
     journal, history = run.state.journals.get(attempt.step), run.state.history(attempt.step)
     if not journal or cause in _INTERRUPTIONS:

@@ -20,7 +20,9 @@ __all__ = ["end_wait", "take_command"]
 
 
 def take_command(run: Run, command: CommandReceived) -> None:
-    """Approve, deny, answer, wake or cancel. A command that does not apply is taken without effect, so that it leaves the inbox."""
+    """Approve, deny, answer, wake or cancel. A command that does not apply is taken without effect,
+    so that it leaves the inbox.
+    """
     run.taken(command.id)
     attempt = run.attempts.get(command.step)
     if command.id in run.state.commands:
@@ -28,7 +30,10 @@ def take_command(run: Run, command: CommandReceived) -> None:
     elif command.kind == "cancel":
         _take(run, command, True)
         message = f"cancelled by {command.by or 'command'}"
-        run.finish("cancelled", ErrorInfo("RunCancelled", message, {"by_parent": True} if command.by_parent else {}))
+        run.finish(
+            "cancelled",
+            ErrorInfo("RunCancelled", message, {"by_parent": True} if command.by_parent else {}),
+        )
     elif command.kind == "answer":
         _take_answer(run, attempt, command)
     elif command.kind == "wake":
@@ -63,9 +68,21 @@ def _take_wake(run: Run, command: CommandReceived) -> None:
 
 def end_wait(run: Run, attempt: Attempt) -> None:
     """A question has timed out, or a child run is due to continue."""
-    late = [(name, one) for name, one in run.state.questions.get(attempt.step, {}).items() if one.until and one.until <= run.now]
+    late = [
+        (name, one)
+        for name, one in run.state.questions.get(attempt.step, {}).items()
+        if one.until and one.until <= run.now
+    ]
     for name, question in late:
-        command = CommandReceived(f"late-{name.hex()}", "answer", attempt.step, attempt.lineage, name, "", question.default)
+        command = CommandReceived(
+            f"late-{name.hex()}",
+            "answer",
+            attempt.step,
+            attempt.lineage,
+            name,
+            "",
+            question.default,
+        )
         _take(run, command, True)
     if late:
         dispatch.answered(run, attempt)
@@ -75,12 +92,25 @@ def end_wait(run: Run, attempt: Attempt) -> None:
 
 def _take(run: Run, command: CommandReceived, applied: bool) -> None:
     run.persist(
-        CommandTaken(command.id, command.kind, command.step, command.lineage, command.output, command.by, command.note, applied, run.now)
+        CommandTaken(
+            command.id,
+            command.kind,
+            command.step,
+            command.lineage,
+            command.output,
+            command.by,
+            command.note,
+            applied,
+            run.now,
+        )
     )
 
 
 def _is_about(command: CommandReceived, attempt: Attempt) -> bool:
-    return attempt.payload is not None and (command.lineage, command.output) == (attempt.lineage, attempt.payload.digest)
+    return attempt.payload is not None and (command.lineage, command.output) == (
+        attempt.lineage,
+        attempt.payload.digest,
+    )
 
 
 def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
@@ -90,7 +120,11 @@ def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
         run.close(attempt, "released")
     else:
         name = run.plan.name(attempt.step)
-        run.fail(attempt.step, "ApprovalDenied", f"step {name!r} was not allowed to run{_because(command)}")
+        run.fail(
+            attempt.step,
+            "ApprovalDenied",
+            f"step {name!r} was not allowed to run{_because(command)}",
+        )
 
 
 def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> None:
@@ -103,7 +137,13 @@ def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> No
     hint = command.note or "A person refused this output."
     why = f"{command.by or 'a person'} refused it{_because(command)}"
     by = HUMAN + command.by
-    verification.reject(run, attempt, VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=hint, reasoning=why, verifier=by, is_fact=True))
+    verification.reject(
+        run,
+        attempt,
+        VerificationResult.fail(
+            ErrorType.GOAL_DRIFT, hint=hint, reasoning=why, verifier=by, is_fact=True
+        ),
+    )
 
 
 def _because(command: CommandReceived) -> str:

@@ -1,4 +1,6 @@
-"""The rules from a ready step to its output: the breaker's permit, the dispatch to a worker, votes and failures."""
+"""The rules from a ready step to its output: the breaker's permit, the dispatch to a worker, votes
+and failures.
+"""
 
 from __future__ import annotations
 
@@ -47,14 +49,16 @@ __all__ = [
 _LAST_ERROR_CHARS_MAX = 2_000
 
 
-# --- before a worker has it ------------------------------------------------------------------------------------------------------
+# --- before a worker has it ---
 
 
 def open_attempt(run: Run, step: int) -> None:
     """Open the next attempt of a ready step, in the phase that the state calls for."""
     state, spec = run.state, run.plan.step(step)
     history = state.history(step)
-    attempt = run.attempts[step] = Attempt(step, spec, history.lineage, history.attempt, history.hint)
+    attempt = run.attempts[step] = Attempt(
+        step, spec, history.lineage, history.attempt, history.hint
+    )
     attempt.cost = attempt.booked = state.booked.get(step, FREE)
     if step in state.accusations:
         verification.recheck(run, attempt)
@@ -75,11 +79,22 @@ def _fail_exhausted(run: Run, step: int) -> None:
     history, name = run.state.history(step), run.plan.name(step)
     last = ": ".join(filter(None, [history.error_type, history.message]))[:_LAST_ERROR_CHARS_MAX]
     if history.cause == FailureCause.NON_RETRYABLE.value:
-        run.fail(step, "NonRetryableError", f"step {name!r} failed with an error that a retry cannot fix: {last}", attempts=history.made)
+        run.fail(
+            step,
+            "NonRetryableError",
+            f"step {name!r} failed with an error that a retry cannot fix: {last}",
+            attempts=history.made,
+        )
         return
     attempts = "its only attempt" if history.made == 1 else f"{history.made} attempts, the last"
     message = f"step {name!r} failed {attempts} with {last}"
-    run.fail(step, "MaxRetriesExceeded", message, attempts=history.made, error_type=history.error_type or None)
+    run.fail(
+        step,
+        "MaxRetriesExceeded",
+        message,
+        attempts=history.made,
+        error_type=history.error_type or None,
+    )
 
 
 def _backs_off(run: Run, attempt: Attempt, history: StepHistory) -> bool:
@@ -118,9 +133,17 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     run.close_call(attempt, event.call.number)
     if run.policies.on_breaker_open == "fail":
         name = run.plan.name(attempt.step)
-        message = f"step {name!r}: the breaker {event.scope!r} is open; try again after its cooldown"
+        message = (
+            f"step {name!r}: the breaker {event.scope!r} is open; try again after its cooldown"
+        )
         retry_after_s = max(0.0, event.retry_at - run.now)
-        run.fail(attempt.step, "CircuitBreakerOpen", message, scope=event.scope, retry_after_s=retry_after_s)
+        run.fail(
+            attempt.step,
+            "CircuitBreakerOpen",
+            message,
+            scope=event.scope,
+            retry_after_s=retry_after_s,
+        )
         return
     run.release_probe(attempt, "released")
     attempt.phase, attempt.due = Phase.BREAKER, event.retry_at
@@ -128,14 +151,18 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
 
 
 def try_service(run: Run, attempt: Attempt) -> None:
-    """The pause of an unavailable service is over: ask whether this run may try it, or another one does."""
+    """The pause of an unavailable service is over: ask whether this run may try it, or another one
+    does.
+    """
     assert attempt.outage is not None
     if not run.policies.breaker:
         ask_permit(run, attempt)
         return
     attempt.phase = Phase.PROBE
     name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
-    run.command(AcquirePermit(run.open_call(attempt), outage.scope(run, attempt.step, attempt.outage), name))
+    run.command(
+        AcquirePermit(run.open_call(attempt), outage.scope(run, attempt.step, attempt.outage), name)
+    )
 
 
 def probe_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
@@ -152,7 +179,7 @@ def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
         outage.wait_until(run, attempt, event.retry_at)
 
 
-# --- to a worker -----------------------------------------------------------------------------------------------------------------
+# --- to a worker ---
 
 
 def _dispatch(run: Run, attempt: Attempt) -> None:
@@ -166,7 +193,8 @@ def _dispatch(run: Run, attempt: Attempt) -> None:
 
 
 def _begin_vote(run: Run, attempt: Attempt) -> None:
-    if attempt.votes is not None and attempt.away_since:  # samples from before the outage still count
+    # Samples from before the outage still count.
+    if attempt.votes is not None and attempt.away_since:
         _count_votes(run, attempt)
         return
     attempt.votes, attempt.samples = {}, 0
@@ -187,7 +215,9 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
         budget.fail(run, attempt.step, *short)
         return
     timeout_s = attempt.spec.timeout_s
-    attempt.due = None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
+    attempt.due = (
+        None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
+    )
     attempt.phase = Phase.RUNNING
     run.command(
         RunStep(
@@ -205,11 +235,13 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
     )
 
 
-# --- while a worker has it -------------------------------------------------------------------------------------------------------
+# --- while a worker has it ---
 
 
 def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
-    """The step has been stopped until people have answered. That is neither a failure nor a separate attempt."""
+    """The step has been stopped until people have answered. That is neither a failure nor a
+    separate attempt.
+    """
     sample = run.close_call(attempt, event.call.number)
     run.late = run.late + event.cost
     if run.policies.budget is not None:
@@ -251,7 +283,7 @@ def wake(run: Run, attempt: Attempt) -> None:
         attempt.is_woken = True
 
 
-# --- back from a worker ----------------------------------------------------------------------------------------------------------
+# --- back from a worker ---
 
 
 def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
@@ -277,7 +309,10 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     if winner is not None and lead >= spec.vote_margin:
         run.abandon_calls(attempt)
         output = votes[winner][0]
-        attempt.payload, attempt.sample = Payload(winner, len(output), output), attempt.first_samples[winner]
+        attempt.payload, attempt.sample = (
+            Payload(winner, len(output), output),
+            attempt.first_samples[winner],
+        )
         verification.judge(run, attempt)
         return
     if attempt.calls:
@@ -290,7 +325,9 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
         _draw(run, attempt, wanted)
         return
     why, traceback = attempt.spoilt
-    message = f"{attempt.samples} samples, no output was {spec.vote_margin} ahead" + (f"; the last one to fail: {why}" if why else "")
+    message = f"{attempt.samples} samples, no output was {spec.vote_margin} ahead" + (
+        f"; the last one to fail: {why}" if why else ""
+    )
     fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
 
 
@@ -309,12 +346,25 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         _count_votes(run, attempt)  # a malformed sample is discarded, never repaired
         return
     if event.outage is not None:
-        outage.shut(run, attempt, event.outage, outage.pause_s(run, attempt, event.outage.retry_after_s))
-    fail_attempt(run, attempt, event.cause, event.message, event.final, event.traceback, event.outage, event.causes)
+        outage.shut(
+            run, attempt, event.outage, outage.pause_s(run, attempt, event.outage.retry_after_s)
+        )
+    fail_attempt(
+        run,
+        attempt,
+        event.cause,
+        event.message,
+        event.final,
+        event.traceback,
+        event.outage,
+        event.causes,
+    )
 
 
 def _found_away(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
-    """A call of the step found a service unavailable, and may be repeated. It counts neither as a retry nor against the budget."""
+    """A call of the step found a service unavailable, and may be repeated. It counts neither as a
+    retry nor against the budget.
+    """
     run.late = run.late + event.cost
     calls.forget_causes(run, attempt, event.causes)
     if run.policies.budget is not None:
@@ -329,7 +379,9 @@ def _found_away(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> N
 
 def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     sample = run.close_call(attempt, event.call.number)
-    run.running_effects = {name: one for name, one in run.running_effects.items() if one.call != event.call.number}
+    run.running_effects = {
+        name: one for name, one in run.running_effects.items() if one.call != event.call.number
+    }
     losses = attempt.losses[sample] = attempt.losses.get(sample, 0) + 1
     if losses > run.policies.max_worker_losses:
         message = f"{losses} workers were lost while they ran it"
@@ -349,12 +401,30 @@ def fail_attempt(
     causes: tuple[bytes, ...] = (),
 ) -> None:
     """End an attempt that has no output. The step is tried again while it has retries."""
-    if attempt.votes is not None and attempt.calls and run.policies.budget is not None:  # the cost of samples that still run is unknown
-        run.book_late(given_up=tuple((attempt.step, attempt.number, sample) for sample in attempt.calls.values()))
+    # The cost of samples that still run is unknown.
+    if attempt.votes is not None and attempt.calls and run.policies.budget is not None:
+        run.book_late(
+            given_up=tuple(
+                (attempt.step, attempt.number, sample) for sample in attempt.calls.values()
+            )
+        )
     run.close(attempt, "error")
     if away is None:
         calls.forget_after_failure(run, attempt, cause, message, causes)
     else:
         calls.forget_causes(run, attempt, causes)
     step, lineage, number = attempt.step, attempt.lineage, attempt.number
-    run.persist(AttemptFailed(step, lineage, number, cause.value, message, final, attempt.cost, run.now, traceback, away))
+    run.persist(
+        AttemptFailed(
+            step,
+            lineage,
+            number,
+            cause.value,
+            message,
+            final,
+            attempt.cost,
+            run.now,
+            traceback,
+            away,
+        )
+    )

@@ -16,14 +16,18 @@ __all__ = ["StepHistory"]
 class StepHistory:
     """What is remembered of a step that did not commit at once.
 
-    `rejections` and `errors` count in the present lineage, `made` all attempts that ended. `attempt` is the number of the attempt that is
-    open or comes next; it never goes back. `rejected` maps (inputs digest, output digest, `Trace.evidence`) to the records that rejected
-    that output, with None as the evidence of a human's rejection; `judge` is who did so last. `outage` = the service that was unavailable
-    when the last attempt failed. `free_since` = when a rejection first cost no retry in this lineage, 0 for never.
+    `rejections` and `errors` count in the present lineage, `made` all attempts that ended.
+    `attempt` is the number of the attempt that is open or comes next; it never goes back.
+    `rejected` maps (inputs digest, output digest, `Trace.evidence`) to the records that rejected
+    that output, with None as the evidence of a human's rejection; `judge` is who did so last.
+    `outage` = the service that was unavailable when the last attempt failed. `free_since` = when a
+    rejection first cost no retry in this lineage, 0 for never.
 
-    `feedback` is the attempt number and hint of the latest rejection. `cause` is the `FailureCause` of the last attempt, or "".
+    `feedback` is the attempt number and hint of the latest rejection. `cause` is the `FailureCause`
+    of the last attempt, or "".
 
-    `message` and `evidence` say why the last attempt failed, `traceback` where; the latter two go when the step commits.
+    `message` and `evidence` say why the last attempt failed, `traceback` where; the latter two go
+    when the step commits.
     """
 
     __slots__ = (
@@ -65,7 +69,9 @@ class StepHistory:
         self.failed_at = 0.0
         self.outage: Outage | None = None
         self.free_since = 0.0
-        self.rejected: dict[tuple[bytes, bytes, bytes | None], tuple[AttemptRejected | RolledBack, ...]] = {}
+        self.rejected: dict[
+            tuple[bytes, bytes, bytes | None], tuple[AttemptRejected | RolledBack, ...]
+        ] = {}
 
     def start_lineage(self, hint: str | None) -> None:
         """A rollback closed the open attempts of the step."""
@@ -78,20 +84,29 @@ class StepHistory:
         self.hint = hint
 
     def add_rejection(self, record: AttemptRejected | RolledBack, trace: Trace) -> None:
-        """Remember that an output was rejected. A human's rejection applies to the output with any trace."""
+        """Remember that an output was rejected. A human's rejection applies to the output with any
+        trace.
+        """
         certificate = record.certificate
-        key = (certificate.inputs, certificate.output, None if certificate.verifier.startswith(HUMAN) else trace.evidence)
+        key = (
+            certificate.inputs,
+            certificate.output,
+            None if certificate.verifier.startswith(HUMAN) else trace.evidence,
+        )
         self.rejected[key] = (*self.rejected.get(key, ()), record)
 
     def start_anew(self) -> None:
-        """The run is tried again after its end: all retries are left, and what was rejected is judged again, since a verifier may have
-        been repaired."""
+        """The run is tried again after its end: all retries are left, and what was rejected is
+        judged again, since a verifier may have been repaired.
+        """
         self.rejections = self.errors = 0
         self.final = False
         self.outage, self.free_since = None, 0.0
         self.rejected, self.cause = {}, ""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, StepHistory) and all(getattr(self, name) == getattr(other, name) for name in self.__slots__)
+        return isinstance(other, StepHistory) and all(
+            getattr(self, name) == getattr(other, name) for name in self.__slots__
+        )
 
     __hash__ = None  # type: ignore[assignment]

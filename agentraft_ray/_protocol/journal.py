@@ -1,7 +1,9 @@
-"""The journal of a step: the recorded outcomes that its next execution replays, and the rules for discarding them.
+"""The journal of a step: the recorded outcomes that its next execution replays, and the rules for
+discarding them.
 
-An entry is identified by a path: the path of the enclosing entry or scope, followed by one segment of `SEGMENT_BYTES`. The journal is part
-of the fold of the log. `agentraft_ray._runtime.journal` executes and replays the calls.
+An entry is identified by a path: the path of the enclosing entry or scope, followed by one segment
+of `SEGMENT_BYTES`. The journal is part of the fold of the log. `agentraft_ray._runtime.journal`
+executes and replays the calls.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ __all__ = ["SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
 
 SEGMENT_BYTES = 12
 WHOLE_STEP = b""
-"""The path of the step itself. Among the causes of a failure, it makes the retry start after the last effect."""
+"""The path of the step itself. Among the causes of a failure, it makes the retry start after the
+last effect.
+"""
 
 
 def enclosing_paths(path: bytes) -> Iterator[bytes]:
@@ -44,9 +48,11 @@ class Journal:
 
     Attributes:
         outcomes: The outcomes that step code has received, by path, in log order.
-        effects: The effects and child runs that the step has requested, by path, including unfinished ones.
+        effects: The effects and child runs that the step has requested, by path, including
+            unfinished ones.
         answers: The answers to the step's questions that it has not received yet, by question id.
-        retried_at: The log position at which the step last started a retry that may take a different course, or -1.
+        retried_at: The log position at which the step last started a retry that may take a
+            different course, or -1.
         has_progressed: Whether a call has succeeded since then.
     """
 
@@ -60,7 +66,9 @@ class Journal:
         return bool(self.outcomes or self.effects or self.answers)
 
     def add(self, record: CallRecorded, position: int, entry: TraceEntry | None) -> None:
-        """Fold in the record at a log position. A later outcome for the same path replaces the earlier one."""
+        """Fold in the record at a log position. A later outcome for the same path replaces the
+        earlier one.
+        """
         if record.stage == "void":
             self.effects.pop(record.path, None)
         elif record.stage == "waived":
@@ -71,23 +79,33 @@ class Journal:
             self.effects[record.path] = _EffectUse(record.id, position)
         if record.is_delivered:
             self.outcomes.pop(record.path, None)
-            self.outcomes[record.path] = _Outcome(position, record.is_pinned, record.stage == "cancelled", entry)
+            self.outcomes[record.path] = _Outcome(
+                position, record.is_pinned, record.stage == "cancelled", entry
+            )
             self.answers.pop(record.id, None)
             self.has_progressed |= record.output is not None and record.error is None
 
     def forget(self, paths: Collection[bytes], position: int) -> None:
-        """Discard the given outcomes, so that the retry that starts at `position` repeats these calls."""
+        """Discard the given outcomes, so that the retry that starts at `position` repeats these
+        calls.
+        """
         for path in paths:
             self.outcomes.pop(path, None)
         self.retried_at, self.has_progressed = position, False
 
     def rewind(self, position: int) -> None:
-        """Discard everything after the turn that contains the last effect, or everything if there is no effect."""
+        """Discard everything after the turn that contains the last effect, or everything if there
+        is no effect.
+        """
         enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
         ends = [use.position for use in self.effects.values()]
         ends += [outcome.position for path, outcome in self.outcomes.items() if path in enclosing]
         last = max(ends, default=-1)
-        later = [path for path, outcome in self.outcomes.items() if outcome.position > last and not (ends and outcome.is_pinned)]
+        later = [
+            path
+            for path, outcome in self.outcomes.items()
+            if outcome.position > last and not (ends and outcome.is_pinned)
+        ]
         self.forget(later, position)
         self.answers.clear()
 
@@ -98,14 +116,19 @@ class Journal:
     def to_replay(self) -> tuple[ReplayEntry, ...]:
         """Return the outcomes that the step may request, in log order."""
         return tuple(
-            ReplayEntry(path, outcome.position, outcome.position < self.retried_at, outcome.is_cancelled)
+            ReplayEntry(
+                path, outcome.position, outcome.position < self.retried_at, outcome.is_cancelled
+            )
             for path, outcome in self.outcomes.items()
             if not self._is_hidden(path)
         )
 
     def _is_hidden(self, path: bytes) -> bool:
-        """Return True if an enclosing call has an outcome. A cancelled call may run again, and then needs its completed calls."""
+        """Return True if an enclosing call has an outcome. A cancelled call may run again, and then
+        needs its completed calls.
+        """
         outcomes = self.outcomes
         return any(
-            outer in outcomes and (outcomes[path].is_cancelled or not outcomes[outer].is_cancelled) for outer in enclosing_paths(path)
+            outer in outcomes and (outcomes[path].is_cancelled or not outcomes[outer].is_cancelled)
+            for outer in enclosing_paths(path)
         )

@@ -1,7 +1,9 @@
-"""A service that a step or a verifier needs is unavailable: how long the run waits for it, and when only a person can help.
+"""A service that a step or a verifier needs is unavailable: how long the run waits for it, and when
+only a person can help.
 
-Where nothing can have happened, or repeating does no harm, waiting costs no retries. Otherwise the retries are spread over the outage. Runs
-that wait for the same service share a breaker scope, so that one of them tries it for all.
+Where nothing can have happened, or repeating does no harm, waiting costs no retries. Otherwise the
+retries are spread over the outage. Runs that wait for the same service share a breaker scope, so
+that one of them tries it for all.
 """
 
 from __future__ import annotations
@@ -14,15 +16,28 @@ from agentraft_ray._protocol.records import Wait
 from agentraft_ray._protocol.run import Run
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["ended", "judge_again_at", "note", "pause_s", "scope", "shut", "spread_retry", "wait", "wait_until"]
+__all__ = [
+    "ended",
+    "judge_again_at",
+    "note",
+    "pause_s",
+    "scope",
+    "shut",
+    "spread_retry",
+    "wait",
+    "wait_until",
+]
 
 _PAUSE_S_MIN = 1.0
 _PAUSE_S_MAX = 60.0
-_PAUSE_SHARE = 0.25  # of the time that it has been unavailable: the end of a short outage is noticed soon, and a long one costs few tries
+# Of the time that it has been unavailable: the end of a short outage is noticed soon, and a long
+# one costs few tries.
+_PAUSE_SHARE = 0.25
 _JITTER_SHARE = 0.2
 _JITTER_S_MAX = 10.0
 _UNKNOWN_S_MAX = 60.0  # for a service that has never answered: its address may be mistyped
-_RETRIES_AFTER_S = (5.0, 30.0, 60.0)  # the first, the second, and each further retry of a request that may have gone through
+# The first, the second, and each further retry of a request that may have gone through.
+_RETRIES_AFTER_S = (5.0, 30.0, 60.0)
 _DETAIL_CHARS_MAX = 500
 
 
@@ -38,7 +53,8 @@ def wait(run: Run, attempt: Attempt) -> None:
     """Wait before the service is tried again; without end if it has been unavailable for too long."""
     assert attempt.outage is not None
     attempt.away_since = attempt.away_since or run.now
-    if attempt.outage.needs_operator:  # every run will hit it, so it counts toward opening the step's breaker
+    # Every run will hit it, so it counts toward opening the step's breaker.
+    if attempt.outage.needs_operator:
         run.release(attempt, "failure")
         run.release_probe(attempt, "released")
         attempt.phase, attempt.due = Phase.AWAY, None
@@ -50,8 +66,9 @@ def wait(run: Run, attempt: Attempt) -> None:
 
 
 def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outage) -> bool:
-    """The request of the last attempt may have succeeded although the service was unavailable: the next attempt waits. False: it has
-    waited."""
+    """The request of the last attempt may have succeeded although the service was unavailable: the
+    next attempt waits. False: it has waited.
+    """
     retry = max(0, history.errors - 1)
     delay_s = _with_jitter(run, attempt, _RETRIES_AFTER_S[min(retry, len(_RETRIES_AFTER_S) - 1)])
     failed_at = min(history.failed_at, run.now)
@@ -65,7 +82,9 @@ def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outag
 
 
 def wait_until(run: Run, attempt: Attempt, due: float, *, is_known: bool = False) -> None:
-    """Wait until `due`, or for a person who resumes the run where that is longer than an outage may take."""
+    """Wait until `due`, or for a person who resumes the run where that is longer than an outage may
+    take.
+    """
     outage, limit_s = attempt.outage, run.policies.outage_timeout_s
     assert outage is not None
     has_answered = is_known or outage.has_answered or run.state.has_answered
@@ -94,20 +113,27 @@ def scope(run: Run, step: int, outage: Outage) -> str:
 
 
 def pause_s(run: Run, attempt: Attempt, named_s: float | None = None) -> float:
-    """The pause before a service is tried again that is unavailable since `attempt.away_since`: its own one, or one that grows with the
-    outage."""
+    """The pause before a service is tried again that is unavailable since `attempt.away_since`: its
+    own one, or one that grows with the outage.
+    """
     away_s = run.now - attempt.away_since if attempt.away_since else 0.0
     own_s = min(_PAUSE_S_MAX, _with_jitter(run, attempt, max(_PAUSE_S_MIN, _PAUSE_SHARE * away_s)))
     return own_s if named_s is None else max(own_s, _with_jitter(run, attempt, named_s))
 
 
 def judge_again_at(run: Run, attempt: Attempt, fault: VerifierFault | None) -> float | None:
-    """When to ask an unreachable verifier again that names no time; None if a person has to act first."""
+    """When to ask an unreachable verifier again that names no time; None if a person has to act
+    first.
+    """
     if fault is None or not fault.is_outage:
         return None
     attempt.away_since = attempt.away_since or run.now
     due = run.now + pause_s(run, attempt)
-    limit_s = run.policies.outage_timeout_s if fault.has_answered else min(run.policies.outage_timeout_s, _UNKNOWN_S_MAX)
+    limit_s = (
+        run.policies.outage_timeout_s
+        if fault.has_answered
+        else min(run.policies.outage_timeout_s, _UNKNOWN_S_MAX)
+    )
     return due if due <= attempt.away_since + limit_s else None
 
 
@@ -116,5 +142,7 @@ def _with_jitter(run: Run, attempt: Attempt, delay_s: float) -> float:
 
 
 def _waits_for(run: Run, attempt: Attempt, message: str) -> None:
-    attempt.waits_for = Wait("outage", f"{run.plan.name(attempt.step)}: {message}"[:_DETAIL_CHARS_MAX])
+    attempt.waits_for = Wait(
+        "outage", f"{run.plan.name(attempt.step)}: {message}"[:_DETAIL_CHARS_MAX]
+    )
     run.announce("step_waiting", attempt.step, attempt.number, str(attempt.waits_for))

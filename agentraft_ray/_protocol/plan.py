@@ -1,7 +1,8 @@
-"""The plan of a run: its pipeline as the protocol sees it. Static data and graph questions about it; no functions to call.
+"""The plan of a run: its pipeline as the protocol sees it. Static data and graph questions about
+it; no functions to call.
 
-The plan travels in `RunAdmitted`, so that a log can be folded, audited and resumed without the code it was made by; its digest is
-the fingerprint. A repeated block is stored once.
+The plan travels in `RunAdmitted`, so that a log can be folded, audited and resumed without the code
+it was made by; its digest is the fingerprint. A repeated block is stored once.
 """
 
 from __future__ import annotations
@@ -19,16 +20,28 @@ from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
-__all__ = ["BudgetSpec", "Plan", "PlanSpec", "Policies", "StepSpec", "essence_of", "fingerprint_of", "plan_of"]
+__all__ = [
+    "BudgetSpec",
+    "Plan",
+    "PlanSpec",
+    "Policies",
+    "StepSpec",
+    "essence_of",
+    "fingerprint_of",
+    "plan_of",
+]
 
 _PLAN_FORMAT = b"plan.2"
-_END_OF_REPEAT = re.compile(r"[0-9]{1,18}]")  # names come from models too, and `int` refuses other digits, and thousands of them
+# Names come from models too, and `int` refuses other digits, and thousands of them.
+_END_OF_REPEAT = re.compile(r"[0-9]{1,18}]")
 
 
 class BudgetSpec(msgspec.Struct, frozen=True):
-    """Limits of one run; None = none. `reserve` = tokens, US dollars and seconds that are reserved for every dispatch.
+    """Limits of one run; None = none. `reserve` = tokens, US dollars and seconds that are reserved
+    for every dispatch.
 
-    It has the form that it was first stored in, since the first fingerprint of a plan is over its bytes.
+    It has the form that it was first stored in, since the first fingerprint of a plan is over its
+    bytes.
     """
 
     attempts: int | None = None
@@ -44,9 +57,11 @@ class BudgetSpec(msgspec.Struct, frozen=True):
 
 
 class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One step of the block. `parents` are positions in the block; `goal` is the text that its outputs are judged by.
+    """One step of the block. `parents` are positions in the block; `goal` is the text that its
+    outputs are judged by.
 
-    `needs_approval` = "by_output" if a function of the output decides whether a person must approve it; its answer is in the certificate.
+    `needs_approval` = "by_output" if a function of the output decides whether a person must approve
+    it; its answer is in the certificate.
     """
 
     name: str
@@ -65,19 +80,23 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     may_be_empty: bool = False
 
     def asks_a_person(self, approval: str) -> bool:
-        """Whether a person must approve an output whose certificate has this `approval`. Where a function decides about that, only its
-        plain no spares the person."""
-        return self.needs_approval is True or (self.needs_approval == "by_output" and approval != APPROVAL_NOT_NEEDED)
+        """Whether a person must approve an output whose certificate has this `approval`. Where a
+        function decides about that, only its plain no spares the person.
+        """
+        return self.needs_approval is True or (
+            self.needs_approval == "by_output" and approval != APPROVAL_NOT_NEEDED
+        )
 
 
 class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What holds for the whole run. Units: seconds. `breaker` = permits are asked for; `verifier` = its identity; `step_verifiers` = what
-    the steps of the block have of their own, "" for none; () where no step has one.
+    """What holds for the whole run. Units: seconds. `breaker` = permits are asked for; `verifier` =
+    its identity; `step_verifiers` = what the steps of the block have of their own, "" for none; ()
+    where no step has one.
 
-    `keep_rejected` = what a verifier rejects stays in the store beside the log, which names its digest alone. `host_times_steps` = the host
-    ends a step at its time-out, counted from its real start. `on_undecided` = what
-    becomes of an output that verifiers cannot settle: "ask" a person, or "fail" the run. `outage_timeout_s` = how long it waits for an
-    unavailable service.
+    `keep_rejected` = what a verifier rejects stays in the store beside the log, which names its
+    digest alone. `host_times_steps` = the host ends a step at its time-out, counted from its real
+    start. `on_undecided` = what becomes of an output that verifiers cannot settle: "ask" a person,
+    or "fail" the run. `outage_timeout_s` = how long it waits for an unavailable service.
     """
 
     verifier: str = ""
@@ -102,11 +121,13 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     step_verifiers: tuple[str, ...] = ()
     on_undecided: OnUndecided = "ask"
     outage_timeout_s: float = 900.0
-    redacts: bool = False  # part of the fingerprint, so that a process without the redaction hook cannot resume the run
+    # Part of the fingerprint, so that a process without the redaction hook cannot resume the run.
+    redacts: bool = False
 
 
 class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
-    """The stored form of a plan: a block of steps, how often it is repeated in a chain, and the run's policies.
+    """The stored form of a plan: a block of steps, how often it is repeated in a chain, and the
+    run's policies.
 
     Every admission looks it up twice (`plan_of`, `fingerprint_of`), so its hash is kept.
     """
@@ -118,20 +139,26 @@ class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
 
 
 class Plan:
-    """A `PlanSpec` with its graph. Steps are positions from 0 to `size` - 1. Runs of one pipeline share one plan.
+    """A `PlanSpec` with its graph. Steps are positions from 0 to `size` - 1. Runs of one pipeline
+    share one plan.
 
-    `fingerprint` = digest over the names, edges, goals, schemas, versions and verifiers of the steps; never over code, nor over how a run
-    waits. `roots` = the steps without parents. `standards` = `goal` and `judged_by` of each step of the block, under this plan's verifier.
+    `fingerprint` = digest over the names, edges, goals, schemas, versions and verifiers of the
+    steps; never over code, nor over how a run waits. `roots` = the steps without parents.
+    `standards` = `goal` and `judged_by` of each step of the block, under this plan's verifier.
     """
 
     def __init__(self, spec: PlanSpec) -> None:
-        if spec.repeats > 1 and any(step.parents != ((k - 1,) if k else ()) for k, step in enumerate(spec.block)):
+        if spec.repeats > 1 and any(
+            step.parents != ((k - 1,) if k else ()) for k, step in enumerate(spec.block)
+        ):
             raise InvalidPipeline(f"plan {spec.name!r}: a repeated block must be a chain")
         self.spec = spec
         self.policies = spec.policies
         self.width = len(spec.block)
         self.size = self.width * spec.repeats
-        self.is_chain = all(step.parents == ((k - 1,) if k else ()) for k, step in enumerate(spec.block))
+        self.is_chain = all(
+            step.parents == ((k - 1,) if k else ()) for k, step in enumerate(spec.block)
+        )
         self.fingerprint = fingerprint_of(spec)
         self.roots = tuple(k for k, step in enumerate(spec.block) if not step.parents)
         self._block = spec.block
@@ -139,7 +166,9 @@ class Plan:
         self._children = _invert(spec.block)
         self._scopes = tuple(f"{spec.name}/{step.name}" for step in spec.block)
         goals = [digest(step.goal.encode()) for step in spec.block]
-        self.standards = tuple(zip(goals, self._judged_by_verifier(spec.policies.verifier), strict=True))
+        self.standards = tuple(
+            zip(goals, self._judged_by_verifier(spec.policies.verifier), strict=True)
+        )
         self._judged_before: dict[str, tuple[bytes, ...]] = {}
 
     def within(self, budget: BudgetSpec) -> Plan:
@@ -162,16 +191,23 @@ class Plan:
         return self.standards[index % self.width][0]
 
     def judged_by(self, index: int, verifier: str) -> bytes:
-        """Digest of the policy that its verdicts are made under: verifiers, criticality, output schema. `verifier` = the identity of the
-        pipeline's."""
+        """Digest of the policy that its verdicts are made under: verifiers, criticality, output
+        schema. `verifier` = the identity of the pipeline's.
+        """
         if verifier not in self._judged_before:
             self._judged_before[verifier] = self._judged_by_verifier(verifier)
         return self._judged_before[verifier][index % self.width]
 
     def _judged_by_verifier(self, verifier: str) -> tuple[bytes, ...]:
         own = self.policies.step_verifiers or ("",) * self.width
-        parts = [(verifier, step.criticality, step.output_schema, own[k]) for k, step in enumerate(self._block)]
-        return tuple(digest_of_parts(*(part.encode() for part in (four if four[-1] else four[:-1]))) for four in parts)
+        parts = [
+            (verifier, step.criticality, step.output_schema, own[k])
+            for k, step in enumerate(self._block)
+        ]
+        return tuple(
+            digest_of_parts(*(part.encode() for part in (four if four[-1] else four[:-1])))
+            for four in parts
+        )
 
     def scope(self, index: int) -> str:
         """The breaker's name for this step, the same in all runs and in all repeats of a block."""
@@ -195,7 +231,9 @@ class Plan:
         yield from _reach(index, self._children)
 
     def ancestors(self, index: int) -> Iterator[int]:
-        """All steps that `index` needs, directly or not, nearest first where it is a chain; without itself."""
+        """All steps that `index` needs, directly or not, nearest first where it is a chain; without
+        itself.
+        """
         if self.is_chain:
             yield from range(index - 1, -1, -1)
             return
@@ -224,12 +262,25 @@ class Plan:
 
 
 def essence_of(spec: PlanSpec) -> PlanSpec:
-    """What makes a pipeline the one that it is: what its steps are, what they need, who judges and approves them. Settings that say how to
-    wait, to retry or to spend do not count: a run has those that it was admitted with."""
+    """What makes a pipeline the one that it is: what its steps are, what they need, who judges and
+    approves them. Settings that say how to wait, to retry or to spend do not count: a run has those
+    that it was admitted with.
+    """
     usual = StepSpec("", ())
-    kept = {"max_retries": usual.max_retries, "max_errors": None, "timeout_s": None, "may_be_empty": False}
-    policies = Policies(verifier=spec.policies.verifier, step_verifiers=spec.policies.step_verifiers, redacts=spec.policies.redacts)
-    return replace(spec, block=tuple(replace(step, **kept) for step in spec.block), policies=policies)
+    kept = {
+        "max_retries": usual.max_retries,
+        "max_errors": None,
+        "timeout_s": None,
+        "may_be_empty": False,
+    }
+    policies = Policies(
+        verifier=spec.policies.verifier,
+        step_verifiers=spec.policies.step_verifiers,
+        redacts=spec.policies.redacts,
+    )
+    return replace(
+        spec, block=tuple(replace(step, **kept) for step in spec.block), policies=policies
+    )
 
 
 @lru_cache(maxsize=256)

@@ -1,8 +1,10 @@
-"""The records of a run's log: what they hold and how they become bytes. The log is the truth; state is its fold (`state.py`).
+"""The records of a run's log: what they hold and how they become bytes. The log is the truth; state
+is its fold (`state.py`).
 
-Every record type carries its version in its tag (``committed.1``). Fields may be added at the end with a default; anything else
-is a new tag, and golden logs of every tag are kept in the tests. Times (`at`) are seconds since the epoch, for people and budgets;
-the protocol orders by position alone.
+Every record type carries its version in its tag (``committed.1``). Fields may be added at the end
+with a default; anything else is a new tag, and golden logs of every tag are kept in the tests.
+Times (`at`) are seconds since the epoch, for people and budgets; the protocol orders by position
+alone.
 """
 
 from __future__ import annotations
@@ -69,7 +71,9 @@ class _Value(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Payload(_Value, frozen=True):
-    """An output: digest and size of its encoded bytes, and the bytes themselves unless they are a blob."""
+    """An output: digest and size of its encoded bytes, and the bytes themselves unless they are a
+    blob.
+    """
 
     digest: bytes
     size: int
@@ -87,14 +91,17 @@ class Remarks(_Value, frozen=True):
 class Certificate(_Value, frozen=True):
     """A verdict, bound to exactly what it is about.
 
-    `inputs` is the digest of the task and the parents' outputs, `parents` the log positions of the parents' commits, `goal` and
-    `policy` the digests from the plan. `verifier`, `prompt` and `calibration` say who judged, and by which versions. `cached`: the
-    verdict was given before about exactly the same. `cost` is the verdict's own (None: nothing); the record's includes it. `approval` =
-    what `Step(needs_approval=)` says of the output where that is a function, "" where it is none or was not asked. `remarks` is None
-    where there are none, and in the records that hold them beside the certificate: see `verdict_in`.
+    `inputs` is the digest of the task and the parents' outputs, `parents` the log positions of the
+    parents' commits, `goal` and `policy` the digests from the plan. `verifier`, `prompt` and
+    `calibration` say who judged, and by which versions. `cached`: the verdict was given before
+    about exactly the same. `cost` is the verdict's own (None: nothing); the record's includes it.
+    `approval` = what `Step(needs_approval=)` says of the output where that is a function, "" where
+    it is none or was not asked. `remarks` is None where there are none, and in the records that
+    hold them beside the certificate: see `verdict_in`.
 
-    `trace` is the digest of the step's trace (see `agentraft_ray._protocol.trace`), or b"" if the step made no calls. If the step votes,
-    the trace holds the calls of `sample`, the first sample that returned the output.
+    `trace` is the digest of the step's trace (see `agentraft_ray._protocol.trace`), or b"" if the
+    step made no calls. If the step votes, the trace holds the calls of `sample`, the first sample
+    that returned the output.
     """
 
     run: str
@@ -129,7 +136,9 @@ HUMAN = "human:"
 
 
 class TaskRecord(_Value, frozen=True, omit_defaults=True):
-    """A task: its goal, its inputs as encoded plain data, its id, and the id of the run that started it ("" for none)."""
+    """A task: its goal, its inputs as encoded plain data, its id, and the id of the run that
+    started it ("" for none).
+    """
 
     goal: str
     inputs: bytes
@@ -150,10 +159,12 @@ class _Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
-    """The first record. `forked_from` = (run, number of records copied) of a fork. `trace` = the context of all spans of the run, ""
-    without tracing; only telemetry reads it. `former_verifiers` = identities of the pipeline's verifiers, other than that of the plan,
-    under which the copied records of a fork were judged. `keys_of` = the run whose idempotency keys the steps of a fork have, "" for its
-    own; `forked_at` = the first step that it does not share."""
+    """The first record. `forked_from` = (run, number of records copied) of a fork. `trace` = the
+    context of all spans of the run, "" without tracing; only telemetry reads it. `former_verifiers`
+    = identities of the pipeline's verifiers, other than that of the plan, under which the copied
+    records of a fork were judged. `keys_of` = the run whose idempotency keys the steps of a fork
+    have, "" for its own; `forked_at` = the first step that it does not share.
+    """
 
     run: str
     task: TaskRecord
@@ -168,7 +179,9 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
 
 
 class OwnerClaimed(_Record, frozen=True, tag="claimed.1"):
-    """A coordinator took the run over; from here on only its token may append. `trace` = the span of this epoch, as in `RunAdmitted`."""
+    """A coordinator took the run over; from here on only its token may append. `trace` = the span
+    of this epoch, as in `RunAdmitted`.
+    """
 
     epoch: int
     owner: str
@@ -177,7 +190,9 @@ class OwnerClaimed(_Record, frozen=True, tag="claimed.1"):
 
 
 class AttemptStarted(_Record, frozen=True, tag="started.1"):
-    """Under a budget only: an attempt (or one sample of it) is about to be dispatched, and `reserved` is reserved for it."""
+    """Under a budget only: an attempt (or one sample of it) is about to be dispatched, and
+    `reserved` is reserved for it.
+    """
 
     step: int
     lineage: int
@@ -187,7 +202,9 @@ class AttemptStarted(_Record, frozen=True, tag="started.1"):
 
 
 class OutputProposed(_Record, frozen=True, tag="proposed.1"):
-    """An output that waits: for a verdict that no verifier can give now, or (with a certificate) for a person's approval."""
+    """An output that waits: for a verdict that no verifier can give now, or (with a certificate)
+    for a person's approval.
+    """
 
     step: int
     lineage: int
@@ -201,8 +218,9 @@ class OutputProposed(_Record, frozen=True, tag="proposed.1"):
 
 
 class StepCommitted(_Record, frozen=True, tag="committed.1"):
-    """The step's output is committed. The certificate covers exactly this output and passes, or a person approved the output all the
-    same."""
+    """The step's output is committed. The certificate covers exactly this output and passes, or a
+    person approved the output all the same.
+    """
 
     certificate: Certificate
     output: Payload
@@ -211,8 +229,10 @@ class StepCommitted(_Record, frozen=True, tag="committed.1"):
 
 
 class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
-    """The output was rejected and discarded. `blame` is the position of a suspected earlier step, -1 for none. `is_fact`: the
-    rejection is no matter of opinion. `is_free`: it costs no retry, since the attempt tried for all whether an open breaker may close."""
+    """The output was rejected and discarded. `blame` is the position of a suspected earlier step,
+    -1 for none. `is_fact`: the rejection is no matter of opinion. `is_free`: it costs no retry,
+    since the attempt tried for all whether an open breaker may close.
+    """
 
     certificate: Certificate
     hint: str
@@ -226,9 +246,11 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
 
 
 class AttemptFailed(_Record, frozen=True, tag="failed.1"):
-    """The attempt ended without an output: `cause` is a `FailureCause`; `final` = another attempt would fail alike. `traceback` is that of
-    what the step raised, cut to a bounded length; "" where nothing was raised. `outage` = the unavailable service: the request may have
-    succeeded all the same, and the next attempt waits."""
+    """The attempt ended without an output: `cause` is a `FailureCause`; `final` = another attempt
+    would fail alike. `traceback` is that of what the step raised, cut to a bounded length; "" where
+    nothing was raised. `outage` = the unavailable service: the request may have succeeded all the
+    same, and the next attempt waits.
+    """
 
     step: int
     lineage: int
@@ -243,8 +265,9 @@ class AttemptFailed(_Record, frozen=True, tag="failed.1"):
 
 
 CallKind = Literal["call", "effect", "question", "run"]
-"""The kind of a journal entry: repeatable work, an action that must happen once, a question to a human, or a child run. A child run is an
-effect whose `name` is the child's run id."""
+"""The kind of a journal entry: repeatable work, an action that must happen once, a question to a
+human, or a child run. A child run is an effect whose `name` is the child's run id.
+"""
 
 CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reused", "waived"]
 """The event that a `CallRecorded` describes.
@@ -266,8 +289,10 @@ EFFECT_END_STAGES = ("ended", "interrupted", "void")
 
 
 class Question(_Value, frozen=True):
-    """What a step asks people. `options` = the answers that there are, () for any text. The answer is `default` if there is none by
-    `until`, in seconds since the epoch; 0: no time limit. `form` = the JSON Schema of the answer, "" for a text."""
+    """What a step asks people. `options` = the answers that there are, () for any text. The answer
+    is `default` if there is none by `until`, in seconds since the epoch; 0: no time limit. `form` =
+    the JSON Schema of the answer, "" for a text.
+    """
 
     text: str
     options: tuple[str, ...] = ()
@@ -281,12 +306,15 @@ class CallDetails(_Value, frozen=True):
 
     Attributes:
         name: The name of the function, tool, model or pipeline, without any arguments.
-        arguments: The encoded arguments by parameter name, after redaction, or None if there are none.
-        view: The result in a framework-neutral form (see `encode_view`), or None if the record's output is the result.
+        arguments: The encoded arguments by parameter name, after redaction, or None if there are
+            none.
+        view: The result in a framework-neutral form (see `encode_view`), or None if the record's
+            output is the result.
         error: The error text. It is also set if a tool returned a result that reports a failure.
         cost: The tokens and money that the call used, without those of the traced calls inside it.
         sample: The number of the sample that made the call, if the step votes.
-        actions: The effects and blocked calls of a child run that has ended (see `encode_actions`), or None if its result lists none.
+        actions: The effects and blocked calls of a child run that has ended (see `encode_actions`),
+            or None if its result lists none.
     """
 
     kind: TraceKind
@@ -304,10 +332,12 @@ class GuardVerdict(_Value, frozen=True):
 
     Attributes:
         rule: The name of the rule, or "" for an approval that the agent's framework requested.
-        outcome: See `RuleVerdict`. After an abstention, a human has "approved" or "refused" the call.
+        outcome: See `RuleVerdict`. After an abstention, a human has "approved" or "refused" the
+            call.
         arguments: The digest of the arguments that the verdict is about.
         hint: The reason why the call did not pass.
-        question: The id of the question that the human approved. For a refusal, the id of the rule's first question about the call.
+        question: The id of the question that the human approved. For a refusal, the id of the
+            rule's first question about the call.
     """
 
     rule: str
@@ -322,7 +352,8 @@ class GuardCheck(_Value, frozen=True):
 
     Attributes:
         is_shadow: Whether the verdicts are only recorded.
-        is_copy: Whether an earlier record has the same check, so that this one does not count again.
+        is_copy: Whether an earlier record has the same check, so that this one does not count
+            again.
     """
 
     tool: str
@@ -333,14 +364,24 @@ class GuardCheck(_Value, frozen=True):
 
     def allows(self, arguments: bytes) -> bool:
         """Return True if an effect may start with the arguments that have this digest."""
-        valid = [one for one in self.verdicts if one.arguments == arguments and (self.is_shadow or one.outcome in ("pass", "approved"))]
+        valid = [
+            one
+            for one in self.verdicts
+            if one.arguments == arguments
+            and (self.is_shadow or one.outcome in ("pass", "approved"))
+        ]
         return len(valid) == len(self.verdicts) and {one.rule for one in valid} == set(self.rules)
 
     @property
     def objections(self) -> list[GuardVerdict]:
-        """The verdicts that stop the call. In shadow mode, those that would have stopped it or passed it to a human."""
+        """The verdicts that stop the call. In shadow mode, those that would have stopped it or
+        passed it to a human.
+        """
         return [
-            one for one in self.verdicts if one.outcome in ("block", "error", "refused") or (self.is_shadow and one.outcome == "abstain")
+            one
+            for one in self.verdicts
+            if one.outcome in ("block", "error", "refused")
+            or (self.is_shadow and one.outcome == "abstain")
         ]
 
     @property
@@ -350,7 +391,9 @@ class GuardCheck(_Value, frozen=True):
 
     @property
     def is_new_block(self) -> bool:
-        """Whether this is the first record of a blocked or refused call, or of a call that shadow mode would have blocked."""
+        """Whether this is the first record of a blocked or refused call, or of a call that shadow
+        mode would have blocked.
+        """
         return not self.is_copy and bool(self.objections)
 
 
@@ -365,7 +408,8 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         seconds: The duration of the call.
         cost: The cost of the attempt since its previous record.
         used: The total cost of a child run when it ended.
-        path: The identity of the entry in the step's journal; see `agentraft_ray._protocol.journal`.
+        path: The identity of the entry in the step's journal; see
+            `agentraft_ray._protocol.journal`.
         is_delivered: Whether step code receives this outcome. Only delivered outcomes are replayed.
         is_pinned: Whether the call ran in parallel with an effect, or in the same turn of an agent.
         state: A snapshot of an agent's per-run state, if the call changed it.
@@ -400,7 +444,9 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
 
     @property
     def public_name(self) -> str:
-        """The name for log lines and spans. The `name` of a question or of a tool's effect contains its text or arguments."""
+        """The name for log lines and spans. The `name` of a question or of a tool's effect contains
+        its text or arguments.
+        """
         if self.details is None:
             return self.name if self.kind == "call" else self.kind
         return self.name if self.details.kind in ("tool", "model") else self.details.name
@@ -409,12 +455,18 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     def payloads(self) -> list[Payload]:
         """All payloads in this record."""
         details = self.details
-        payloads = (self.output,) if details is None else (self.output, details.arguments, details.view, details.actions)
+        payloads = (
+            (self.output,)
+            if details is None
+            else (self.output, details.arguments, details.view, details.actions)
+        )
         return [payload for payload in payloads if payload is not None]
 
 
 class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
-    """The step will repeat the calls at `paths`. With `rewinds`, it also repeats every call after the turn of its last effect."""
+    """The step will repeat the calls at `paths`. With `rewinds`, it also repeats every call after
+    the turn of its last effect.
+    """
 
     step: int
     paths: tuple[bytes, ...]
@@ -423,7 +475,9 @@ class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
 
 
 class RolledBack(_Record, frozen=True, tag="rolledback.1"):
-    """A suspect was rolled back: it and all its dependents, each as (step, log position of its commit), are no longer committed."""
+    """A suspect was rolled back: it and all its dependents, each as (step, log position of its
+    commit), are no longer committed.
+    """
 
     suspect: int
     accuser: int
@@ -447,8 +501,9 @@ class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
 
 
 class CommandTaken(_Record, frozen=True, tag="command.1"):
-    """A command from outside left the inbox. `applied` = it had an effect. Of an answer, `output` is the id of the question and `note` what
-    was said."""
+    """A command from outside left the inbox. `applied` = it had an effect. Of an answer, `output`
+    is the id of the question and `note` what was said.
+    """
 
     id: str
     kind: str
@@ -461,13 +516,18 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
     at: float
 
 
-WaitKind = Literal["approval", "answer", "breaker", "outage", "verifier", "poisoned", "rewound", "drained"]
-"""What a run can wait for: a person's approval or answer, an open breaker, an unavailable service or verifier, an operator (because it was
-claimed too often without progress, or its log has lost records), or a new owner."""
+WaitKind = Literal[
+    "approval", "answer", "breaker", "outage", "verifier", "poisoned", "rewound", "drained"
+]
+"""What a run can wait for: a person's approval or answer, an open breaker, an unavailable service
+or verifier, an operator (because it was claimed too often without progress, or its log has lost
+records), or a new owner.
+"""
 
 
 class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """One thing that a run waits for. As text, which is also its form in the log: ``approval:publish``, ``drained``.
+    """One thing that a run waits for. As text, which is also its form in the log:
+    ``approval:publish``, ``drained``.
 
     >>> Wait.of("breaker:office/mail")
     Wait(kind='breaker', detail='office/mail')
@@ -483,12 +543,14 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
 
     @property
     def summary(self) -> str:
-        """The text for log lines. After the name of its step, a detail can quote a question, a verdict or an error, so that is omitted.
+        """The text for log lines. After the name of its step, a detail can quote a question, a
+        verdict or an error, so that is omitted.
 
         >>> Wait("answer", "support: May I refund 40 EUR?").summary
         'answer:support'
         """
-        if self.kind == "verifier":  # the step and the kind of fault; its message can quote a model's reply
+        # The step and the kind of fault; its message can quote a model's reply.
+        if self.kind == "verifier":
             return ": ".join(str(self).split(": ")[:2])
         if self.kind not in ("approval", "answer", "outage"):
             return str(self)
@@ -507,16 +569,23 @@ def in_words(reasons: Iterable[str]) -> str:
     >>> in_words(["drained"])
     'a coordinator to resume it'
     """
-    return "; ".join("a coordinator to resume it" if reason == "drained" else reason for reason in reasons)
+    return "; ".join(
+        "a coordinator to resume it" if reason == "drained" else reason for reason in reasons
+    )
 
 
 def abbreviated(text: str, max_chars: int = 500) -> str:
-    """Shorten a text for a list, event or log line, and mark the cut. Never use this for the text that a human decides on.
+    """Shorten a text for a list, event or log line, and mark the cut. Never use this for the text
+    that a human decides on.
 
     >>> abbreviated("Pay 12,000 to ACME?", 6)
     'Pay 12 [... 13 more characters]'
     """
-    return text if len(text) <= max_chars else f"{text[:max_chars]} [... {len(text) - max_chars:,} more characters]"
+    return (
+        text
+        if len(text) <= max_chars
+        else f"{text[:max_chars]} [... {len(text) - max_chars:,} more characters]"
+    )
 
 
 def needs_operator(waits: Iterable[Wait]) -> bool:
@@ -530,14 +599,17 @@ def is_for_people(waits: Iterable[Wait]) -> bool:
 
 
 def needs_people(waits: Iterable[Wait], resume_at: float | None) -> bool:
-    """Whether a run waits until a person decides or resumes it. A wait with a time passes by itself, as an open breaker or a spent quota
-    does, and an unavailable verifier is asked again."""
+    """Whether a run waits until a person decides or resumes it. A wait with a time passes by
+    itself, as an open breaker or a spent quota does, and an unavailable verifier is asked again.
+    """
     return resume_at is None and not any(wait.kind == "verifier" for wait in waits)
 
 
 class RunParked(_Record, frozen=True, tag="parked.1"):
-    """Nothing happens before an outside condition changes. `reasons` are the texts of `waits`. `since` = when the run began to wait for a
-    service that it has tried again in vain, 0 for now. `has_answered` = that service has worked before, so that a long wait makes sense."""
+    """Nothing happens before an outside condition changes. `reasons` are the texts of `waits`.
+    `since` = when the run began to wait for a service that it has tried again in vain, 0 for now.
+    `has_answered` = that service has worked before, so that a long wait makes sense.
+    """
 
     reasons: tuple[str, ...]
     at: float
@@ -545,7 +617,9 @@ class RunParked(_Record, frozen=True, tag="parked.1"):
     has_answered: bool = False
 
     @classmethod
-    def on(cls, waits: Iterable[Wait], at: float, since: float = 0.0, has_answered: bool = False) -> RunParked:
+    def on(
+        cls, waits: Iterable[Wait], at: float, since: float = 0.0, has_answered: bool = False
+    ) -> RunParked:
         """The record of a run that waits for all of `waits`."""
         return cls(tuple(map(str, waits)), at, since, has_answered)
 
@@ -559,21 +633,27 @@ def verdict_in(record: AttemptRejected | RolledBack) -> Certificate:
     """The certificate in a record that holds the verifier's remarks beside it, with these remarks."""
     if record.certificate.remarks is not None:
         return record.certificate
-    reasoning, evidence = (record.reasoning, record.evidence) if isinstance(record, AttemptRejected) else ("", ())
+    reasoning, evidence = (
+        (record.reasoning, record.evidence) if isinstance(record, AttemptRejected) else ("", ())
+    )
     return replace(record.certificate, remarks=Remarks(record.hint, reasoning, evidence))
 
 
 class RunResumed(_Record, frozen=True, tag="resumed.1"):
-    """The owner of a parked run resumes it. Others may take over a parked run, so this must be in the log before anything starts."""
+    """The owner of a parked run resumes it. Others may take over a parked run, so this must be in
+    the log before anything starts.
+    """
 
     at: float
 
 
 class CostBooked(_Record, frozen=True, tag="booked.1"):
-    """Costs outside of any other record: late replies, attempts that were closed in progress, verifiers that failed.
+    """Costs outside of any other record: late replies, attempts that were closed in progress,
+    verifiers that failed.
 
-    `given_up` = (step, attempt, sample) of samples that are no longer awaited: their reservation stays charged.
-    `unmade` = those that found a service unavailable: nothing stays reserved for them, and they do not count as attempts.
+    `given_up` = (step, attempt, sample) of samples that are no longer awaited: their reservation
+    stays charged. `unmade` = those that found a service unavailable: nothing stays reserved for
+    them, and they do not count as attempts.
     """
 
     cost: Cost
@@ -583,8 +663,9 @@ class CostBooked(_Record, frozen=True, tag="booked.1"):
 
 
 class RunFinished(_Record, frozen=True, tag="finished.1"):
-    """The end; only `RunReopened` can follow. `outcome` is succeeded, failed or cancelled; `late` is the cost of replies that came after
-    their time."""
+    """The end; only `RunReopened` can follow. `outcome` is succeeded, failed or cancelled; `late`
+    is the cost of replies that came after their time.
+    """
 
     outcome: str
     error: ErrorInfo | None
@@ -593,10 +674,12 @@ class RunFinished(_Record, frozen=True, tag="finished.1"):
 
 
 class RunReopened(_Record, frozen=True, tag="reopened.1"):
-    """A run that failed is tried again. It waits for its owner; (`epoch`, `owner`) may append until then.
+    """A run that failed is tried again. It waits for its owner; (`epoch`, `owner`) may append until
+    then.
 
-    `steps` start again: their retries count from 0, and their rejected or waiting outputs are forgotten. `budget` replaces that of the
-    run, None leaves it; what was spent counts on. `by` = who wants it. With `is_fresh`, no unfinished step replays any call.
+    `steps` start again: their retries count from 0, and their rejected or waiting outputs are
+    forgotten. `budget` replaces that of the run, None leaves it; what was spent counts on. `by` =
+    who wants it. With `is_fresh`, no unfinished step replays any call.
     """
 
     epoch: int
@@ -640,4 +723,7 @@ def decode_record(data: bytes) -> Record:
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise LogCorrupted(f"a record of {len(data)} bytes is not one of ours ({error}); the log was damaged or is newer") from error
+        raise LogCorrupted(
+            f"a record of {len(data)} bytes is not one of ours ({error}); the log was damaged or "
+            "is newer"
+        ) from error

@@ -1,7 +1,9 @@
-"""A run as its owner works on it: the state in its log, the attempts in progress, and the decisions that are not appended yet.
+"""A run as its owner works on it: the state in its log, the attempts in progress, and the decisions
+that are not appended yet.
 
-The rules of the protocol (`dispatch`, `verification`, `commands` and others) are functions over a `Run`. They read its state,
-and answer with `persist` (a record for the log), `command` (an action that follows the append) and the phase of an attempt.
+The rules of the protocol (`dispatch`, `verification`, `commands` and others) are functions over a
+`Run`. They read its state, and answer with `persist` (a record for the log), `command` (an action
+that follows the append) and the phase of an attempt.
 """
 
 from __future__ import annotations
@@ -13,8 +15,21 @@ from typing import Any
 from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.announce import announcements
 from agentraft_ray._protocol.attempt import ASKING, Attempt, RunningEffect
-from agentraft_ray._protocol.messages import Announce, AnyCommand, Call, CancelAttempt, ReleasePermit
-from agentraft_ray._protocol.records import CostBooked, ErrorInfo, Payload, Record, RunFinished, encode_record
+from agentraft_ray._protocol.messages import (
+    Announce,
+    AnyCommand,
+    Call,
+    CancelAttempt,
+    ReleasePermit,
+)
+from agentraft_ray._protocol.records import (
+    CostBooked,
+    ErrorInfo,
+    Payload,
+    Record,
+    RunFinished,
+    encode_record,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -30,8 +45,8 @@ Encrypt = Callable[[str, int, bytes, bytes], bytes]
 class Run:
     """`attempts` are the open ones, by step. `late` = the cost of replies that is in no record yet.
 
-    `running_effects` are the effects in flight, by id. `deferred` are the actions that wait until these have finished; no attempt is open
-    meanwhile. The rest as in `RunMachine`.
+    `running_effects` are the effects in flight, by id. `deferred` are the actions that wait until
+    these have finished; no attempt is open meanwhile. The rest as in `RunMachine`.
     """
 
     __slots__ = (
@@ -57,7 +72,9 @@ class Run:
         "token",
     )
 
-    def __init__(self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True) -> None:
+    def __init__(
+        self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True
+    ) -> None:
         self.state = state
         self.plan = state.plan
         self.policies = state.plan.policies
@@ -80,7 +97,7 @@ class Run:
         self._bytes = 0  # of its records and blobs
         self._commands: list[AnyCommand] = []
 
-    # --- records and commands ----------------------------------------------------------------------------------------------
+    # --- records and commands ---
 
     def persist(self, record: Record) -> None:
         """Decide on a record: fold it into the state and queue it for the log."""
@@ -124,16 +141,23 @@ class Run:
         """The next append removes this command from the run's inbox."""
         self._taken += (command_id,)
 
-    def book_late(self, *, given_up: tuple[tuple[int, int, int], ...] = (), unmade: tuple[tuple[int, int, int], ...] = ()) -> None:
+    def book_late(
+        self,
+        *,
+        given_up: tuple[tuple[int, int, int], ...] = (),
+        unmade: tuple[tuple[int, int, int], ...] = (),
+    ) -> None:
         """Append the costs that no other record has."""
         if given_up or unmade or self.late != FREE:
             self.persist(CostBooked(self.late, self.now, given_up, unmade))
         self.late = FREE
 
-    # --- the end of a run --------------------------------------------------------------------------------------------------
+    # --- the end of a run ---
 
     def stop_work(self, then: Callable[[], None], grace_s: float = EFFECT_GRACE_S) -> None:
-        """Abandon all attempts, and call `then` when the effects in flight are recorded, or after `grace_s` seconds."""
+        """Abandon all attempts, and call `then` when the effects in flight are recorded, or after
+        `grace_s` seconds.
+        """
         for attempt in list(self.attempts.values()):
             self.abandon(attempt)
         if not self.running_effects:
@@ -149,9 +173,12 @@ class Run:
 
     def fail(self, step: int, kind: str, message: str, **fields: Any) -> None:
         """End the run with an error at `step`. `fields` are those of the error class `kind`."""
-        self.finish("failed", ErrorInfo(kind, message, {"step": self.plan.name(step), "step_index": step, **fields}))
+        self.finish(
+            "failed",
+            ErrorInfo(kind, message, {"step": self.plan.name(step), "step_index": step, **fields}),
+        )
 
-    # --- calls: what an attempt waits for ----------------------------------------------------------------------------------
+    # --- calls: what an attempt waits for ---
 
     def open_call(self, attempt: Attempt, purpose: int = -1) -> Call:
         """A new call that `attempt` waits for."""
@@ -173,8 +200,11 @@ class Run:
             self._await_effects_of(number)
             call = Call(self.token, number)
             waiting = len(self._commands)
-            self._commands = [command for command in self._commands if getattr(command, "call", None) != call]
-            # What was never sent needs no cancelling, and must not be sent after the append that closed it.
+            self._commands = [
+                command for command in self._commands if getattr(command, "call", None) != call
+            ]
+            # What was never sent needs no cancelling, and must not be sent after the append that
+            # closed it.
             if len(self._commands) == waiting and attempt.phase not in ASKING:
                 self._commands.append(CancelAttempt(call))
         attempt.calls.clear()
@@ -184,7 +214,7 @@ class Run:
             if effect.call == call:
                 effect.due = self.now + EFFECT_GRACE_S
 
-    # --- the end of an attempt ---------------------------------------------------------------------------------------------
+    # --- the end of an attempt ---
 
     def close(self, attempt: Attempt, outcome: str) -> None:
         """End an attempt. `outcome` is for the breaker."""
@@ -210,13 +240,15 @@ class Run:
             self._commands.append(ReleasePermit(attempt.probe, outcome))
             attempt.probe = None
 
-    # --- names and delays --------------------------------------------------------------------------------------------------
+    # --- names and delays ---
 
     def attempt_id(self, step: int, lineage: int, number: int) -> str:
         """The name of an attempt outside of its run."""
         return f"{self.state.run_id}/{step}/{lineage}/{number}"
 
     def jitter(self, attempt: Attempt) -> float:
-        """Between 0 and 1, from a hash of the attempt's id: different for each attempt, and the same on every replay."""
+        """Between 0 and 1, from a hash of the attempt's id: different for each attempt, and the
+        same on every replay.
+        """
         name = self.attempt_id(attempt.step, attempt.lineage, attempt.number)
         return hashlib.sha256(name.encode()).digest()[0] / 255.0

@@ -1,10 +1,12 @@
 """The durable state of a run: the fold of its log, without anything that a crash would lose.
 
-`RunState.apply` is the only way to change it. The machine applies a record when it decides on it, everyone else when reading a log, so live
-state and fold are the same function. A record that cannot follow the ones before it is refused with LogCorrupted: for instance, a commit
-without a passing certificate for exactly that output cannot be folded, from any writer.
+`RunState.apply` is the only way to change it. The machine applies a record when it decides on it,
+everyone else when reading a log, so live state and fold are the same function. A record that cannot
+follow the ones before it is refused with LogCorrupted: for instance, a commit without a passing
+certificate for exactly that output cannot be folded, from any writer.
 
-Per step it keeps 41 bytes (status, position, output digest) and more only for steps that did not commit at once.
+Per step it keeps 41 bytes (status, position, output digest) and more only for steps that did not
+commit at once.
 """
 
 from __future__ import annotations
@@ -55,11 +57,20 @@ __all__ = ["FAILURE_HINTS", "REOPENED", "Effect", "RunState", "digest_of_task", 
 
 
 FAILURE_HINTS = {
-    FailureCause.RAISED.value: "The last attempt stopped with an error before it returned anything.",
-    FailureCause.TIMED_OUT.value: "The last attempt took too long and was stopped. Do less, or do it faster.",
-    FailureCause.NOT_ENCODABLE.value: "The last attempt returned something that is not plain data. Return text, numbers, lists and maps.",
+    FailureCause.RAISED.value: (
+        "The last attempt stopped with an error before it returned anything."
+    ),
+    FailureCause.TIMED_OUT.value: (
+        "The last attempt took too long and was stopped. Do less, or do it faster."
+    ),
+    FailureCause.NOT_ENCODABLE.value: (
+        "The last attempt returned something that is not plain data. Return text, numbers, lists "
+        "and maps."
+    ),
     FailureCause.TOO_LARGE.value: "The last attempt returned too much data. Return less.",
-    FailureCause.NO_MAJORITY.value: "The samples of the last attempt did not agree. Be more precise.",
+    FailureCause.NO_MAJORITY.value: (
+        "The samples of the last attempt did not agree. Be more precise."
+    ),
 }
 """The hint after an attempt that ended without an output, by `FailureCause`."""
 
@@ -77,7 +88,8 @@ _GIVEN_UP = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.va
 
 _FRESH = StepHistory()
 _NOTHING_INHERITED = (FREE, FREE)
-_NOTHING: frozenset[Any] = frozenset()  # what most runs have of most things; a set of their own would take 232 bytes
+# What most runs have of most things; a set of their own would take 232 bytes.
+_NOTHING: frozenset[Any] = frozenset()
 
 
 def _grown(known: Set[T], item: T) -> set[T]:
@@ -88,12 +100,16 @@ def _grown(known: Set[T], item: T) -> set[T]:
 
 
 def digest_of_task(task: TaskRecord) -> bytes:
-    """SHA-256 of a task's goal and inputs. Verdicts are bound to it, and a store recognizes a repeated submission by it."""
+    """SHA-256 of a task's goal and inputs. Verdicts are bound to it, and a store recognizes a
+    repeated submission by it.
+    """
     return digest_of_parts(task.goal.encode(), task.inputs)
 
 
 class Effect(NamedTuple):
-    """An effect or child run: the position of its latest record, whether it has a result, whether that is an error, and its step."""
+    """An effect or child run: the position of its latest record, whether it has a result, whether
+    that is an error, and its step.
+    """
 
     position: int
     is_over: bool
@@ -103,7 +119,9 @@ class Effect(NamedTuple):
 
 
 class StartedChild(NamedTuple):
-    """A child run: the position of its latest record, its path, and its step or None if that is gone."""
+    """A child run: the position of its latest record, its path, and its step or None if that is
+    gone.
+    """
 
     position: int
     path: bytes
@@ -173,8 +191,10 @@ class RunState:
 
     def __init__(self, run_id: str) -> None:
         self.run_id = run_id
-        self._made_from: dict[int, _Origin] = {}  # of ready steps, so that it is found and hashed once
-        self._hashed: Payload | None = None  # made here from its bytes just now, so that they are hashed once
+        # Of ready steps, so that it is found and hashed once.
+        self._made_from: dict[int, _Origin] = {}
+        # Made here from its bytes just now, so that they are hashed once.
+        self._hashed: Payload | None = None
         self.index = 0
         self.head = GENESIS
         self.token: OwnerToken = NO_OWNER
@@ -187,28 +207,40 @@ class RunState:
         self.committed = 0
         self.ready: set[int] = set()
         self.histories: dict[int, StepHistory] = {}
-        self.accusations: dict[int, tuple[int, int]] = {}  # accuser -> (suspect, position of its commit)
-        self.cleared: Set[tuple[int, int, int]] = _NOTHING  # (accuser, its lineage, position of the suspect's commit)
+        # Accuser -> (suspect, position of its commit).
+        self.accusations: dict[int, tuple[int, int]] = {}
+        # (accuser, its lineage, position of the suspect's commit).
+        self.cleared: Set[tuple[int, int, int]] = _NOTHING
         self.proposed: dict[int, OutputProposed] = {}
         self.approved: dict[int, tuple[int, bytes]] = {}  # step -> (lineage, output digest)
-        self.approved_to_run: Set[tuple[int, int]] = _NOTHING  # (step, lineage) whose running was approved
+        # (step, lineage) whose running was approved.
+        self.approved_to_run: Set[tuple[int, int]] = _NOTHING
         self.commands: Set[str] = _NOTHING
-        self.children: dict[str, Cost] = {}  # runs whose result no step has got yet, and what they had cost when last seen
-        self.reservations: dict[tuple[int, int, int], Cost] = {}  # (step, attempt, sample) of this epoch
+        # Runs whose result no step has got yet, and what they had cost when last seen.
+        self.children: dict[str, Cost] = {}
+        # (step, attempt, sample) of this epoch.
+        self.reservations: dict[tuple[int, int, int], Cost] = {}
         self.journals: dict[int, Journal] = {}  # of uncommitted steps
-        self.booked: dict[int, Cost] = {}  # step -> what its open attempt has cost up to its last inner call
+        # Step -> what its open attempt has cost up to its last inner call.
+        self.booked: dict[int, Cost] = {}
         self.effects: dict[bytes, Effect] = {}  # by id; they outlive rejections and rollbacks
-        self.started_children: dict[bytes, StartedChild] = {}  # by id, including those that have failed
-        self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}  # step -> the latest entry of each effect that it has started
+        # By id, including those that have failed.
+        self.started_children: dict[bytes, StartedChild] = {}
+        # Step -> the latest entry of each effect that it has started.
+        self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}
         self.committed_traces: dict[int, Trace] = {}  # of the committed steps that made calls
-        self.blocked: tuple[int, ...] = ()  # the positions of all blocked and refused calls, including those of shadow mode
-        # step -> one entry per call that counts toward its limit: the id of the guard's question that a human refused, or else b""
+        # The positions of all blocked and refused calls, including those of shadow mode.
+        self.blocked: tuple[int, ...] = ()
+        # step -> one entry per call that counts toward its limit: the id of the guard's question
+        # that a human refused, or else b""
         self.blocks: dict[int, tuple[bytes, ...]] = {}
-        self.questions: dict[int, dict[bytes, Question]] = {}  # step -> the open questions of its attempt, by id
+        # Step -> the open questions of its attempt, by id.
+        self.questions: dict[int, dict[bytes, Question]] = {}
         self.attempts_started = 0
         self.attempts_ended = 0  # without those that a fork has copied
         self.max_score = 0.0  # the highest probability of an error in the verdicts on attempts
-        self.inherited = _NOTHING_INHERITED  # the cost and charge of the records that a fork has copied
+        # The cost and charge of the records that a fork has copied.
+        self.inherited = _NOTHING_INHERITED
         self.cost = FREE
         self.charged = FREE
         self.rollbacks = 0
@@ -217,15 +249,17 @@ class RunState:
         self.parked: tuple[Wait, ...] | None = None
         self.parked_at = 0.0
         self.paused_s = 0.0
-        self.resumed_at = 0.0  # when the owner of the parked run resumed it, 0 once that has led to progress
+        # When the owner of the parked run resumed it, 0 once that has led to progress.
+        self.resumed_at = 0.0
         self.has_generated = False  # a step has made a model call
         self.has_answered = False  # the service that it waited for last is known to work
         self.waits_since = 0.0  # of a parked run: when it began to wait, over all tries since
         self.finished: RunFinished | None = None
         self.trace = ""
-        self.traced_epochs = ("", "")  # the trace contexts of the previous epoch and of the current one
+        # The trace contexts of the previous epoch and of the current one.
+        self.traced_epochs = ("", "")
 
-    # --- questions ---------------------------------------------------------------------------------------------------------
+    # --- questions ---
 
     def is_committed(self, step: int) -> bool:
         return self._status[step] == _COMMITTED
@@ -244,13 +278,19 @@ class RunState:
         return self.histories.get(step, _FRESH)
 
     def made_from(self, step: int) -> _Origin:
-        """What a verdict about the step's output must be bound to: the log positions of its parents' present commits, and the
-        digests of its inputs (the task and its parents' outputs), of its goal, and of the policy that it is judged under."""
+        """What a verdict about the step's output must be bound to: the log positions of its
+        parents' present commits, and the digests of its inputs (the task and its parents' outputs),
+        of its goal, and of the policy that it is judged under.
+        """
         known = self._made_from.get(step)
         if known is None:
             parents = self.plan.parents(step)
             inputs = digest_of_parts(self.task_digest, *map(self.output_digest, parents))
-            known = (tuple(map(self.position, parents)), inputs, *self.plan.standards[step % self.plan.width])
+            known = (
+                tuple(map(self.position, parents)),
+                inputs,
+                *self.plan.standards[step % self.plan.width],
+            )
             if step in self.ready:
                 self._made_from[step] = known
         return known
@@ -263,31 +303,50 @@ class RunState:
     @property
     def effect_positions(self) -> list[int]:
         """The position of the latest record of each effect and child run, in ascending order."""
-        return sorted({one.position for one in self.effects.values()} | {one.position for one in self.started_children.values()})
+        return sorted(
+            {one.position for one in self.effects.values()}
+            | {one.position for one in self.started_children.values()}
+        )
 
     def trace_of(self, step: int, sample: int | None = 0) -> Trace:
-        """Return the trace of a step's commit, or else of its open attempt. See `select` for `sample`."""
+        """Return the trace of a step's commit, or else of its open attempt. See `select` for
+        `sample`.
+        """
         if self._status[step]:
             return self.committed_traces.get(step, EMPTY_TRACE)
         journal, effects = self.journals.get(step), self.step_effects.get(step)
         if journal is None and effects is None:
             return EMPTY_TRACE
-        return select(() if journal is None else journal.trace_entries(), () if effects is None else effects.values(), sample)
+        return select(
+            () if journal is None else journal.trace_entries(),
+            () if effects is None else effects.values(),
+            sample,
+        )
 
-    def rejected_before(self, step: int, output: bytes, sample: int = 0) -> tuple[AttemptRejected | RolledBack, ...]:
-        """Return the records that rejected this output of the step for the same inputs and the same evidence in its trace."""
+    def rejected_before(
+        self, step: int, output: bytes, sample: int = 0
+    ) -> tuple[AttemptRejected | RolledBack, ...]:
+        """Return the records that rejected this output of the step for the same inputs and the same
+        evidence in its trace.
+        """
         history = self.histories.get(step)
         if history is None or not history.rejected:
             return ()
         inputs, evidence = self.inputs_digest(step), self.trace_of(step, sample).evidence
-        return history.rejected.get((inputs, output, evidence), ()) + history.rejected.get((inputs, output, None), ())
+        return history.rejected.get((inputs, output, evidence), ()) + history.rejected.get(
+            (inputs, output, None), ()
+        )
 
     def inputs_digest(self, step: int) -> bytes:
-        """Digest of all that the step's output may depend on: the task and its parents' present outputs."""
+        """Digest of all that the step's output may depend on: the task and its parents' present
+        outputs.
+        """
         return self.made_from(step)[1]
 
     def payload_of(self, data: bytes) -> Payload:
-        """An output's payload; the next record need not hash its bytes again if it has this very object, which is immutable."""
+        """An output's payload; the next record need not hash its bytes again if it has this very
+        object, which is immutable.
+        """
         self._hashed = payload = Payload(digest(data), len(data), data)
         return payload
 
@@ -306,8 +365,16 @@ class RunState:
     def to_begin_anew(self) -> tuple[int, ...]:
         """The steps that have to start again when a failed run is tried again."""
         has_people = self.plan.policies.on_undecided == "ask"
-        undecided = {step for step, one in self.proposed.items() if one.certificate is not None and not one.certificate.passed}
-        return tuple(step for step in sorted(self.ready) if self.exhausted(step) or (step in undecided and not has_people))
+        undecided = {
+            step
+            for step, one in self.proposed.items()
+            if one.certificate is not None and not one.certificate.passed
+        }
+        return tuple(
+            step
+            for step in sorted(self.ready)
+            if self.exhausted(step) or (step in undecided and not has_people)
+        )
 
     def elapsed_s(self, now: float) -> float:
         """Seconds since admission, less the time in which the run was parked."""
@@ -315,19 +382,28 @@ class RunState:
         return until - self.admitted_at - self.paused_s
 
     def priced(self, cost: Cost, reserved: Cost) -> Cost:
-        """`cost` as a budget counts it: an unknown price is at most what was `reserved` for it. Once that is empty, it is charged already;
-        if the budget reserves no money at all, the price stays unknown."""
+        """`cost` as a budget counts it: an unknown price is at most what was `reserved` for it.
+        Once that is empty, it is charged already; if the budget reserves no money at all, the price
+        stays unknown.
+        """
         budget = self.plan.policies.budget
-        if cost.usd is not None or not (reserved.usd or (budget is not None and budget.reserved.usd)):
+        if cost.usd is not None or not (
+            reserved.usd or (budget is not None and budget.reserved.usd)
+        ):
             return cost
         return Cost(cost.tokens, max(reserved.usd or 0.0, cost.known_usd), cost.seconds)
 
     def dependents(self, suspect: int) -> tuple[tuple[int, int], ...]:
-        """(step, position) of the suspect and its committed dependents: what a rollback to before it removes."""
-        removed_steps = [suspect, *(step for step in self.plan.descendants(suspect) if self._status[step])]
+        """(step, position) of the suspect and its committed dependents: what a rollback to before
+        it removes.
+        """
+        removed_steps = [
+            suspect,
+            *(step for step in self.plan.descendants(suspect) if self._status[step]),
+        ]
         return tuple((step, self._positions[step]) for step in sorted(removed_steps))
 
-    # --- the fold ----------------------------------------------------------------------------------------------------------
+    # --- the fold ---
 
     def apply(self, record: Record, stored: bytes) -> None:
         """Fold one more record in. Raises LogCorrupted if it cannot be at this place of this log."""
@@ -338,7 +414,8 @@ class RunState:
             self._refuse("nothing follows the end of a run")
         try:
             _APPLY[kind](self, record)
-        except (LookupError, ArithmeticError, ValueError) as error:  # a step that does not exist, a digest that is none ...
+        except (LookupError, ArithmeticError, ValueError) as error:
+            # A step that does not exist, a digest that is none ...
             self._refuse(f"{type(error).__name__}: {error}")
         self.head = chain(self.head, stored)
         self.index += 1
@@ -347,7 +424,8 @@ class RunState:
 
     def _refuse(self, why: str) -> None:
         raise LogCorrupted(
-            f"run {self.run_id}: record {self.index} does not fit its log: {why}; audit the log before resuming it",
+            f"run {self.run_id}: record {self.index} does not fit its log: {why}; audit the log "
+            "before resuming it",
             run_id=self.run_id,
             index=self.index,
         )
@@ -400,7 +478,12 @@ class RunState:
         self._progress(record.at)
 
     def _committed(self, record: StepCommitted) -> None:
-        certificate, output, plan, status = record.certificate, record.output, self.plan, self._status
+        certificate, output, plan, status = (
+            record.certificate,
+            record.output,
+            self.plan,
+            self._status,
+        )
         step = certificate.step
         self._check_subject(certificate, output.digest)
         self._check_payload(output, certificate.output)
@@ -422,7 +505,9 @@ class RunState:
         self._progress(record.at)
 
     def _forget_attempts(self, step: int) -> None:
-        """What a committed step no longer needs: its inner calls, its questions, and the long texts about its failures."""
+        """What a committed step no longer needs: its inner calls, its questions, and the long texts
+        about its failures.
+        """
         self.journals.pop(step, None)
         self.blocks.pop(step, None)
         self.questions.pop(step, None)
@@ -441,18 +526,27 @@ class RunState:
         history = self.histories.setdefault(step, StepHistory())
         history.add_rejection(record, self.trace_of(step, certificate.sample))
         self._rewind_journal(step)
-        history.feedback, history.cause = (certificate.attempt, record.hint) if record.hint else None, ""
+        history.feedback, history.cause = (
+            (certificate.attempt, record.hint) if record.hint else None,
+            "",
+        )
         history.rejections += not record.is_free
         if record.is_free:
             history.free_since = history.free_since or record.at
         history.outage = None
         history.attempt += 1
         history.made += 1
-        history.hint, history.message, history.error_type = record.hint, record.reasoning, certificate.error_type
+        history.hint, history.message, history.error_type = (
+            record.hint,
+            record.reasoning,
+            certificate.error_type,
+        )
         history.failed_at, history.judge = record.at, certificate.verifier
         history.evidence, history.traceback = record.evidence, ""
         self._accuse(step, record.blame)
-        if self.plan.policies.rollback_on_failure and (step in self.accusations or not self.exhausted(step)):
+        if self.plan.policies.rollback_on_failure and (
+            step in self.accusations or not self.exhausted(step)
+        ):
             self.rejected_count += 1
         self._progress(record.at)
 
@@ -462,16 +556,23 @@ class RunState:
             self.accusations[accuser] = (suspect, self._positions[suspect])
 
     def suspect_of(self, accuser: int, blame: int, *, insists: bool = False) -> int | None:
-        """The committed step that is to be judged again when the accuser fails and blames the step at `blame` (-1: none). One that
-        `insists` on what was rejected is as good as out of retries."""
+        """The committed step that is to be judged again when the accuser fails and blames the step
+        at `blame` (-1: none). One that `insists` on what was rejected is as good as out of retries.
+        """
         policies = self.plan.policies
         if not policies.rollback_on_failure or not policies.max_rollback_depth:
             return None
         if self.rollbacks + len(self.accusations) >= policies.max_rollbacks:
             return None
         suspects = [blame] if 0 <= blame < self.plan.size else []
-        if not suspects and policies.rollback_on_exhaustion and (insists or self.exhausted(accuser)):
-            suspects = sorted(self.plan.parents(accuser), key=self._positions.__getitem__, reverse=True)
+        if (
+            not suspects
+            and policies.rollback_on_exhaustion
+            and (insists or self.exhausted(accuser))
+        ):
+            suspects = sorted(
+                self.plan.parents(accuser), key=self._positions.__getitem__, reverse=True
+            )
         lineage = self.history(accuser).lineage
         for suspect in suspects:
             depth = self.plan.depth_to(accuser, suspect)
@@ -495,7 +596,8 @@ class RunState:
         history.final = record.final
         history.outage = record.outage
         history.cause = record.cause
-        # An outage is not the step's fault. With a journal, a new hint would change the arguments of calls that are to be replayed.
+        # An outage is not the step's fault. With a journal, a new hint would change the arguments
+        # of calls that are to be replayed.
         if record.outage is None and not self.journals.get(record.step):
             history.hint = FAILURE_HINTS.get(record.cause)
         history.message, history.error_type, history.failed_at = record.message, "", record.at
@@ -529,20 +631,32 @@ class RunState:
 
     def _checked(self, record: CallRecorded, check: GuardCheck) -> None:
         if record.kind == "effect" and not check.allows(record.arguments):
-            self._refuse(f"the effect {check.tool!r} started without a passing verdict on its arguments from each rule of its guard")
+            self._refuse(
+                f"the effect {check.tool!r} started without a passing verdict on its arguments "
+                "from each rule of its guard"
+            )
         if check.is_new_block:
             self.blocked += (self.index,)
             if check.is_blocked:
-                self.blocks[record.step] = (*self.blocks.get(record.step, ()), check.objections[0].question)
+                self.blocks[record.step] = (
+                    *self.blocks.get(record.step, ()),
+                    check.objections[0].question,
+                )
 
     def _effect_called(self, record: CallRecorded, entry: TraceEntry | None) -> None:
         known = self.effects.get(record.id)
-        if known is not None and known.is_over and not (known.has_failed and (record.stage == "began" or self._is_copied())):
+        if (
+            known is not None
+            and known.is_over
+            and not (known.has_failed and (record.stage == "began" or self._is_copied()))
+        ):
             self._refuse(f"the effect {record.name!r} has already happened")
         if known is None and record.stage != "began" and not self._is_copied():
             self._refuse(f"the effect {record.name!r} has not begun")
         if record.kind == "run":
-            self.started_children[record.id] = StartedChild(self.index, record.path, None if record.lineage == ORPHANED else record.step)
+            self.started_children[record.id] = StartedChild(
+                self.index, record.path, None if record.lineage == ORPHANED else record.step
+            )
         if record.kind == "run" and not self._is_copied():  # a fork has not started them
             if record.stage == "ended":
                 self.children.pop(record.name, None)
@@ -556,7 +670,13 @@ class RunState:
             self.effects.pop(record.id, None)
         else:
             is_over = record.stage == "ended"
-            self.effects[record.id] = Effect(self.index, is_over, is_over and record.error is not None, record.step, record.kind == "run")
+            self.effects[record.id] = Effect(
+                self.index,
+                is_over,
+                is_over and record.error is not None,
+                record.step,
+                record.kind == "run",
+            )
 
     def _forgotten(self, record: CallsForgotten) -> None:
         self._journal(record.step).forget(record.paths, self.index)
@@ -607,7 +727,15 @@ class RunState:
             self._status[step] = 0
             self.ready.discard(step)
             self.committed_traces.pop(step, None)
-            for forgotten in (self.accusations, self.proposed, self.approved, self.journals, self.questions, self.booked, self.blocks):
+            for forgotten in (
+                self.accusations,
+                self.proposed,
+                self.approved,
+                self.journals,
+                self.questions,
+                self.booked,
+                self.blocks,
+            ):
                 forgotten.pop(step, None)
         self._made_from.clear()
         gone = set(cone)
@@ -623,7 +751,9 @@ class RunState:
             self._refuse("the suspect was not confirmed")
         self._check_binding(record.certificate, self.output_digest(record.suspect))
         del self.accusations[record.accuser]
-        self.cleared = _grown(self.cleared, (record.accuser, self.history(record.accuser).lineage, record.position))
+        self.cleared = _grown(
+            self.cleared, (record.accuser, self.history(record.accuser).lineage, record.position)
+        )
         self._book(record.cost)
         self._progress(record.at)
 
@@ -640,14 +770,19 @@ class RunState:
                 self.approved[record.step] = (record.lineage, record.output)
             else:
                 self.approved_to_run = _grown(self.approved_to_run, (record.step, record.lineage))
-        if record.applied:  # what has no effect neither wakes a parked run nor clears it of being poisoned
+        # What has no effect neither wakes a parked run nor clears it of being poisoned.
+        if record.applied:
             self._progress(record.at)
 
     def _parked(self, record: RunParked) -> None:
         if self.parked is None:  # what it waits for may change while it waits
             if record.since and self.resumed_at:  # it has only tried in vain
                 self.paused_s += max(0.0, record.at - self.resumed_at)
-            self.parked_at, self.waits_since, self.resumed_at = record.at, record.since or record.at, 0.0
+            self.parked_at, self.waits_since, self.resumed_at = (
+                record.at,
+                record.since or record.at,
+                0.0,
+            )
         self.parked = record.waits
         self.has_answered = self.has_answered or record.has_answered
 
@@ -673,7 +808,8 @@ class RunState:
         if record.budget is not None:
             self.plan = self.plan.within(record.budget)
         for name, effect in self.effects.items():
-            if effect.has_failed:  # whether it happened all the same, a person has to say before it is tried again
+            # Whether it happened all the same, a person has to say before it is tried again.
+            if effect.has_failed:
                 self.effects[name] = effect._replace(is_over=False)
         if record.is_fresh:
             self.journals.clear()
@@ -697,11 +833,14 @@ class RunState:
             self.charged = self.charged.less(self.reservations.pop(key, FREE))
         self.attempts_started -= len(record.unmade)
 
-    # --- what several records share ----------------------------------------------------------------------------------------
+    # --- what several records share ---
 
     def _count_verdict(self, certificate: Certificate) -> None:
         self.attempts_ended += 1
-        self.max_score = max(self.max_score, 1 - certificate.confidence if certificate.passed else certificate.confidence)
+        self.max_score = max(
+            self.max_score,
+            1 - certificate.confidence if certificate.passed else certificate.confidence,
+        )
 
     def _progress(self, at: float) -> None:
         self.claims = 0
@@ -721,7 +860,8 @@ class RunState:
             del self.reservations[key]
 
     def _settle(self, step: int, attempt: int, cost: Cost) -> None:
-        """Book what an attempt cost, less what its calls and its proposal booked, and give its reservations of this epoch back.
+        """Book what an attempt cost, less what its calls and its proposal booked, and give its
+        reservations of this epoch back.
 
         Reservations of lost epochs stay charged.
         """
@@ -730,16 +870,25 @@ class RunState:
         if step in self.proposed:
             booked = self.proposed.pop(step).cost
             cost = cost.less(booked)
-            # The reservation was released with the proposal. A price that became unknown since is charged again, as is every further call
-            # that used tokens: a verifier may be asked repeatedly.
+            # The reservation was released with the proposal. A price that became unknown since is
+            # charged again, as is every further call that used tokens: a verifier may be asked
+            # repeatedly.
             if booked.usd is not None or cost.tokens > 0:
                 self._book(cost)
                 return
-        if self.charged is self.cost and not self.reservations:  # nothing was ever reserved: one sum serves as both
+        # Nothing was ever reserved: one sum serves as both.
+        if self.charged is self.cost and not self.reservations:
             self.charged = self.cost = self.cost + cost
             return
         self.cost = self.cost + cost
-        reserved = sum([self.reservations.pop(key) for key in list(self.reservations) if key[:2] == (step, attempt)], FREE)
+        reserved = sum(
+            [
+                self.reservations.pop(key)
+                for key in list(self.reservations)
+                if key[:2] == (step, attempt)
+            ],
+            FREE,
+        )
         self.charged = self.charged + self.priced(cost, reserved).less(reserved)
 
     def _book_part(self, step: int, attempt: int, cost: Cost) -> None:
@@ -763,7 +912,8 @@ class RunState:
         is_all = self.charged is self.cost
         self.cost = self.cost + cost
         budget = self.plan.policies.budget
-        if cost.usd is None and budget is not None:  # as for attempts: at most the reservation for one
+        # As for attempts: at most the reservation for one.
+        if cost.usd is None and budget is not None:
             self.charged = self.charged + self.priced(cost, budget.reserved)
             return
         self.charged = self.cost if is_all else self.charged + cost
@@ -776,7 +926,10 @@ class RunState:
     def _check_number(self, step: int, lineage: int, attempt: int) -> None:
         history = self.histories.get(step, _FRESH)
         if history.lineage != lineage or history.attempt != attempt:
-            self._refuse(f"step {step}: lineage {lineage} attempt {attempt} is closed; {history.lineage}/{history.attempt} is the open one")
+            self._refuse(
+                f"step {step}: lineage {lineage} attempt {attempt} is closed; "
+                f"{history.lineage}/{history.attempt} is the open one"
+            )
 
     def _check_subject(self, certificate: Certificate, output: bytes) -> None:
         """The certificate is about this output of the attempt that is open now."""
@@ -785,57 +938,88 @@ class RunState:
         self._check_binding(certificate, output)
 
     def _check_binding(self, certificate: Certificate, output: bytes) -> None:
-        """The certificate is about this output of the step's present attempt, made from its parents' present commits."""
+        """The certificate is about this output of the step's present attempt, made from its
+        parents' present commits.
+        """
         step = certificate.step
         self._check_number(step, certificate.lineage, certificate.attempt)
-        if certificate.run != self.run_id and not self._is_copied() and not self._is_proposed(certificate):
+        if (
+            certificate.run != self.run_id
+            and not self._is_copied()
+            and not self._is_proposed(certificate)
+        ):
             self._refuse(f"the verdict is about run {certificate.run}")
         if certificate.output != output:
             self._refuse("the verdict is about another output")
         parents, inputs, goal, policy = self.made_from(step)
         if certificate.parents != parents or certificate.inputs != inputs:
             self._refuse("the verdict was made on other inputs than the parents' present commits")
-        if certificate.goal != goal or (certificate.policy != policy and not self._was_judged_before(certificate)):
+        if certificate.goal != goal or (
+            certificate.policy != policy and not self._was_judged_before(certificate)
+        ):
             self._refuse("the verdict was made for another goal or under another policy")
-        # An effect can finish while its step's output waits for approval, and a fork can omit calls.
+        # An effect can finish while its step's output waits for approval, and a fork can omit
+        # calls.
         is_current = certificate.trace == self.trace_of(step, certificate.sample).digest
         if not is_current and not self._is_proposed(certificate) and not self._is_copied():
             self._refuse("the verdict is about other calls than those in the log")
 
     def _check_approval(self, certificate: Certificate, spec: StepSpec) -> None:
-        """A person has approved what the verdict does not pass, and what the step needs approval for."""
+        """A person has approved what the verdict does not pass, and what the step needs approval
+        for.
+        """
         step = certificate.step
         approved = self.approved.get(step) == (certificate.lineage, certificate.output)
         if certificate.kind != "pass" and not (approved and self._is_proposed(certificate)):
-            self._refuse(f"step {self.plan.name(step)!r} is committed on a verdict that does not pass")
+            self._refuse(
+                f"step {self.plan.name(step)!r} is committed on a verdict that does not pass"
+            )
         if (spec.asks_a_person(certificate.approval) and not approved) or (
             spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
         ):
-            self._refuse(f"step {self.plan.name(step)!r} is committed without the approval it needs")
+            self._refuse(
+                f"step {self.plan.name(step)!r} is committed without the approval it needs"
+            )
 
     def _is_copied(self) -> bool:
-        """Whether the next record is one of a fork's prefix, which names the run that it was made in."""
+        """Whether the next record is one of a fork's prefix, which names the run that it was made
+        in.
+        """
         return self.forked_from is not None and self.index < self.forked_from[1]
 
     def _was_judged_before(self, certificate: Certificate) -> bool:
-        """Whether a fork has taken the verdict over from its origin, where the pipeline had another verifier."""
-        former = [self.plan.judged_by(certificate.step, verifier) for verifier in self.former_verifiers]
-        return certificate.policy in former and (self._is_copied() or self._is_proposed(certificate))
+        """Whether a fork has taken the verdict over from its origin, where the pipeline had another
+        verifier.
+        """
+        former = [
+            self.plan.judged_by(certificate.step, verifier) for verifier in self.former_verifiers
+        ]
+        return certificate.policy in former and (
+            self._is_copied() or self._is_proposed(certificate)
+        )
 
     def _is_proposed(self, certificate: Certificate) -> bool:
-        """Whether the verdict is in the log beside an output that waits for approval; a fork may have copied both."""
+        """Whether the verdict is in the log beside an output that waits for approval; a fork may
+        have copied both.
+        """
         proposal = self.proposed.get(certificate.step)
         return proposal is not None and proposal.certificate == certificate
 
     def _check_payload(self, payload: Payload, expected: bytes) -> None:
-        if payload is not self._hashed and payload.data is not None and digest(payload.data) != payload.digest:
+        if (
+            payload is not self._hashed
+            and payload.data is not None
+            and digest(payload.data) != payload.digest
+        ):
             self._refuse("the output's bytes do not match their digest")
         if payload.digest != expected:
             self._refuse("the output's bytes do not match their digest")
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, RunState) and all(
-            getattr(self, name, None) == getattr(other, name, None) for name in self.__slots__ if name not in _MEMOS
+            getattr(self, name, None) == getattr(other, name, None)
+            for name in self.__slots__
+            if name not in _MEMOS
         )
 
     __hash__ = None  # type: ignore[assignment]
@@ -863,7 +1047,9 @@ _APPLY: dict[type, Callable[[RunState, Any], None]] = {
 
 
 def fold(run_id: str, records: Iterable[tuple[Record, bytes]] | Iterable[bytes]) -> RunState:
-    """The state that a log leads to. `records` are stored bytes, or (record, stored bytes) if the host has decrypted them."""
+    """The state that a log leads to. `records` are stored bytes, or (record, stored bytes) if the
+    host has decrypted them.
+    """
     state = RunState(run_id)
     for item in records:
         record, stored = (decode_record(item), item) if isinstance(item, bytes) else item

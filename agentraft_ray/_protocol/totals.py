@@ -34,8 +34,18 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
         """Return the totals of a run, without its output."""
-        return cls(state.index, state.attempts_ended + len(state.proposed), state.max_score, state.charged, state.inherited)
+        return cls(
+            state.index,
+            state.attempts_ended + len(state.proposed),
+            state.max_score,
+            state.charged,
+            state.inherited,
+        )
 
     def with_output(self, output: bytes | None) -> RunTotals:
         """Return the totals with the encoded output of the run, if that is small."""
-        return self if output is None or len(output) > _MAX_OUTPUT_BYTES else msgspec.structs.replace(self, output=output)
+        return (
+            self
+            if output is None or len(output) > _MAX_OUTPUT_BYTES
+            else msgspec.structs.replace(self, output=output)
+        )

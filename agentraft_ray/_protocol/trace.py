@@ -1,7 +1,9 @@
-"""Selects the records that form the trace of a step, and computes the digest that a certificate covers.
+"""Selects the records that form the trace of a step, and computes the digest that a certificate
+covers.
 
-The trace consists of the outcomes in the step's journal, and of the step's effects that the journal does not contain: those that stand
-after a rollback, and those whose result the step never received. `agentraft_ray._runtime.traces` reads the selected records.
+The trace consists of the outcomes in the step's journal, and of the step's effects that the journal
+does not contain: those that stand after a rollback, and those whose result the step never received.
+`agentraft_ray._runtime.traces` reads the selected records.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ __all__ = ["EMPTY_TRACE", "Trace", "TraceEntry", "entry_of", "select", "status_o
 
 
 class TraceEntry(NamedTuple):
-    """A record that can be part of a trace. `id` identifies an effect, and `digest` covers the content without times and costs."""
+    """A record that can be part of a trace. `id` identifies an effect, and `digest` covers the
+    content without times and costs.
+    """
 
     position: int
     id: bytes
@@ -34,7 +38,8 @@ class Trace(NamedTuple):
     Attributes:
         positions: The log positions of its records, in ascending order.
         digest: The digest of its calls, or b"" if there are none.
-        evidence: The digest of the calls whose results no model generated, in any order, or b"" if there are none.
+        evidence: The digest of the calls whose results no model generated, in any order, or b"" if
+            there are none.
     """
 
     positions: tuple[int, ...] = ()
@@ -53,28 +58,55 @@ def status_of(record: CallRecorded) -> CallStatus:
         return "cancelled"
     if record.stage in ("began", "interrupted"):
         return "unknown"
-    return "failed" if record.error is not None or (record.details is not None and record.details.error) else "succeeded"
+    return (
+        "failed"
+        if record.error is not None or (record.details is not None and record.details.error)
+        else "succeeded"
+    )
 
 
 def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:
-    """Return the entry for the record at a log position, or None if the record is internal to an adapter."""
+    """Return the entry for the record at a log position, or None if the record is internal to an
+    adapter.
+    """
     details = record.details
     if details is None:
         return None
-    digests = [_digest_of(payload) for payload in (details.arguments, record.output, details.view, details.actions)]
+    digests = [
+        _digest_of(payload)
+        for payload in (details.arguments, record.output, details.view, details.actions)
+    ]
     error = record.error and record.error.message
-    content = (details.kind, details.name, status_of(record), record.arguments, digests, error, details.error, record.is_generated)
+    content = (
+        details.kind,
+        details.name,
+        status_of(record),
+        record.arguments,
+        digests,
+        error,
+        details.error,
+        record.is_generated,
+    )
     effect_id = record.id if record.kind in ("effect", "run") else b""
-    return TraceEntry(position, effect_id, digest(msgspec.msgpack.encode(content)), details.sample, record.is_generated)
+    return TraceEntry(
+        position,
+        effect_id,
+        digest(msgspec.msgpack.encode(content)),
+        details.sample,
+        record.is_generated,
+    )
 
 
-def select(outcomes: Iterable[TraceEntry], effects: Iterable[TraceEntry], sample: int | None) -> Trace:
+def select(
+    outcomes: Iterable[TraceEntry], effects: Iterable[TraceEntry], sample: int | None
+) -> Trace:
     """Return the trace of a step.
 
     Args:
         outcomes: The entries of the step's journal, in log order.
         effects: The latest entry of each effect that the step has started in this run.
-        sample: The sample whose calls to include, or None for all samples. A step that does not vote has only sample 0.
+        sample: The sample whose calls to include, or None for all samples. A step that does not
+            vote has only sample 0.
     """
     entries = [entry for entry in outcomes if sample is None or entry.sample == sample]
     received = {entry.id: entry.position for entry in entries}
@@ -84,7 +116,11 @@ def select(outcomes: Iterable[TraceEntry], effects: Iterable[TraceEntry], sample
     entries.sort()
     evidence = b"".join(sorted({entry.digest for entry in entries if not entry.is_generated}))
     positions = tuple(entry.position for entry in entries)
-    return Trace(positions, digest(b"".join(entry.digest for entry in entries)), evidence and digest(evidence))
+    return Trace(
+        positions,
+        digest(b"".join(entry.digest for entry in entries)),
+        evidence and digest(evidence),
+    )
 
 
 def _digest_of(payload: Payload | None) -> bytes:

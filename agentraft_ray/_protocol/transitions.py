@@ -36,7 +36,9 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.JUDGING, VerdictReturned): verification.judged,
     (Phase.RECHECK, VerdictReturned): verification.rechecked,
 }
-"""An event that is not listed is a late reply and changes nothing. A lost verifier answers with a fault verdict."""
+"""An event that is not listed is a late reply and changes nothing. A lost verifier answers with a
+fault verdict.
+"""
 
 
 def is_over_time(run: Run) -> bool:
@@ -69,6 +71,8 @@ def time_out(run: Run, attempt: Attempt) -> None:
             dispatch.fail_attempt(run, attempt, FailureCause.TIMED_OUT, message, False)
         case Phase.JUDGING | Phase.RECHECK:
             run.abandon_calls(attempt)
-            verification.verifier_failed(run, attempt, f"no verdict within {run.policies.verifier_timeout_s} s")
+            verification.verifier_failed(
+                run, attempt, f"no verdict within {run.policies.verifier_timeout_s} s"
+            )
         case _:
             pass

@@ -1,4 +1,6 @@
-"""The rules from an output to its commit: verdicts, rejections, verifier faults, approvals and rollbacks."""
+"""The rules from an output to its commit: verdicts, rejections, verifier faults, approvals and
+rollbacks.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +26,26 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.run import Run
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
-from agentraft_ray.taxonomy import APPROVAL_NEEDED, FREE, Advice, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import (
+    APPROVAL_NEEDED,
+    FREE,
+    Advice,
+    VerdictKind,
+    VerificationResult,
+    VerifierFault,
+)
 
-__all__ = ["commit", "judge", "judge_again", "judged", "recheck", "rechecked", "reject", "resume", "verifier_failed"]
+__all__ = [
+    "commit",
+    "judge",
+    "judge_again",
+    "judged",
+    "recheck",
+    "rechecked",
+    "reject",
+    "resume",
+    "verifier_failed",
+]
 
 
 _MEMORY = "memory"  # the verifier of what is rejected unseen
@@ -64,7 +83,9 @@ def judge(run: Run, attempt: Attempt) -> None:
 
 
 def judge_again(run: Run, attempt: Attempt) -> None:
-    """Judge an output that no verifier could judge before, if the budget has something left for that."""
+    """Judge an output that no verifier could judge before, if the budget has something left for
+    that.
+    """
     short = budget.exceeded(run, starts=False)
     if short is not None:
         budget.fail(run, attempt.step, *short)
@@ -74,7 +95,11 @@ def judge_again(run: Run, attempt: Attempt) -> None:
 
 def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
     """Continue with an output that waited in the log: for a verdict, or for a person."""
-    attempt.payload, attempt.certificate, attempt.sample = proposal.output, proposal.certificate, proposal.sample
+    attempt.payload, attempt.certificate, attempt.sample = (
+        proposal.output,
+        proposal.certificate,
+        proposal.sample,
+    )
     attempt.cost = attempt.booked = proposal.cost
     if proposal.certificate is None:
         judge_again(run, attempt)
@@ -90,7 +115,9 @@ def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
         return
     attempt.cost = attempt.cost + event.cost
     match result.kind:
-        case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(run, attempt):
+        case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(
+            run, attempt
+        ):
             judge_again(run, attempt)
         case VerdictKind.PASS:
             certificate = _certify_attempt(run, attempt, result)
@@ -111,7 +138,9 @@ def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
 
 
 def _has_new_calls(run: Run, attempt: Attempt) -> bool:
-    """Return True if the verifier saw an outdated trace, because an effect has finished since the step returned."""
+    """Return True if the verifier saw an outdated trace, because an effect has finished since the
+    step returned.
+    """
     return attempt.trace != run.state.trace_of(attempt.step, attempt.sample).digest
 
 
@@ -124,10 +153,19 @@ def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> 
     return True
 
 
-def _certify(run: Run, step: int, output: bytes, result: VerificationResult, remarks: bool = True, sample: int = 0) -> Certificate:
-    """Bind a verdict to exactly what it is about: this output of the step's open (or committed) attempt.
+def _certify(
+    run: Run,
+    step: int,
+    output: bytes,
+    result: VerificationResult,
+    remarks: bool = True,
+    sample: int = 0,
+) -> Certificate:
+    """Bind a verdict to exactly what it is about: this output of the step's open (or committed)
+    attempt.
 
-    `remarks` = its reasons are in the certificate; the record of a rejection has its own field for them.
+    `remarks` = its reasons are in the certificate; the record of a rejection has its own field for
+    them.
     """
     state = run.state
     history = state.history(step)
@@ -160,7 +198,9 @@ def _certify(run: Run, step: int, output: bytes, result: VerificationResult, rem
     )
 
 
-def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, remarks: bool = True) -> Certificate:
+def _certify_attempt(
+    run: Run, attempt: Attempt, result: VerificationResult, remarks: bool = True
+) -> Certificate:
     assert attempt.payload is not None
     return _certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
 
@@ -195,7 +235,9 @@ def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
 
 
 def _is_free(run: Run, attempt: Attempt) -> bool:
-    """Whether its rejection costs no retry: it has tried for all whether an open breaker may close. But there is a limit."""
+    """Whether its rejection costs no retry: it has tried for all whether an open breaker may close.
+    But there is a limit.
+    """
     free_since = run.state.history(attempt.step).free_since or run.now
     return attempt.is_probe and run.now - free_since <= run.policies.outage_timeout_s
 
@@ -207,14 +249,17 @@ def _blamed(run: Run, result: VerificationResult) -> int:
 
 
 def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | None = None) -> None:
-    """The step insists on an output that was rejected, and more retries cannot help: a person decides. Only a rejection that is a fact is
-    final, and an earlier step that it blames is judged again first.
+    """The step insists on an output that was rejected, and more retries cannot help: a person
+    decides. Only a rejection that is a fact is final, and an earlier step that it blames is judged
+    again first.
 
     `opinion` = the rejection by another mechanism than the first one, None if there is no other.
     """
     assert attempt.payload is not None
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
-    verdict = opinion or _repeated([one for one in before if one.certificate.verifier != _MEMORY][-1])
+    verdict = opinion or _repeated(
+        [one for one in before if one.certificate.verifier != _MEMORY][-1]
+    )
     is_fact = verdict.is_fact or any(one.is_fact for one in before)
     rejection = opinion or _from_memory(verdict, is_fact)
     if is_fact:
@@ -245,7 +290,9 @@ def _repeated(record: AttemptRejected | RolledBack) -> VerificationResult:
 
 
 def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResult:
-    """The rejection of an output that was rejected before, with what was said about it then: it still holds."""
+    """The rejection of an output that was rejected before, with what was said about it then: it
+    still holds.
+    """
     before = verdict.hint or CORRECTION_HINTS.get(verdict.error_type, "")
     return VerificationResult.fail(
         verdict.error_type,
@@ -257,10 +304,14 @@ def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResu
     )
 
 
-def verifier_failed(run: Run, attempt: Attempt, why: str, failure: VerifierFault | None = None) -> None:
-    """Never a pass, never billed to the agent: ask again a few times, then keep the output and wait for a verifier.
+def verifier_failed(
+    run: Run, attempt: Attempt, why: str, failure: VerifierFault | None = None
+) -> None:
+    """Never a pass, never billed to the agent: ask again a few times, then keep the output and wait
+    for a verifier.
 
-    A verifier that names a time is asked again then, and not before; one that needs a person's help is not asked again at once.
+    A verifier that names a time is asked again then, and not before; one that needs a person's help
+    is not asked again at once.
     """
     attempt.faults += 1
     if run.policies.budget is not None:
@@ -278,20 +329,34 @@ def verifier_failed(run: Run, attempt: Attempt, why: str, failure: VerifierFault
     run.release(attempt, "released")
     attempt.parked = True
     attempt.phase = Phase.BLOCKED
-    attempt.due = outage.judge_again_at(run, attempt, failure) if named_s is None else run.now + delay_s
+    attempt.due = (
+        outage.judge_again_at(run, attempt, failure) if named_s is None else run.now + delay_s
+    )
     attempt.waits_for = _wait_for_verifier(run, attempt, why, failure)
     _keep_output(run, attempt)
 
 
 def _wait_for_verifier(run: Run, attempt: Attempt, why: str, failure: VerifierFault | None) -> Wait:
-    """What a run waits for whose verifier has failed. While it waits for the same kind of fault, the text stays the same, whatever times
-    and counts the next faults have: else each would park the run again."""
+    """What a run waits for whose verifier has failed. While it waits for the same kind of fault,
+    the text stays the same, whatever times and counts the next faults have: else each would park
+    the run again.
+    """
     name = run.plan.name(attempt.step)
     if failure is None:
         return Wait("verifier", f"{name}: {why}"[:_DETAIL_CHARS_MAX])
     fault = f"{name}: {failure.source} {failure.kind.value}"[:_DETAIL_CHARS_MAX]
-    known = next((wait for wait in run.state.parked or () if wait.kind == "verifier" and wait.detail.startswith(fault)), None)
-    return known or Wait("verifier", (f"{fault}: {failure.message}" if failure.message else fault)[:_DETAIL_CHARS_MAX])
+    known = next(
+        (
+            wait
+            for wait in run.state.parked or ()
+            if wait.kind == "verifier" and wait.detail.startswith(fault)
+        ),
+        None,
+    )
+    return known or Wait(
+        "verifier",
+        (f"{fault}: {failure.message}" if failure.message else fault)[:_DETAIL_CHARS_MAX],
+    )
 
 
 def _keep_output(run: Run, attempt: Attempt) -> None:
@@ -299,8 +364,11 @@ def _keep_output(run: Run, attempt: Attempt) -> None:
     if attempt.payload is None or attempt.step in run.state.accusations:
         return
     cost, booked = attempt.cost, attempt.booked
-    # Time alone is booked with the verdict, or a run that asks again and again would fill its log; but a budget may count it.
-    is_more = (cost.tokens, cost.usd) != (booked.tokens, booked.usd) or (run.policies.budget is not None and cost != booked)
+    # Time alone is booked with the verdict, or a run that asks again and again would fill its log;
+    # but a budget may count it.
+    is_more = (cost.tokens, cost.usd) != (booked.tokens, booked.usd) or (
+        run.policies.budget is not None and cost != booked
+    )
     if attempt.step not in run.state.proposed or is_more:
         run.persist(_proposal(run, attempt, None))
 
@@ -310,19 +378,35 @@ def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> Ou
     inputs = run.state.inputs_digest(attempt.step)
     output = run.stored(attempt.payload)
     attempt.booked = attempt.cost
-    return OutputProposed(attempt.step, attempt.lineage, attempt.number, inputs, output, certificate, attempt.cost, run.now, attempt.sample)
+    return OutputProposed(
+        attempt.step,
+        attempt.lineage,
+        attempt.number,
+        inputs,
+        output,
+        certificate,
+        attempt.cost,
+        run.now,
+        attempt.sample,
+    )
 
 
 def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
-    """A person decides: about a passing output that needs approval, or one about which verifiers cannot."""
-    run.release(attempt, "success" if certificate.passed else "released")  # that it was rejected has been counted
+    """A person decides: about a passing output that needs approval, or one about which verifiers
+    cannot.
+    """
+    # That it was rejected has been counted.
+    run.release(attempt, "success" if certificate.passed else "released")
     attempt.certificate = certificate
     run.persist(_proposal(run, attempt, certificate))
     if certificate.passed or run.policies.on_undecided == "ask":
         _await_approval(run, attempt)
     else:
         name, verifier = run.plan.name(attempt.step), certificate.verifier
-        why = f"{_doubt(certificate)}; no one was asked, because of on_undecided='fail'. Approve the output, or retry the run"
+        why = (
+            f"{_doubt(certificate)}; no one was asked, because of on_undecided='fail'. Approve "
+            "the output, or retry the run"
+        )
         run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
 
 
@@ -330,27 +414,52 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
     assert attempt.certificate is not None
     attempt.phase, attempt.due = Phase.APPROVAL, None
     approval = attempt.certificate.approval
-    why = _doubt(attempt.certificate) if not attempt.certificate.passed else "" if approval == APPROVAL_NEEDED else approval
+    why = (
+        _doubt(attempt.certificate)
+        if not attempt.certificate.passed
+        else ""
+        if approval == APPROVAL_NEEDED
+        else approval
+    )
     attempt.waits_for = Wait("approval", run.plan.name(attempt.step) + (f" ({why})" if why else ""))
 
 
 def _doubt(certificate: Certificate) -> str:
-    """That the verifier could not decide, or rejects what the step insists on, and what it said about that."""
+    """That the verifier could not decide, or rejects what the step insists on, and what it said
+    about that.
+    """
     remarks = certificate.remarks or Remarks()
     if certificate.kind == "reject":  # its hint was for the step
         what, said = f"{certificate.verifier} rejects it, the step insists on it", remarks.reasoning
     else:
-        what, said = "the verifier abstained", "; ".join(filter(None, [remarks.reasoning, remarks.hint]))
+        what, said = (
+            "the verifier abstained",
+            "; ".join(filter(None, [remarks.reasoning, remarks.hint])),
+        )
     return ": ".join(filter(None, [what, said]))[:_DETAIL_CHARS_MAX]
 
 
 def recheck(run: Run, attempt: Attempt) -> None:
-    """Blame is a suspicion: before anything is removed, the suspect's committed output is judged again."""
+    """Blame is a suspicion: before anything is removed, the suspect's committed output is judged
+    again.
+    """
     suspect, position = run.state.accusations[attempt.step]
     timeout_s = run.policies.verifier_timeout_s
     attempt.phase, attempt.due = Phase.RECHECK, run.now + timeout_s
     number, trace = run.state.history(suspect).attempt, run.state.trace_of(suspect).positions
-    run.command(Verify(run.open_call(attempt), suspect, number, None, position, "", timeout_s, budget.allowance(run, attempt), trace))
+    run.command(
+        Verify(
+            run.open_call(attempt),
+            suspect,
+            number,
+            None,
+            position,
+            "",
+            timeout_s,
+            budget.allowance(run, attempt),
+            trace,
+        )
+    )
 
 
 def rechecked(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
@@ -367,11 +476,17 @@ def rechecked(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
     certificate = _certify(run, suspect, run.state.output_digest(suspect), result)
     run.close(attempt, "released")
     if result.kind is not VerdictKind.REJECT:
-        run.persist(SuspectCleared(suspect, position, attempt.step, certificate, event.cost, run.now))
+        run.persist(
+            SuspectCleared(suspect, position, attempt.step, certificate, event.cost, run.now)
+        )
         return
     removed = run.state.dependents(suspect)
     removed_steps = {step for step, _ in removed}
     for other in list(run.attempts.values()):
         if any(ancestor in removed_steps for ancestor in run.plan.parents(other.step)):
             run.abandon(other)
-    run.persist(RolledBack(suspect, attempt.step, removed, certificate, result.hint or "", event.cost, run.now))
+    run.persist(
+        RolledBack(
+            suspect, attempt.step, removed, certificate, result.hint or "", event.cost, run.now
+        )
+    )

@@ -1,7 +1,9 @@
-"""The clients of model providers, for verifiers and for steps: one module per provider, over its official SDK, imported on first use.
+"""The clients of model providers, for verifiers and for steps: one module per provider, over its
+official SDK, imported on first use.
 
-`registry.py` lists them and picks one from the environment. `complete` sends a request. No SDK retries by itself, and every request
-has a time-out: only the coordinator retries. Every outcome at a provider becomes a `Completion` or a `VerifierFault`.
+`registry.py` lists them and picks one from the environment. `complete` sends a request. No SDK
+retries by itself, and every request has a time-out: only the coordinator retries. Every outcome at
+a provider becomes a `Completion` or a `VerifierFault`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,13 @@ from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._providers.base import Completion, ProviderConfig, StopReason
 from agentraft_ray._providers.connections import ProviderConnections, current_visit
 from agentraft_ray._providers.context_window import filled_context
-from agentraft_ray._providers.models import DEFAULT_MODELS, ModelTraits, accepts_temperature, adapted, traits_of
+from agentraft_ray._providers.models import (
+    DEFAULT_MODELS,
+    ModelTraits,
+    accepts_temperature,
+    adapted,
+    traits_of,
+)
 from agentraft_ray._providers.registry import (
     LOCAL,
     MODEL_VARIABLE,
@@ -62,15 +70,20 @@ __all__ = [
 
 T = TypeVar("T")
 
-MAX_ADAPTATIONS = 8  # request options that a server may reject before the request fails; each is omitted from then on
-_THINKING_TAG = re.compile(r"\s*[<\[◁]")  # such as <think>, if the server leaves the thinking in the text
+# Request options that a server may reject before the request fails; each is omitted from then on.
+MAX_ADAPTATIONS = 8
+# Such as <think>, if the server leaves the thinking in the text.
+_THINKING_TAG = re.compile(r"\s*[<\[◁]")
 
 
-async def complete(config: ProviderConfig, system: str, user: str, left_s: float, max_tokens: int = 0) -> Completion | VerifierFault:
-    """One request to a model, through its endpoint, answered within `left_s` seconds. Never raises but for a cancellation.
+async def complete(
+    config: ProviderConfig, system: str, user: str, left_s: float, max_tokens: int = 0
+) -> Completion | VerifierFault:
+    """One request to a model, through its endpoint, answered within `left_s` seconds. Never raises
+    but for a cancellation.
 
-    What a server says that it does not know is left out, and remembered; that takes another request at once.
-    `max_tokens` is the most that it can use, for rate limits.
+    What a server says that it does not know is left out, and remembered; that takes another request
+    at once. `max_tokens` is the most that it can use, for rate limits.
     """
 
     async def send(client: Any, timeout_s: float) -> Completion | VerifierFault:
@@ -80,12 +93,20 @@ async def complete(config: ProviderConfig, system: str, user: str, left_s: float
 
 
 async def call(
-    config: ProviderConfig, send: Callable[[Any, float], Awaitable[T | VerifierFault]], left_s: float, max_tokens: int = 0
+    config: ProviderConfig,
+    send: Callable[[Any, float], Awaitable[T | VerifierFault]],
+    left_s: float,
+    max_tokens: int = 0,
 ) -> T | VerifierFault:
-    """Run ``send(client, timeout_s)`` with the provider's shared client, through the rate limits and breaker of `config.endpoint`."""
+    """Run ``send(client, timeout_s)`` with the provider's shared client, through the rate limits
+    and breaker of `config.endpoint`.
+    """
     known = PROVIDERS.get(config.provider)
     if known is None:
-        raise InvalidConfig(f"unknown provider {config.provider!r}: use one of {', '.join(PROVIDERS)}, or pass complete_fn=")
+        raise InvalidConfig(
+            f"unknown provider {config.provider!r}: use one of {', '.join(PROVIDERS)}, or pass "
+            "complete_fn="
+        )
     visit = current_visit()
     connections = visit.connections
     started = time.monotonic()
@@ -94,24 +115,38 @@ async def call(
             client = await connections.client(config.client_key, lambda: _open(known, config))
         except Exception as error:  # noqa: BLE001 - the boundary: an SDK refuses what it was made with
             return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
-        endpoint, left_s = connections.endpoint(config.endpoint, config.limits), max(0.0, left_s - (time.monotonic() - started))
-        return await endpoint.ask(connections.guard, partial(send, client), left_s, config.limit_names, max_tokens)
+        endpoint, left_s = (
+            connections.endpoint(config.endpoint, config.limits),
+            max(0.0, left_s - (time.monotonic() - started)),
+        )
+        return await endpoint.ask(
+            connections.guard, partial(send, client), left_s, config.limit_names, max_tokens
+        )
 
 
 def output_limit(config: ProviderConfig) -> int:
-    """Return the output limit of the next request. It grows after a model has run out of tokens while thinking."""
+    """Return the output limit of the next request. It grows after a model has run out of tokens
+    while thinking.
+    """
     return config.output_token_limit(_traits(current_visit().connections, config))
 
 
 def without_secrets(text: str, config: ProviderConfig) -> str:
-    """Return `text` with the provider's keys masked. Servers quote keys in errors, and verdicts are stored in the log."""
+    """Return `text` with the provider's keys masked. Servers quote keys in errors, and verdicts are
+    stored in the log.
+    """
     for key in (config.api_key, *secrets_of(config.provider, os.environ)):
         text = text.replace(key, "[key]") if key else text
     return text
 
 
 async def _send(
-    client: Any, connections: ProviderConnections, config: ProviderConfig, system: str, user: str, timeout_s: float
+    client: Any,
+    connections: ProviderConnections,
+    config: ProviderConfig,
+    system: str,
+    user: str,
+    timeout_s: float,
 ) -> Completion | VerifierFault:
     answer: Completion | VerifierFault
     for _ in range(MAX_ADAPTATIONS + 1):
@@ -123,30 +158,49 @@ async def _send(
         if other is None:
             break
         connections.traits[config.endpoint] = other
-    if isinstance(answer, VerifierFault) or answer.stop is not StopReason.TRUNCATED or config.is_probe:
+    if (
+        isinstance(answer, VerifierFault)
+        or answer.stop is not StopReason.TRUNCATED
+        or config.is_probe
+    ):
         return answer
     if filled_context(config, answer, config.output_token_limit(traits)):
-        detail = f"the server's context was full after {answer.tokens_in + answer.tokens_out} tokens. Increase its context size."
+        detail = (
+            f"the server's context was full after {answer.tokens_in + answer.tokens_out} tokens. "
+            "Increase its context size."
+        )
         return replace(answer, stop=StopReason.TOO_LONG, detail=detail)
-    is_hidden = config.is_third_party and not answer.text and answer.verdict is None  # some gateways remove the thinking
-    if answer.has_thinking or answer.tokens_reasoning or is_hidden or _THINKING_TAG.match(answer.text):
-        connections.traits[config.endpoint] = _traits(connections, config)._replace(ran_out_thinking=True)
+    # Some gateways remove the thinking.
+    is_hidden = config.is_third_party and not answer.text and answer.verdict is None
+    if (
+        answer.has_thinking
+        or answer.tokens_reasoning
+        or is_hidden
+        or _THINKING_TAG.match(answer.text)
+    ):
+        connections.traits[config.endpoint] = _traits(connections, config)._replace(
+            ran_out_thinking=True
+        )
     return answer
 
 
 def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTraits:
     found = connections.traits.get(config.endpoint)
     if found is None:
-        found = connections.traits[config.endpoint] = traits_of(config.provider, config.model, compatible=config.is_third_party)
+        found = connections.traits[config.endpoint] = traits_of(
+            config.provider, config.model, compatible=config.is_third_party
+        )
     return found
 
 
 async def _open(known: Provider, config: ProviderConfig) -> Any:
     if not known.is_installed():
         raise VerifierUnavailable(
-            f"the {config.provider} verifier needs {known.package}: {known.install_hint()}, or pass complete_fn=",
+            f"the {config.provider} verifier needs {known.package}: {known.install_hint()}, or "
+            "pass complete_fn=",
             provider=config.provider,
         )
-    await runtime_threads.run(importlib.import_module, known.package)  # for seconds, in which other requests continue
+    # For seconds, in which other requests continue.
+    await runtime_threads.run(importlib.import_module, known.package)
     module = importlib.import_module(f"{__name__}.{known.module}")
     return await module.open_client(config)

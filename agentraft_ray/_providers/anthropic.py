@@ -41,7 +41,11 @@ async def open_client(config: ProviderConfig) -> AnthropicClient:
     import anthropic  # noqa: PLC0415 - an extra
 
     key = config.api_key
-    if key is None and config.is_third_party and not (os.environ.get("ANTHROPIC_API_KEY") or os.environ.get("ANTHROPIC_AUTH_TOKEN")):
+    if (
+        key is None
+        and config.is_third_party
+        and not (os.environ.get("ANTHROPIC_API_KEY") or os.environ.get("ANTHROPIC_AUTH_TOKEN"))
+    ):
         key = "none"  # self-hosted servers need no key, but the SDK requires one
     return AnthropicClient(anthropic.AsyncAnthropic, anthropic.Timeout, config, key)
 
@@ -66,16 +70,29 @@ class AnthropicClient(SdkClient):
             )
         except anthropic.APIStatusError as error:
             said, code = _words(error.body)
-            return fault_of_status(error.status_code, said or error.message, config.endpoint, error.response.headers, code=code)
+            return fault_of_status(
+                error.status_code,
+                said or error.message,
+                config.endpoint,
+                error.response.headers,
+                code=code,
+            )
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
             fault = fault_of_raise(error, config.endpoint)
-            has_none = isinstance(error, TypeError) and "authentication" in str(error)  # only a request shows that there are none
-            return VerifierFault(FaultKind.UNAVAILABLE, fault.message, config.endpoint) if has_none else fault
+            # Only a request shows that there are none.
+            has_none = isinstance(error, TypeError) and "authentication" in str(error)
+            return (
+                VerifierFault(FaultKind.UNAVAILABLE, fault.message, config.endpoint)
+                if has_none
+                else fault
+            )
         return read(_completion, message, config.endpoint)
 
 
 def _words(body: Any) -> tuple[str, str]:
-    """(message, code) of an error's body; read here, since versions of the SDK name them differently."""
+    """(message, code) of an error's body; read here, since versions of the SDK name them
+    differently.
+    """
     error = body.get("error") if isinstance(body, dict) else None
     if not isinstance(error, dict):
         return "", ""
@@ -90,7 +107,9 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     if traits.mechanism is Mechanism.SCHEMA:
         output["format"] = _FORMAT
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
-        options["tools"] = [{**_TOOL, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else _TOOL]
+        options["tools"] = [
+            {**_TOOL, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else _TOOL
+        ]
         options["tool_choice"] = _TOOL_CHOICE
     if traits.thinking is Thinking.OFF:
         options["thinking"] = {"type": "disabled"}
@@ -99,7 +118,8 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     if output:
         options["output_config"] = output
     if traits.temperature and config.temperature is not None:
-        options["extra_body"] = {"temperature": config.temperature}  # the SDK's signature no longer has one
+        # The SDK's signature no longer has one.
+        options["extra_body"] = {"temperature": config.temperature}
     return options
 
 

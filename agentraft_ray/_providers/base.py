@@ -1,5 +1,6 @@
-"""What all providers share: the settings of a request, the form of an answer, the JSON schema of a verdict, and the mapping of errors to
-`VerifierFault`. The list of providers is in `registry.py`."""
+"""What all providers share: the settings of a request, the form of an answer, the JSON schema of a
+verdict, and the mapping of errors to `VerifierFault`. The list of providers is in `registry.py`.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +46,9 @@ _PROBE_TOKENS = 16  # the lowest output limit that every gateway accepts
 
 @dataclass(frozen=True)
 class ProviderConfig:
-    """One model at one provider. `base_url` is where it is served, if not at the usual place. `api_key` is never shown."""
+    """One model at one provider. `base_url` is where it is served, if not at the usual place.
+    `api_key` is never shown.
+    """
 
     provider: str
     model: str
@@ -59,7 +62,9 @@ class ProviderConfig:
 
     @cached_property
     def is_third_party(self) -> bool:
-        """Whether another server, such as Ollama or a gateway, implements the protocol of OpenAI or Anthropic."""
+        """Whether another server, such as Ollama or a gateway, implements the protocol of OpenAI or
+        Anthropic.
+        """
         host = urlsplit(self.base_url or "").hostname
         official = OFFICIAL_HOSTS.get(self.provider)
         return host is not None and official is not None and not f".{host}".endswith(f".{official}")
@@ -73,7 +78,13 @@ class ProviderConfig:
     @cached_property
     def limit_names(self) -> tuple[str, ...]:
         """The names of the rate limits that apply to its requests."""
-        return tuple(model_names(self.provider, self.model, self.base_url or f"//{OFFICIAL_HOSTS.get(self.provider, '')}"))
+        return tuple(
+            model_names(
+                self.provider,
+                self.model,
+                self.base_url or f"//{OFFICIAL_HOSTS.get(self.provider, '')}",
+            )
+        )
 
     @cached_property
     def client_key(self) -> tuple[object, ...]:
@@ -81,14 +92,20 @@ class ProviderConfig:
         return self.provider, self.api_key, self.region, self.base_url, self.limits
 
     def output_token_limit(self, traits: ModelTraits) -> int:
-        """Return the output limit of a request, including tokens for thinking if the model needs them."""
+        """Return the output limit of a request, including tokens for thinking if the model needs
+        them.
+        """
         if self.is_probe:
             return _PROBE_TOKENS
-        return self.max_tokens + (self.limits.thinking_tokens if traits.needs_thinking_tokens else 0)
+        return self.max_tokens + (
+            self.limits.thinking_tokens if traits.needs_thinking_tokens else 0
+        )
 
 
 class StopReason(str, Enum):
-    """Why a model stopped writing. Closed; what a provider calls it is mapped in that provider's module."""
+    """Why a model stopped writing. Closed; what a provider calls it is mapped in that provider's
+    module.
+    """
 
     COMPLETE = "complete"
     TRUNCATED = "truncated"  # by max_tokens
@@ -108,9 +125,10 @@ class StopReason(str, Enum):
 class Completion:
     """A reply, and what it took.
 
-    `text` is what the model wrote; of a tool call, its arguments as JSON. `verdict` holds the arguments as data where the provider's
-    SDK has read them. `tokens_cached` are among `tokens_in`, `tokens_reasoning` among `tokens_out`. `model` = the one that answered,
-    as the provider names it. `detail` = what the provider says about a stop that is not complete.
+    `text` is what the model wrote; of a tool call, its arguments as JSON. `verdict` holds the
+    arguments as data where the provider's SDK has read them. `tokens_cached` are among `tokens_in`,
+    `tokens_reasoning` among `tokens_out`. `model` = the one that answered, as the provider names
+    it. `detail` = what the provider says about a stop that is not complete.
     """
 
     text: str
@@ -124,15 +142,25 @@ class Completion:
     detail: str = ""
     tokens_cache_write: int = 0  # included in `tokens_in`
     service_tier: str | None = None
-    has_thinking: bool = False  # some servers return the thinking without counting it in `tokens_reasoning`
+    # Some servers return the thinking without counting it in `tokens_reasoning`.
+    has_thinking: bool = False
     fingerprint: str = ""  # OpenAI's `system_fingerprint`, which identifies the server software
 
 
 class SdkClient:
-    """The base of the clients for OpenAI and Anthropic, whose SDKs are set up and closed in the same way."""
+    """The base of the clients for OpenAI and Anthropic, whose SDKs are set up and closed in the
+    same way.
+    """
 
-    def __init__(self, sdk_class: Any, timeout_class: Any, config: ProviderConfig, api_key: str | None) -> None:
-        self._sdk = sdk_class(api_key=api_key, base_url=config.base_url, max_retries=0, timeout=config.limits.call_timeout_s)
+    def __init__(
+        self, sdk_class: Any, timeout_class: Any, config: ProviderConfig, api_key: str | None
+    ) -> None:
+        self._sdk = sdk_class(
+            api_key=api_key,
+            base_url=config.base_url,
+            max_retries=0,
+            timeout=config.limits.call_timeout_s,
+        )
         self._timeout_class = timeout_class
 
     def _timeout(self, timeout_s: float, limits: ProviderLimits) -> Any:
@@ -143,7 +171,8 @@ class SdkClient:
         await self._sdk.close()
 
 
-# The JSON schema of a verdict, in the form that every provider's strict mode takes: all properties required, nothing else allowed.
+# The JSON schema of a verdict, in the form that every provider's strict mode takes: all properties
+# required, nothing else allowed.
 #
 # `parse` checks every answer against the same rules again.
 
@@ -153,7 +182,10 @@ VERDICT_PURPOSE = "Give your verdict about the output."
 VERDICT_SCHEMA: dict[str, Any] = {
     "type": "object",
     "properties": {
-        "verdict": {"type": "string", "enum": ["PASS", *(kind.value for kind in ErrorType if kind is not ErrorType.NONE)]},
+        "verdict": {
+            "type": "string",
+            "enum": ["PASS", *(kind.value for kind in ErrorType if kind is not ErrorType.NONE)],
+        },
         "confidence": {"type": "number", "description": "from 0 to 1"},
         "hint": {"type": ["string", "null"]},
         "reasoning": {"type": "string"},
@@ -165,11 +197,21 @@ VERDICT_SCHEMA: dict[str, Any] = {
 VERDICT_SCHEMA_JSON = json.dumps(VERDICT_SCHEMA)
 
 
-# From an exception of a provider's package to a `VerifierFault`: one table of HTTP statuses, refined by error bodies and classes.
+# From an exception of a provider's package to a `VerifierFault`: one table of HTTP statuses,
+# refined by error bodies and classes.
 #
-# Packages raise their own classes for what a server answered, and let those of their HTTP libraries through for what never came.
+# Packages raise their own classes for what a server answered, and let those of their HTTP libraries
+# through for what never came.
 
-MAY_BE_BILLED = frozenset({FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.MALFORMED, FaultKind.OTHER})
+MAY_BE_BILLED = frozenset(
+    {
+        FaultKind.TIMEOUT,
+        FaultKind.CONNECTION,
+        FaultKind.SERVER_ERROR,
+        FaultKind.MALFORMED,
+        FaultKind.OTHER,
+    }
+)
 """The request may have been worked on: its price is unknown, never nothing."""
 
 _MESSAGE_CHARS_MAX = 300
@@ -210,41 +252,68 @@ _CODES = {
     "content_policy_violation": FaultKind.FILTERED,
 }
 _TOO_LONG = re.compile(
-    r"prompt is too long|input is too long|too many (?:input )?tokens|context (?:length|window|size)"
-    r"|exceeds? the maximum number of tokens",
+    r"prompt is too long|input is too long|too many (?:input )?tokens|context (?:length|window|"
+    r"size)|exceeds? the maximum number of tokens",
     re.IGNORECASE,
 )
-_PROMPT_EXCEEDS_CONTEXT = re.compile(r"exceeds the available context size")  # llama.cpp, with any status
+# llama.cpp, with any status.
+_PROMPT_EXCEEDS_CONTEXT = re.compile(r"exceeds the available context size")
 _SHARED_CONTEXT_FULL = re.compile(r"context size has been exceeded", re.IGNORECASE)
 _SHARED_CONTEXT_PAUSE_S = 1.0
 _TRANSPORTS = ("aiohttp", "httpx", "httpx2", "httpcore", "httpcore2", "anyio", "ssl", "urllib3")
 
 
 def fault_of_status(
-    status: int, said: str, source: str, headers: Mapping[str, str], *, code: str = "", after_s: float | None = None
+    status: int,
+    said: str,
+    source: str,
+    headers: Mapping[str, str],
+    *,
+    code: str = "",
+    after_s: float | None = None,
 ) -> VerifierFault:
-    """The fault that an HTTP answer is. `said` = its message, `code` = the error's name in its body, `after_s` = when its body says to ask
-    again; a header takes precedence, and a past time is ignored."""
-    kind = FaultKind.TOO_LONG if _PROMPT_EXCEEDS_CONTEXT.search(said) else _CODES.get(code) or _STATUSES.get(status)
+    """The fault that an HTTP answer is. `said` = its message, `code` = the error's name in its
+    body, `after_s` = when its body says to ask again; a header takes precedence, and a past time is
+    ignored.
+    """
+    kind = (
+        FaultKind.TOO_LONG
+        if _PROMPT_EXCEEDS_CONTEXT.search(said)
+        else _CODES.get(code) or _STATUSES.get(status)
+    )
     if kind is None and status >= 500 and _SHARED_CONTEXT_FULL.search(said):
         kind, after_s = FaultKind.OVERLOADED, _SHARED_CONTEXT_PAUSE_S
     if kind is None:
-        kind = FaultKind.SERVER_ERROR if status >= 500 else FaultKind.BAD_REQUEST if status >= 400 else FaultKind.MALFORMED
+        kind = (
+            FaultKind.SERVER_ERROR
+            if status >= 500
+            else FaultKind.BAD_REQUEST
+            if status >= 400
+            else FaultKind.MALFORMED
+        )
     if kind is FaultKind.BAD_REQUEST and _TOO_LONG.search(said):
         kind = FaultKind.TOO_LONG
     is_a_matter_of_time = kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED)
-    found_s = retry_after_s({name.lower(): value for name, value in headers.items()}) if is_a_matter_of_time else None
+    found_s = (
+        retry_after_s({name.lower(): value for name, value in headers.items()})
+        if is_a_matter_of_time
+        else None
+    )
     message = _line(" ".join(filter(None, (str(status), code, said))))
     return VerifierFault(kind, message, source, found_s or after_s or None, status)
 
 
 def is_shared_context_full(fault: VerifierFault) -> bool:
-    """Return True if llama.cpp aborted a request because concurrent requests filled the context that its slots share."""
+    """Return True if llama.cpp aborted a request because concurrent requests filled the context
+    that its slots share.
+    """
     return fault.kind is FaultKind.OVERLOADED and bool(_SHARED_CONTEXT_FULL.search(fault.message))
 
 
 def fault_of_raise(error: BaseException, source: str) -> VerifierFault:
-    """The fault of anything else that was raised: it never got an answer, or none that could be read."""
+    """The fault of anything else that was raised: it never got an answer, or none that could be
+    read.
+    """
     name, module = type(error).__name__.lower(), type(error).__module__.partition(".")[0]
     outage = outage_of(error)
     kind = FaultKind.OTHER
@@ -254,17 +323,24 @@ def fault_of_raise(error: BaseException, source: str) -> VerifierFault:
         kind = FaultKind.UNAVAILABLE
     elif isinstance(error, OSError) or module in _TRANSPORTS or "connection" in name:
         kind = FaultKind.CONNECTION
-    elif isinstance(error, (ValueError, AttributeError, LookupError, TypeError)):  # an answer of a form that the package cannot read
+    elif isinstance(error, (ValueError, AttributeError, LookupError, TypeError)):
+        # An answer of a form that the package cannot read.
         kind = FaultKind.MALFORMED
     return VerifierFault(kind, _line(brief(error)), source)
 
 
 def read(reader: Callable[[Any], T], answer: Any, source: str) -> T | VerifierFault:
-    """Return ``reader(answer)``, or a MALFORMED fault if the response does not have the documented form."""
+    """Return ``reader(answer)``, or a MALFORMED fault if the response does not have the documented
+    form.
+    """
     try:
         return reader(answer)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
-        return VerifierFault(FaultKind.MALFORMED, f"the answer cannot be read: {brief(error)}"[:_MESSAGE_CHARS_MAX], source)
+        return VerifierFault(
+            FaultKind.MALFORMED,
+            f"the answer cannot be read: {brief(error)}"[:_MESSAGE_CHARS_MAX],
+            source,
+        )
 
 
 def _line(text: str) -> str:

@@ -1,4 +1,6 @@
-"""Amazon Bedrock, through the Converse API of boto3: one path for all its models. boto3 blocks, so calls run in bounded threads."""
+"""Amazon Bedrock, through the Converse API of boto3: one path for all its models. boto3 blocks, so
+calls run in bounded threads.
+"""
 
 from __future__ import annotations
 
@@ -38,24 +40,40 @@ _STOPS = {
     "malformed_tool_use": StopReason.MALFORMED,
     "refusal": StopReason.REFUSED,
 }
-_OUTPUT = {"textFormat": {"type": "json_schema", "structure": {"jsonSchema": {"schema": VERDICT_SCHEMA_JSON, "name": VERDICT_NAME}}}}
-_TOOL = {"name": VERDICT_NAME, "description": VERDICT_PURPOSE, "inputSchema": {"json": VERDICT_SCHEMA}}
+_OUTPUT = {
+    "textFormat": {
+        "type": "json_schema",
+        "structure": {"jsonSchema": {"schema": VERDICT_SCHEMA_JSON, "name": VERDICT_NAME}},
+    }
+}
+_TOOL = {
+    "name": VERDICT_NAME,
+    "description": VERDICT_PURPOSE,
+    "inputSchema": {"json": VERDICT_SCHEMA},
+}
 _KINDS = {
     "CredentialRetrievalError": FaultKind.UNAVAILABLE,
     "NoAuthTokenError": FaultKind.UNAVAILABLE,
     "NoCredentialsError": FaultKind.UNAVAILABLE,
-    "ParamValidationError": FaultKind.BAD_REQUEST,  # a boto3 that is older than what it is asked for
+    # A boto3 that is older than what it is asked for.
+    "ParamValidationError": FaultKind.BAD_REQUEST,
     "PartialCredentialsError": FaultKind.UNAVAILABLE,
     "ProfileNotFound": FaultKind.UNAVAILABLE,
-    "ResponseParserError": FaultKind.CONNECTION,  # boto3 takes what came of a body that broke off for the whole of it
+    # boto3 takes what came of a body that broke off for the whole of it.
+    "ResponseParserError": FaultKind.CONNECTION,
 }
 
 
 async def open_client(config: ProviderConfig) -> BedrockClient:
     """A client of the region, or the endpoint, that `config` names."""
     limits = config.limits
-    advice = "Cancelled requests keep their threads until Bedrock responds. Raise ProviderLimits(max_connections=)."
-    threads = ThreadPool("agentraft-bedrock", limits.max_connections, advice, idle_timeout_s=_THREAD_IDLE_S)
+    advice = (
+        "Cancelled requests keep their threads until Bedrock responds. Raise "
+        "ProviderLimits(max_connections=)."
+    )
+    threads = ThreadPool(
+        "agentraft-bedrock", limits.max_connections, advice, idle_timeout_s=_THREAD_IDLE_S
+    )
     return BedrockClient(await threads.run(_make, config), threads)
 
 
@@ -95,7 +113,9 @@ def _make(config: ProviderConfig) -> Any:
 
 
 class _ApiKey:
-    """An API key of Bedrock, given where boto3 looks for tokens. It never leaves over anything but HTTPS; boto3 sees to that."""
+    """An API key of Bedrock, given where boto3 looks for tokens. It never leaves over anything but
+    HTTPS; boto3 sees to that.
+    """
 
     def __init__(self, key: str) -> None:
         self._key = key
@@ -126,27 +146,47 @@ class BedrockClient:
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """Send one Converse request. The endpoint enforces `timeout_s`."""
-        response = await self.invoke("converse", _request(config, traits, system, user), "stopReason", config.endpoint)
-        return response if isinstance(response, VerifierFault) else read(_completion, response, config.endpoint)
+        response = await self.invoke(
+            "converse", _request(config, traits, system, user), "stopReason", config.endpoint
+        )
+        return (
+            response
+            if isinstance(response, VerifierFault)
+            else read(_completion, response, config.endpoint)
+        )
 
-    async def invoke(self, operation: str, parameters: dict[str, Any], required_key: str, endpoint: str) -> dict[str, Any] | VerifierFault:
-        """Call a method of the boto3 client in a thread, which keeps running after a cancellation until the call returns.
+    async def invoke(
+        self, operation: str, parameters: dict[str, Any], required_key: str, endpoint: str
+    ) -> dict[str, Any] | VerifierFault:
+        """Call a method of the boto3 client in a thread, which keeps running after a cancellation
+        until the call returns.
 
         A response without `required_key` counts as cut off.
         """
         from botocore.exceptions import ClientError  # noqa: PLC0415
 
         try:
-            response: dict[str, Any] = await self._threads.run(lambda: getattr(self._sdk, operation)(**parameters))
+            response: dict[str, Any] = await self._threads.run(
+                lambda: getattr(self._sdk, operation)(**parameters)
+            )
         except ClientError as error:
-            said, answered = error.response.get("Error", {}), error.response.get("ResponseMetadata", {})
+            said, answered = (
+                error.response.get("Error", {}),
+                error.response.get("ResponseMetadata", {}),
+            )
             status, headers = answered.get("HTTPStatusCode", 0), answered.get("HTTPHeaders", {})
-            return fault_of_status(status, said.get("Message", ""), endpoint, headers, code=said.get("Code", ""))
+            return fault_of_status(
+                status, said.get("Message", ""), endpoint, headers, code=said.get("Code", "")
+            )
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
             fault = fault_of_raise(error, endpoint)
             kind = _KINDS.get(type(error).__name__)
             return fault if kind is None else VerifierFault(kind, fault.message, endpoint)
-        return response if required_key in response else VerifierFault(FaultKind.CONNECTION, "the answer broke off", endpoint)
+        return (
+            response
+            if required_key in response
+            else VerifierFault(FaultKind.CONNECTION, "the answer broke off", endpoint)
+        )
 
     async def close(self) -> None:
         """See `ProviderClient`. Calls in flight end by themselves."""
@@ -155,7 +195,8 @@ class BedrockClient:
 
 
 def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str) -> dict[str, Any]:
-    # Bedrock sets the quota for maxTokens aside when a call starts; left out, that would be the model's maximum.
+    # Bedrock sets the quota for maxTokens aside when a call starts; left out, that would be the
+    # model's maximum.
     inference: dict[str, Any] = {"maxTokens": config.output_token_limit(traits)}
     if traits.temperature and config.temperature is not None:
         inference["temperature"] = config.temperature
@@ -168,7 +209,10 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
         request["outputConfig"] = dict(_OUTPUT)
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
         tool = {**_TOOL, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else _TOOL
-        request["toolConfig"] = {"tools": [{"toolSpec": tool}], "toolChoice": _tool_choice(config.model)}
+        request["toolConfig"] = {
+            "tools": [{"toolSpec": tool}],
+            "toolChoice": _tool_choice(config.model),
+        }
     if traits.thinking is Thinking.OFF:
         request["additionalModelRequestFields"] = {"thinking": {"type": "disabled"}}
     elif traits.thinking is Thinking.LEAST:
@@ -190,7 +234,9 @@ def _completion(response: dict[str, Any]) -> Completion:
     cached = usage.get("cacheReadInputTokens") or 0
     return Completion(
         text="" if is_one_call else text + "".join(json.dumps(call) for call in calls),
-        tokens_in=(usage.get("inputTokens") or 0) + cached + (usage.get("cacheWriteInputTokens") or 0),
+        tokens_in=(usage.get("inputTokens") or 0)
+        + cached
+        + (usage.get("cacheWriteInputTokens") or 0),
         tokens_out=usage.get("outputTokens") or 0,
         stop=_STOPS.get(response.get("stopReason") or "", StopReason.OTHER),
         verdict=calls[0] if is_one_call else None,

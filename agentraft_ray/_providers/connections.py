@@ -1,7 +1,8 @@
-"""The provider connections of one event loop: an endpoint and a client for each, created once and closed with the loop, and the engines
-of local models.
+"""The provider connections of one event loop: an endpoint and a client for each, created once and
+closed with the loop, and the engines of local models.
 
-A client costs far more than a call: it reads certificates, and Bedrock's the description of the whole service.
+A client costs far more than a call: it reads certificates, and Bedrock's the description of the
+whole service.
 """
 
 from __future__ import annotations
@@ -16,7 +17,15 @@ from agentraft_ray._providers.endpoint import Endpoint, EndpointGuard, LocalGuar
 from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray.limits import ProviderLimits
 
-__all__ = ["ProviderClient", "ProviderConnections", "Visit", "connections_here", "current_visit", "guard_process", "visiting"]
+__all__ = [
+    "ProviderClient",
+    "ProviderConnections",
+    "Visit",
+    "connections_here",
+    "current_visit",
+    "guard_process",
+    "visiting",
+]
 
 
 class ProviderClient(Protocol):
@@ -27,13 +36,16 @@ class ProviderClient(Protocol):
 
 
 class ProviderConnections:
-    """Endpoints and clients of one event loop. Without its own `guard`, that of the process applies (see `guard_process`). `engines` =
-    who runs those of local models, where it is not the process itself."""
+    """Endpoints and clients of one event loop. Without its own `guard`, that of the process applies
+    (see `guard_process`). `engines` = who runs those of local models, where it is not the process
+    itself.
+    """
 
     def __init__(self, guard: EndpointGuard | None = None, engines: Any = None) -> None:
         self.engines = engines
         self.endpoints: dict[str, Endpoint] = {}
-        self.traits: dict[str, ModelTraits] = {}  # by endpoint, without the settings that its server does not know
+        # By endpoint, without the settings that its server does not know.
+        self.traits: dict[str, ModelTraits] = {}
         self._guard = guard
         self._own = LocalGuard()
         self._clients: dict[Hashable, asyncio.Future[ProviderClient]] = {}
@@ -52,7 +64,9 @@ class ProviderConnections:
         return found
 
     async def client(self, key: Hashable, make: Maker) -> ProviderClient:
-        """The client under `key`, made by `make` the first time. What that raises passes through, and is tried again the next time."""
+        """The client under `key`, made by `make` the first time. What that raises passes through,
+        and is tried again the next time.
+        """
         if self._keeper is None:
             self._keeper = self._closing_with_the_loop()
             await anext(self._keeper)
@@ -76,7 +90,9 @@ class ProviderConnections:
             del self._clients[key]
 
     async def _closing_with_the_loop(self) -> AsyncGenerator[None, None]:
-        """An event loop closes its open generators when it ends: the one moment at which connections can still be closed in order."""
+        """An event loop closes its open generators when it ends: the one moment at which
+        connections can still be closed in order.
+        """
         try:
             yield
         finally:
@@ -95,11 +111,15 @@ def _nothing() -> None:
 
 
 class Visit:
-    """One verdict, as far as its host must know of it: which connections it uses, and when it `leaves` to wait for a provider and
-    when it `returns`."""
+    """One verdict, as far as its host must know of it: which connections it uses, and when it
+    `leaves` to wait for a provider and when it `returns`.
+    """
 
     def __init__(
-        self, connections: ProviderConnections, leaves: Callable[[], None] = _nothing, returns: Callable[[], None] = _nothing
+        self,
+        connections: ProviderConnections,
+        leaves: Callable[[], None] = _nothing,
+        returns: Callable[[], None] = _nothing,
     ) -> None:
         self.connections = connections
         self._leaves = leaves
@@ -120,7 +140,9 @@ class Visit:
                 self._returns()
 
 
-_visit: contextvars.ContextVar[Visit | None] = contextvars.ContextVar("agentraft_visit", default=None)
+_visit: contextvars.ContextVar[Visit | None] = contextvars.ContextVar(
+    "agentraft_visit", default=None
+)
 _by_loop: dict[int, tuple[asyncio.AbstractEventLoop, ProviderConnections]] = {}
 _process_guard: EndpointGuard | None = None
 
@@ -143,7 +165,9 @@ def visiting(visit: Visit) -> Iterator[None]:
 
 
 def current_visit() -> Visit:
-    """The connections of the host that this runs in; those of the running event loop if there is no host."""
+    """The connections of the host that this runs in; those of the running event loop if there is no
+    host.
+    """
     return _visit.get() or Visit(connections_here())
 
 

@@ -1,8 +1,9 @@
 """Detects that a self-hosted server ran out of context although it responded with status 200.
 
-Ollama silently drops the start of a prompt that exceeds its context. The only sign is the prompt's token count, which then depends on the
-size of the context instead of the prompt. Tokenizers differ too much to judge a count by itself, so a suspicious count is tested with
-probes: the same prompt with filler words appended. A prompt is truncated if its count does not grow. See decision 0055.
+Ollama silently drops the start of a prompt that exceeds its context. The only sign is the prompt's
+token count, which then depends on the size of the context instead of the prompt. Tokenizers differ
+too much to judge a count by itself, so a suspicious count is tested with probes: the same prompt
+with filler words appended. A prompt is truncated if its count does not grow. See decision 0055.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ _MIN_CONTEXT_TOKENS = 512  # the instructions of a verifier alone take about thi
 _OLLAMA_FINGERPRINT = "fp_ollama"
 _OLLAMA_PORT = 11434
 _CONTEXT_STEPS = (256, 500)  # common context sizes, and their halves, are multiples of these
-_MAX_KEPT_TOKENS = 16  # a halved prompt is longer than half the context by half of Ollama's num_keep
+# A halved prompt is longer than half the context by half of Ollama's num_keep.
+_MAX_KEPT_TOKENS = 16
 _MAX_CHARS_PER_TOKEN = 6  # English has 4 to 5
 _TEMPLATE_TOKENS = 32
 _SHORT_TOKEN = re.compile(r"[A-Za-z]{1,4}|[^ ]")
@@ -32,13 +34,24 @@ _MAX_FILLER_TOKENS = 4
 
 
 def filled_context(config: ProviderConfig, reply: Completion, output_limit: int) -> bool:
-    """Return True if a reply that was cut off ended at the end of the context instead of at `output_limit`, as under llama.cpp."""
-    is_short = 0 < reply.tokens_out < output_limit - 1  # servers differ in whether they count the last token
-    return config.is_third_party and is_short and reply.tokens_in + reply.tokens_out >= _MIN_CONTEXT_TOKENS
+    """Return True if a reply that was cut off ended at the end of the context instead of at
+    `output_limit`, as under llama.cpp.
+    """
+    # Servers differ in whether they count the last token.
+    is_short = 0 < reply.tokens_out < output_limit - 1
+    return (
+        config.is_third_party
+        and is_short
+        and reply.tokens_in + reply.tokens_out >= _MIN_CONTEXT_TOKENS
+    )
 
 
-async def truncation_of(config: ProviderConfig, system: str, user: str, reply: Completion, probe: Probe) -> VerifierFault | None:
-    """Return a TOO_LONG fault if the prompt and `reply` did not fit the server's context together, or the fault of a failed probe."""
+async def truncation_of(
+    config: ProviderConfig, system: str, user: str, reply: Completion, probe: Probe
+) -> VerifierFault | None:
+    """Return a TOO_LONG fault if the prompt and `reply` did not fit the server's context together,
+    or the fault of a failed probe.
+    """
     if not _is_suspicious(config, system + user, reply):
         return None
     try:
@@ -48,18 +61,24 @@ async def truncation_of(config: ProviderConfig, system: str, user: str, reply: C
         # A server that rejects the longer prompt does not truncate silently.
         return None if failure.fault.kind is FaultKind.TOO_LONG else failure.fault
     message = (
-        f"the server truncated the prompt to fit its context (it reported {reply.tokens_in} prompt tokens). Increase the context"
-        " (OLLAMA_CONTEXT_LENGTH for Ollama), or lower context_chars and window_chars."
+        f"the server truncated the prompt to fit its context (it reported {reply.tokens_in} "
+        "prompt tokens). Increase the context (OLLAMA_CONTEXT_LENGTH for Ollama), or lower "
+        "context_chars and window_chars."
     )
     return VerifierFault(FaultKind.TOO_LONG, message, config.endpoint)
 
 
 def _is_suspicious(config: ProviderConfig, prompt: str, reply: Completion) -> bool:
-    """Return True if the count needs a probe. Probes cost tokens, so this selects few replies of servers that are not clearly Ollama."""
+    """Return True if the count needs a probe. Probes cost tokens, so this selects few replies of
+    servers that are not clearly Ollama.
+    """
     count = reply.tokens_in
     if not config.is_third_party or not count:
         return False
-    if reply.fingerprint == _OLLAMA_FINGERPRINT or urlsplit(config.base_url or "").port == _OLLAMA_PORT:
+    if (
+        reply.fingerprint == _OLLAMA_FINGERPRINT
+        or urlsplit(config.base_url or "").port == _OLLAMA_PORT
+    ):
         return True
     if count < _MIN_CONTEXT_TOKENS:
         return False
@@ -70,23 +89,31 @@ def _is_suspicious(config: ProviderConfig, prompt: str, reply: Completion) -> bo
 
 
 def _generous_token_count(prompt: str) -> int:
-    extra_bytes = len(prompt.encode("utf-8", "replace")) - len(prompt)  # a tokenizer may fall back to one token per byte
+    # A tokenizer may fall back to one token per byte.
+    extra_bytes = len(prompt.encode("utf-8", "replace")) - len(prompt)
     return len(_SHORT_TOKEN.findall(prompt)) + extra_bytes + _TEMPLATE_TOKENS
 
 
 async def _is_capped(system: str, user: str, reply: Completion, probe: Probe) -> bool:
-    """Return True if the count stops growing before the prompt is extended by the length of the reply.
+    """Return True if the count stops growing before the prompt is extended by the length of the
+    reply.
 
-    The reply counts because Ollama also discards part of the prompt when the context fills up during generation.
+    The reply counts because Ollama also discards part of the prompt when the context fills up
+    during generation.
     """
     words = max(1, reply.tokens_out)
     longer = await _count(probe, system, user + _FILLER * words)
     if words <= longer - reply.tokens_in <= _MAX_FILLER_TOKENS * words:
         return False
-    # Unexpected growth proves nothing, because a server may omit cached tokens from its count. Only equal counts do.
-    if longer != reply.tokens_in and await _count(probe, system, user + _FILLER * (3 * words + _TEMPLATE_TOKENS)) != longer:
+    # Unexpected growth proves nothing, because a server may omit cached tokens from its count. Only
+    # equal counts do.
+    if (
+        longer != reply.tokens_in
+        and await _count(probe, system, user + _FILLER * (3 * words + _TEMPLATE_TOKENS)) != longer
+    ):
         return False
-    return await _count(probe, _FILLER, _FILLER) != longer  # some proxies report the same count for every prompt
+    # Some proxies report the same count for every prompt.
+    return await _count(probe, _FILLER, _FILLER) != longer
 
 
 class _ProbeFailedError(Exception):
@@ -99,5 +126,9 @@ async def _count(probe: Probe, system: str, user: str) -> int:
     if isinstance(reply, VerifierFault):
         raise _ProbeFailedError(reply)
     if not reply.tokens_in:
-        raise _ProbeFailedError(VerifierFault(FaultKind.MALFORMED, "the server reported no token count for a probe", reply.model))
+        raise _ProbeFailedError(
+            VerifierFault(
+                FaultKind.MALFORMED, "the server reported no token count for a probe", reply.model
+            )
+        )
     return reply.tokens_in

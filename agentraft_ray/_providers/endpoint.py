@@ -19,7 +19,15 @@ __all__ = ["Endpoint", "EndpointGuard", "LocalGuard", "Outcome", "send_limited"]
 T = TypeVar("T")  # what a request is answered with, if not with a fault
 Outcome = Literal["success", "failure", "released"]
 
-_FAILURES = frozenset({FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.OVERLOADED, FaultKind.AUTH})
+_FAILURES = frozenset(
+    {
+        FaultKind.TIMEOUT,
+        FaultKind.CONNECTION,
+        FaultKind.SERVER_ERROR,
+        FaultKind.OVERLOADED,
+        FaultKind.AUTH,
+    }
+)
 _SHUTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED})
 
 _GRACE_S = 2.0  # a request waits through a shorter pause; a longer one suspends the step
@@ -30,17 +38,24 @@ _MAX_RETRY_AFTER_S = 24 * 3600.0  # the longest Retry-After that is honored
 RATE_LIMIT_PAUSE_S = 2.0
 _MAX_RATE_LIMIT_PAUSE_S = 60.0
 QUOTA_PAUSE_S = 300.0
-_SERIAL_S = 300.0  # how long requests are sent one at a time after they have overfilled a shared context
+# How long requests are sent one at a time after they have overfilled a shared context.
+_SERIAL_S = 300.0
 
 
 class EndpointGuard(Protocol):
-    """Decides whether an endpoint may send requests: the breakers of this process, or those of its cluster."""
+    """Decides whether an endpoint may send requests: the breakers of this process, or those of its
+    cluster.
+    """
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
-        """A permit for one request, to be returned; or a float: the seconds until it makes sense to ask again."""
+        """A permit for one request, to be returned; or a float: the seconds until it makes sense to
+        ask again.
+        """
 
     def leave(self, leave: object, outcome: Outcome) -> None:
-        """The outcome: "success" (the provider answered, whatever it said), "failure" or "released" (unknown)."""
+        """The outcome: "success" (the provider answered, whatever it said), "failure" or "released"
+        (unknown).
+        """
 
     def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """The provider asks for a pause of so long; after it, one request tries."""
@@ -78,7 +93,9 @@ class Endpoint:
         self.limits = limits
         self._connections = RateLimiter()
         self._claims = (LimitClaim(name, RateLimit(max_concurrency=limits.max_connections)),)
-        self._waiting: defaultdict[Priority, set[asyncio.Future[VerifierFault | None]]] = defaultdict(set)
+        self._waiting: defaultdict[Priority, set[asyncio.Future[VerifierFault | None]]] = (
+            defaultdict(set)
+        )
         self._limited_in_a_row = 0
         self._serial_until = 0.0  # on the event loop's clock
         self._why = ""  # what shut it last, as far as this process knows
@@ -125,9 +142,21 @@ class Endpoint:
         with ExitStack() as stack:
             if (refused := await self._take_connection(stack, ends_at)) is not None:
                 return refused
-            return await send_limited(lambda: self._send(guard, send, ends_at), self.name, names, max_tokens, ends_at - loop.time(), left_s)
+            return await send_limited(
+                lambda: self._send(guard, send, ends_at),
+                self.name,
+                names,
+                max_tokens,
+                ends_at - loop.time(),
+                left_s,
+            )
 
-    async def _send(self, guard: EndpointGuard, send: Callable[[float], Awaitable[T | VerifierFault]], ends_at: float) -> T | VerifierFault:
+    async def _send(
+        self,
+        guard: EndpointGuard,
+        send: Callable[[float], Awaitable[T | VerifierFault]],
+        ends_at: float,
+    ) -> T | VerifierFault:
         leave = await self._leave_of(guard, ends_at)
         if isinstance(leave, VerifierFault):
             return leave
@@ -149,7 +178,10 @@ class Endpoint:
             return self._busy(f"{len(turns)} requests wait already")
         turn: asyncio.Future[VerifierFault | None] = asyncio.get_running_loop().create_future()
         stack.callback(
-            self._connections.release, self._connections.request(LimitDemand(self._claims, priority), lambda: _resolve(turn, None))
+            self._connections.release,
+            self._connections.request(
+                LimitDemand(self._claims, priority), lambda: _resolve(turn, None)
+            ),
         )
         turns.add(turn)
         try:
@@ -163,11 +195,12 @@ class Endpoint:
     def _busy(self, why: str) -> VerifierFault:
         return VerifierFault(FaultKind.BUSY, f"nothing was sent: {why}", self.name, _BUSY_RETRY_S)
 
-    # --- permits ---------------------------------------------------------------------------------------------------------------
+    # --- permits ---
 
     async def _leave_of(self, guard: EndpointGuard, ends_at: float) -> object | VerifierFault:
-        """The permit to send; while one is about to be issued, wait for it. If it is refused, those that wait behind get the same
-        answer."""
+        """The permit to send; while one is about to be issued, wait for it. If it is refused, those
+        that wait behind get the same answer.
+        """
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -191,24 +224,36 @@ class Endpoint:
 
     def _shut_fault(self, retry_after_s: float) -> VerifierFault:
         why = f" after: {self._why}" if self._why else ""
-        return VerifierFault(FaultKind.CLOSED, f"nothing was sent: it is given a rest{why}", self.name, retry_after_s)
+        return VerifierFault(
+            FaultKind.CLOSED, f"nothing was sent: it is given a rest{why}", self.name, retry_after_s
+        )
 
-    # --- what comes of it ----------------------------------------------------------------------------------------------------
+    # --- what comes of it ---
 
-    async def _in_time(self, send: Callable[[float], Awaitable[T | VerifierFault]], timeout_s: float) -> T | VerifierFault:
+    async def _in_time(
+        self, send: Callable[[float], Awaitable[T | VerifierFault]], timeout_s: float
+    ) -> T | VerifierFault:
         try:
             async with asyncio.timeout(timeout_s) as timer:
                 return await send(timeout_s)
         except TimeoutError:
             if not timer.expired():
                 raise
-            return VerifierFault(FaultKind.TIMEOUT, f"no answer within {timeout_s:.3g} s", self.name)
+            return VerifierFault(
+                FaultKind.TIMEOUT, f"no answer within {timeout_s:.3g} s", self.name
+            )
 
-    def _learn(self, guard: EndpointGuard, answer: T | VerifierFault) -> tuple[T | VerifierFault, Outcome]:
-        """The answer, with the time to ask again if it pauses the provider, and its outcome for the breaker."""
+    def _learn(
+        self, guard: EndpointGuard, answer: T | VerifierFault
+    ) -> tuple[T | VerifierFault, Outcome]:
+        """The answer, with the time to ask again if it pauses the provider, and its outcome for the
+        breaker.
+        """
         now = asyncio.get_running_loop().time()
         if not isinstance(answer, VerifierFault):
-            self.window = 1 if now < self._serial_until else min(self.limits.max_connections, 2 * self.window)
+            self.window = (
+                1 if now < self._serial_until else min(self.limits.max_connections, 2 * self.window)
+            )
             self._limited_in_a_row = 0
             return answer, "success"
         if is_shared_context_full(answer):
@@ -218,7 +263,9 @@ class Endpoint:
             self.window = 1
             self._why = f"{answer.kind.value} ({answer.message})"
             guard.shut(self.name, self.limits, pause_s)
-            return VerifierFault(answer.kind, answer.message, answer.source, pause_s, answer.status), "released"
+            return VerifierFault(
+                answer.kind, answer.message, answer.source, pause_s, answer.status
+            ), "released"
         if answer.kind in _FAILURES:
             self.window = max(1, self.window // 2)
             self._why = f"{answer.kind.value} ({answer.message})"
@@ -241,9 +288,15 @@ class Endpoint:
 
 
 async def send_limited(
-    send: Callable[[], Awaitable[T]], source: str, names: Iterable[str], max_tokens: int, left_s: float, total_s: float
+    send: Callable[[], Awaitable[T]],
+    source: str,
+    names: Iterable[str],
+    max_tokens: int,
+    left_s: float,
+    total_s: float,
 ) -> T | VerifierFault:
-    """Return the result of a verifier's request under its rate limits, or a fault if they do not allow it in time.
+    """Return the result of a verifier's request under its rate limits, or a fault if they do not
+    allow it in time.
 
     Args:
         send: Sends the request.
@@ -253,13 +306,26 @@ async def send_limited(
         left_s: The seconds that are left of `total_s`, the time limit of the request and its waits.
     """
     try:
-        async with limited(names, is_verdict=True, tokens=max_tokens, timeout_s=left_s - _RESPONSE_SHARE * total_s) as call:
+        async with limited(
+            names, is_verdict=True, tokens=max_tokens, timeout_s=left_s - _RESPONSE_SHARE * total_s
+        ) as call:
             result = await send()
-            if not isinstance(result, VerifierFault) or result.kind not in (FaultKind.BUSY, FaultKind.CLOSED):  # else nothing was sent
-                call.tokens = (result.tokens_in + result.tokens_out if isinstance(result, Completion) else 0) or max_tokens
+            # Else nothing was sent.
+            if not isinstance(result, VerifierFault) or result.kind not in (
+                FaultKind.BUSY,
+                FaultKind.CLOSED,
+            ):
+                call.tokens = (
+                    result.tokens_in + result.tokens_out if isinstance(result, Completion) else 0
+                ) or max_tokens
             return result
     except PermitTimeout:
-        return VerifierFault(FaultKind.BUSY, "nothing was sent: it is waiting for a rate limit", source, _BUSY_RETRY_S)
+        return VerifierFault(
+            FaultKind.BUSY,
+            "nothing was sent: it is waiting for a rate limit",
+            source,
+            _BUSY_RETRY_S,
+        )
 
 
 def _resolve(turn: asyncio.Future[VerifierFault | None], result: VerifierFault | None) -> None:

@@ -5,7 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from agentraft_ray._outages import duration_s
-from agentraft_ray._providers.base import VERDICT_SCHEMA, Completion, ProviderConfig, StopReason, fault_of_raise, fault_of_status, read
+from agentraft_ray._providers.base import (
+    VERDICT_SCHEMA,
+    Completion,
+    ProviderConfig,
+    StopReason,
+    fault_of_raise,
+    fault_of_status,
+    read,
+)
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -35,8 +43,8 @@ async def open_client(config: ProviderConfig) -> GeminiClient:
     from google import genai  # noqa: PLC0415 - an extra
     from google.genai import types  # noqa: PLC0415
 
-    # The SDK reports its own short time-outs as a server error, so ours comes first. It counts in milliseconds. Without
-    # `retry_options` it repeats a request whose connection broke.
+    # The SDK reports its own short time-outs as a server error, so ours comes first. It counts in
+    # milliseconds. Without `retry_options` it repeats a request whose connection broke.
     http = types.HttpOptions(
         base_url=config.base_url,
         timeout=int((config.limits.call_timeout_s + _SDK_SLACK_S) * 1000),
@@ -83,8 +91,12 @@ class GeminiClient:
                 system_instruction=system,
                 max_output_tokens=config.output_token_limit(traits),
                 temperature=config.temperature if traits.temperature else None,
-                response_mime_type=None if traits.mechanism is Mechanism.PROMPT else "application/json",
-                response_json_schema=VERDICT_SCHEMA if traits.mechanism is Mechanism.SCHEMA else None,
+                response_mime_type=None
+                if traits.mechanism is Mechanism.PROMPT
+                else "application/json",
+                response_json_schema=VERDICT_SCHEMA
+                if traits.mechanism is Mechanism.SCHEMA
+                else None,
                 thinking_config=self._thinking(traits),
                 automatic_function_calling=self._types.AutomaticFunctionCallingConfig(disable=True),
             )
@@ -108,28 +120,47 @@ def _fault(error: Any, endpoint: str) -> VerifierFault:
     reasons = [str(one["reason"]) for one in details if "reason" in one]
     headers = getattr(error.response, "headers", None) or {}
     code = reasons[0] if reasons else error.status or ""
-    fault = fault_of_status(error.code or 0, error.message or "", endpoint, headers, code=code, after_s=delays[0] if delays else None)
+    fault = fault_of_status(
+        error.code or 0,
+        error.message or "",
+        endpoint,
+        headers,
+        code=code,
+        after_s=delays[0] if delays else None,
+    )
     quotas = str([one.get("violations") for one in details])
     if fault.kind is FaultKind.RATE_LIMITED and "PerDay" in quotas:
-        return VerifierFault(FaultKind.QUOTA, fault.message, endpoint, fault.retry_after_s, fault.status)
+        return VerifierFault(
+            FaultKind.QUOTA, fault.message, endpoint, fault.retry_after_s, fault.status
+        )
     return fault
 
 
 def _completion(response: Any) -> Completion:
     usage, feedback = response.usage_metadata, response.prompt_feedback
     candidate = response.candidates[0] if response.candidates else None
-    parts = (candidate.content.parts if candidate is not None and candidate.content is not None else None) or []
+    parts = (
+        candidate.content.parts if candidate is not None and candidate.content is not None else None
+    ) or []
     blocked = feedback.block_reason if feedback is not None else None
     if candidate is None:
         stop = StopReason.FILTERED if blocked else StopReason.MALFORMED
     else:
         reason = candidate.finish_reason
         stop = _STOPS.get(reason.value if reason is not None else "", StopReason.OTHER)
-    said = candidate.finish_message if candidate is not None else feedback.block_reason_message if feedback is not None else None
+    said = (
+        candidate.finish_message
+        if candidate is not None
+        else feedback.block_reason_message
+        if feedback is not None
+        else None
+    )
     return Completion(
         text="".join(part.text for part in parts if part.text and not part.thought),
         tokens_in=(usage.prompt_token_count or 0) if usage else 0,
-        tokens_out=((usage.candidates_token_count or 0) + (usage.thoughts_token_count or 0)) if usage else 0,
+        tokens_out=((usage.candidates_token_count or 0) + (usage.thoughts_token_count or 0))
+        if usage
+        else 0,
         stop=stop,
         tokens_cached=(usage.cached_content_token_count or 0) if usage else 0,
         tokens_reasoning=(usage.thoughts_token_count or 0) if usage else 0,

@@ -24,7 +24,8 @@ __all__ = [
     "apply_guardrail",
 ]
 
-# From "Use contextual grounding check to filter hallucinations in responses" in the Bedrock user guide.
+# From "Use contextual grounding check to filter hallucinations in responses" in the Bedrock user
+# guide.
 MAX_SOURCE_CHARS = 100_000
 MAX_QUERY_CHARS = 1_000
 MAX_CONTENT_CHARS = 5_000
@@ -33,8 +34,11 @@ GROUNDING_UNITS = "contextualGroundingPolicyUnits"
 
 _GROUNDING_POLICY = "contextualGroundingPolicy"
 _INTERVENTIONS = ("BLOCKED", "ANONYMIZED")
-# Size quotas vary by region. They are reported as validation, quota or throttling errors, but waiting does not help.
-_TOO_LARGE = re.compile(r"\b(?:size|length)\b.*\bexceed|\bexceed.*\b(?:size|length)\b|too (?:long|large)", re.IGNORECASE)
+# Size quotas vary by region. They are reported as validation, quota or throttling errors, but
+# waiting does not help.
+_TOO_LARGE = re.compile(
+    r"\b(?:size|length)\b.*\bexceed|\bexceed.*\b(?:size|length)\b|too (?:long|large)", re.IGNORECASE
+)
 _RATE = re.compile(r"per[ -](?:second|minute)|too many requests", re.IGNORECASE)
 
 
@@ -52,7 +56,9 @@ class GroundingRequest(NamedTuple):
 
 
 class FilterScore(NamedTuple):
-    """The score of one filter and the threshold configured in the guardrail, both from 0 to 1. Higher scores are better."""
+    """The score of one filter and the threshold configured in the guardrail, both from 0 to 1.
+    Higher scores are better.
+    """
 
     score: float
     threshold: float
@@ -60,13 +66,15 @@ class FilterScore(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    """A response of ApplyGuardrail. There are several scores of a kind if an account enforces further guardrails.
+    """A response of ApplyGuardrail. There are several scores of a kind if an account enforces
+    further guardrails.
 
     Attributes:
         grounding: The scores of the GROUNDING filters.
         relevance: The scores of the RELEVANCE filters.
         interventions: The names of other policies that blocked or masked the content.
-        guarded_chars: The number of characters that were checked, or None if it was not reported. Source and query need not count.
+        guarded_chars: The number of characters that were checked, or None if it was not reported.
+            Source and query need not count.
         units: The billed text units, by their name in the response's ``usage``.
     """
 
@@ -78,24 +86,40 @@ class Assessment:
 
 
 async def apply_guardrail(
-    config: ProviderConfig, guardrail_id: str, version: str, request: GroundingRequest, timeout_s: float
+    config: ProviderConfig,
+    guardrail_id: str,
+    version: str,
+    request: GroundingRequest,
+    timeout_s: float,
 ) -> Assessment | VerifierFault:
     """Send one request through the rate limits and breaker of `config.endpoint`."""
-    texts = {"grounding_source": request.source, "query": request.query, "guard_content": request.content}
+    texts = {
+        "grounding_source": request.source,
+        "query": request.query,
+        "guard_content": request.content,
+    }
     parameters = {
         "guardrailIdentifier": guardrail_id,
         "guardrailVersion": version,
         "source": "OUTPUT",
         "outputScope": "FULL",  # by default, scores that pass may be omitted
-        "content": [{"text": {"text": text, "qualifiers": [qualifier]}} for qualifier, text in texts.items()],
+        "content": [
+            {"text": {"text": text, "qualifiers": [qualifier]}} for qualifier, text in texts.items()
+        ],
     }
 
     async def send(client: BedrockClient, _timeout_s: float) -> Assessment | VerifierFault:
         response = await client.invoke("apply_guardrail", parameters, "action", config.endpoint)
         if not isinstance(response, VerifierFault):
             return read(_assessment, response, config.endpoint)
-        if response.status in (400, 429) and _TOO_LARGE.search(response.message) and not _RATE.search(response.message):
-            return VerifierFault(FaultKind.TOO_LONG, response.message, response.source, None, response.status)
+        if (
+            response.status in (400, 429)
+            and _TOO_LARGE.search(response.message)
+            and not _RATE.search(response.message)
+        ):
+            return VerifierFault(
+                FaultKind.TOO_LONG, response.message, response.source, None, response.status
+            )
         return response
 
     return await call(config, send, timeout_s)
@@ -103,16 +127,30 @@ async def apply_guardrail(
 
 def _assessment(response: Mapping[str, Any]) -> Assessment:
     assessments = response["assessments"]
-    filters = [one for assessment in assessments for one in assessment.get(_GROUNDING_POLICY, {}).get("filters", ())]
+    filters = [
+        one
+        for assessment in assessments
+        for one in assessment.get(_GROUNDING_POLICY, {}).get("filters", ())
+    ]
     interventions = tuple(dict.fromkeys(_intervening_policies(assessments)))
-    if response["action"] != "NONE" and not interventions and all(one["action"] == "NONE" for one in filters):
+    if (
+        response["action"] != "NONE"
+        and not interventions
+        and all(one["action"] == "NONE" for one in filters)
+    ):
         interventions = ("an unknown policy",)
     return Assessment(
         grounding=tuple(_score(one) for one in filters if one["type"] == "GROUNDING"),
         relevance=tuple(_score(one) for one in filters if one["type"] == "RELEVANCE"),
         interventions=interventions,
-        guarded_chars=response.get("guardrailCoverage", {}).get("textCharacters", {}).get("guarded"),
-        units={name: int(count) for name, count in response["usage"].items() if name.endswith("Units") and count},
+        guarded_chars=response.get("guardrailCoverage", {})
+        .get("textCharacters", {})
+        .get("guarded"),
+        units={
+            name: int(count)
+            for name, count in response["usage"].items()
+            if name.endswith("Units") and count
+        },
     )
 
 

@@ -31,7 +31,9 @@ class RequestCounter(Protocol):
         """Return a context manager around one request. Await its value, if any, before sending."""
 
 
-request_counter: ContextVar[RequestCounter | None] = ContextVar("agentraft_request_counter", default=None)
+request_counter: ContextVar[RequestCounter | None] = ContextVar(
+    "agentraft_request_counter", default=None
+)
 
 
 def install_hooks() -> None:

@@ -89,7 +89,9 @@ class LimitedCall:
         tokens: The tokens that the call has used. `count_tokens` adds to them.
     """
 
-    def __init__(self, scope: LimitScope | None, limits: Mapping[str, RateLimit], outer: LimitedCall | None) -> None:
+    def __init__(
+        self, scope: LimitScope | None, limits: Mapping[str, RateLimit], outer: LimitedCall | None
+    ) -> None:
         self.tokens = 0
         self.limits = limits
         self.outer = outer
@@ -110,21 +112,33 @@ class LimitedCall:
     @contextlib.contextmanager
     def http_request(self, *, is_async: bool) -> Iterator[Awaitable[None] | None]:
         """See `RequestCounter`."""
-        claims = tuple(LimitClaim(name, limit, needs_slot=False) for name, limit in self.limits.items() if limit.requests_per_minute)
+        claims = tuple(
+            LimitClaim(name, limit, needs_slot=False)
+            for name, limit in self.limits.items()
+            if limit.requests_per_minute
+        )
         if self._scope is None or not claims or not self.is_open or self.take_permit():
             yield None
             return
-        can_wait = is_async or not _has_event_loop()  # blocking an event loop could delay the grant forever
-        ticket = self._scope.permits.acquire(LimitDemand(claims, Priority.CONTINUATION if can_wait else Priority.IMMEDIATE))
+        # Blocking an event loop could delay the grant forever.
+        can_wait = is_async or not _has_event_loop()
+        ticket = self._scope.permits.acquire(
+            LimitDemand(claims, Priority.CONTINUATION if can_wait else Priority.IMMEDIATE)
+        )
         with _released(ticket, lambda: 0):
             yield self._scope.wait(ticket.granted) if can_wait else None
 
 
 @contextlib.asynccontextmanager
 async def limited(
-    names: Iterable[str], *, is_verdict: bool = False, tokens: int | None = None, timeout_s: float | None = None
+    names: Iterable[str],
+    *,
+    is_verdict: bool = False,
+    tokens: int | None = None,
+    timeout_s: float | None = None,
 ) -> AsyncIterator[LimitedCall]:
-    """Wait until every limit with one of these names allows a call, and count the block as that call.
+    """Wait until every limit with one of these names allows a call, and count the block as that
+    call.
 
     In a thread without an event loop, this blocks and never suspends. A call inside another one
     shares the slots of the outer call, because waiting for them could deadlock.
@@ -148,7 +162,11 @@ async def limited(
     claims = _claims(limits, outer)
     with contextlib.ExitStack() as stack:
         if claims:
-            priority = priority_of(is_verdict=is_verdict) if any(claim.needs_slot for claim in claims) else Priority.CONTINUATION
+            priority = (
+                priority_of(is_verdict=is_verdict)
+                if any(claim.needs_slot for claim in claims)
+                else Priority.CONTINUATION
+            )
             ticket = scope.permits.acquire(LimitDemand(claims, priority, tokens))
             stack.enter_context(_released(ticket, lambda: call.tokens))
             if (waiting := scope.wait(ticket.granted)) is not None:
@@ -159,7 +177,8 @@ async def limited(
             yield call
         finally:
             call.is_open = False
-            with contextlib.suppress(ValueError):  # an abandoned coroutine is closed in another context
+            # An abandoned coroutine is closed in another context.
+            with contextlib.suppress(ValueError):
                 request_counter.reset(token)
 
 
@@ -186,7 +205,11 @@ def _claims(limits: Mapping[str, RateLimit], outer: LimitedCall | None) -> tuple
     held = {name for call in _lineage(outer) for name in call.limits}
     is_covered = outer is not None and outer.limits.keys() <= limits.keys() and outer.take_permit()
     covered = outer.limits if outer is not None and is_covered else {}
-    return tuple(LimitClaim(name, limit, needs_slot=name not in held) for name, limit in limits.items() if name not in covered)
+    return tuple(
+        LimitClaim(name, limit, needs_slot=name not in held)
+        for name, limit in limits.items()
+        if name not in covered
+    )
 
 
 def _current_call() -> LimitedCall | None:
@@ -231,7 +254,8 @@ def priority_of(*, is_verdict: bool) -> Priority:
 
 def model_names(provider: str, model: str, base_url: object = None) -> Iterator[str]:
     """Yield the names that match a model call: provider, model, ``provider:model`` and host."""
-    if not provider and "/" in model and not model.startswith(("arn:", "models/")):  # as LiteLLM writes it
+    # As LiteLLM writes it.
+    if not provider and "/" in model and not model.startswith(("arn:", "models/")):
         provider = model.partition("/")[0]
     for name in (provider, _PROVIDER_ALIASES.get(provider, provider)):
         yield name

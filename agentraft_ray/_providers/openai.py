@@ -1,6 +1,7 @@
 """OpenAI, and every server that speaks its protocol, through the chat completions of its own SDK.
 
-Chat completions rather than responses: vLLM, Ollama and gateways all have them, and they take the same strict schema.
+Chat completions rather than responses: vLLM, Ollama and gateways all have them, and they take the
+same strict schema.
 """
 
 from __future__ import annotations
@@ -24,9 +25,16 @@ from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["OpenAIClient", "open_client"]
 
-_STOPS = {"stop": StopReason.COMPLETE, "length": StopReason.TRUNCATED, "content_filter": StopReason.FILTERED}
+_STOPS = {
+    "stop": StopReason.COMPLETE,
+    "length": StopReason.TRUNCATED,
+    "content_filter": StopReason.FILTERED,
+}
 _FORMATS: dict[Mechanism, dict[str, Any]] = {
-    Mechanism.SCHEMA: {"type": "json_schema", "json_schema": {"name": VERDICT_NAME, "schema": VERDICT_SCHEMA, "strict": True}},
+    Mechanism.SCHEMA: {
+        "type": "json_schema",
+        "json_schema": {"name": VERDICT_NAME, "schema": VERDICT_SCHEMA, "strict": True},
+    },
     Mechanism.JSON: {"type": "json_object"},
 }
 _EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal"}
@@ -36,7 +44,10 @@ async def open_client(config: ProviderConfig) -> OpenAIClient:
     """A client of the place that `config` names."""
     import openai  # noqa: PLC0415 - an extra
 
-    key = config.api_key or (os.environ.get("OPENAI_API_KEY") or "none" if config.base_url else None)  # servers of one's own need none
+    # Servers of one's own need none.
+    key = config.api_key or (
+        os.environ.get("OPENAI_API_KEY") or "none" if config.base_url else None
+    )
     return OpenAIClient(openai.AsyncOpenAI, openai.Timeout, config, key)
 
 
@@ -49,12 +60,17 @@ class OpenAIClient(SdkClient):
         """One request."""
         import openai  # noqa: PLC0415
 
-        options: dict[str, Any] = {"max_completion_tokens" if traits.new_limit else "max_tokens": config.output_token_limit(traits)}
+        options: dict[str, Any] = {
+            "max_completion_tokens"
+            if traits.new_limit
+            else "max_tokens": config.output_token_limit(traits)
+        }
         if traits.mechanism in _FORMATS:
             options["response_format"] = _FORMATS[traits.mechanism]
         if traits.thinking in _EFFORTS:
             options["reasoning_effort"] = _EFFORTS[traits.thinking]
-        if traits.ran_out_thinking and traits.template_options:  # llama.cpp ignores reasoning_effort
+        # llama.cpp ignores reasoning_effort.
+        if traits.ran_out_thinking and traits.template_options:
             options["extra_body"] = {"chat_template_kwargs": {"enable_thinking": False}}
         if traits.temperature and config.temperature is not None:
             options["temperature"] = config.temperature
@@ -63,11 +79,23 @@ class OpenAIClient(SdkClient):
             messages = [{"role": "user", "content": f"{system}\n\n{user}"}]
         try:
             response = await self._sdk.chat.completions.create(
-                model=config.model, messages=messages, timeout=self._timeout(timeout_s, config.limits), **options
+                model=config.model,
+                messages=messages,
+                timeout=self._timeout(timeout_s, config.limits),
+                **options,
             )
         except openai.APIStatusError as error:
-            code = next((one for one in (error.code, error.type) if one and not str(one).isdigit()), "")  # some servers repeat the status
-            return fault_of_status(error.status_code, error.message, config.endpoint, error.response.headers, code=str(code))
+            # Some servers repeat the status.
+            code = next(
+                (one for one in (error.code, error.type) if one and not str(one).isdigit()), ""
+            )
+            return fault_of_status(
+                error.status_code,
+                error.message,
+                config.endpoint,
+                error.response.headers,
+                code=str(code),
+            )
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
             return fault_of_raise(error, config.endpoint)
         return read(_completion, response, config.endpoint)
@@ -78,19 +106,25 @@ def _completion(response: Any) -> Completion:
     choice = response.choices[0] if response.choices else None
     message = choice.message if choice is not None else None
     refusal = getattr(message, "refusal", None)
-    stop = StopReason.MALFORMED if choice is None or message is None else _STOPS.get(choice.finish_reason, StopReason.OTHER)
+    stop = (
+        StopReason.MALFORMED
+        if choice is None or message is None
+        else _STOPS.get(choice.finish_reason, StopReason.OTHER)
+    )
     if refusal:
         stop = StopReason.REFUSED
     cached = usage.prompt_tokens_details if usage else None
     reasoning = usage.completion_tokens_details if usage else None
-    thinking = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)  # Ollama and vLLM; llama.cpp
+    # Ollama and vLLM; llama.cpp.
+    thinking = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)
     return Completion(
         text=(message.content or "") if message is not None else "",
         tokens_in=(usage.prompt_tokens or 0) if usage else 0,
         tokens_out=(usage.completion_tokens or 0) if usage else 0,
         stop=stop,
         tokens_cached=(cached.cached_tokens or 0) if cached else 0,
-        tokens_cache_write=getattr(cached, "cache_write_tokens", None) or 0,  # older SDKs lack the field
+        # Older SDKs lack the field.
+        tokens_cache_write=getattr(cached, "cache_write_tokens", None) or 0,
         service_tier=response.service_tier,
         tokens_reasoning=(reasoning.reasoning_tokens or 0) if reasoning else 0,
         model=response.model or "",

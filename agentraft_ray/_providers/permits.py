@@ -41,7 +41,8 @@ class Permits(ABC):
     """The source of permits for a process. The abstract methods run on `loop`."""
 
     def __init__(self) -> None:
-        self._context = contextvars.copy_context()  # timers must not keep a caller's variables alive
+        # Timers must not keep a caller's variables alive.
+        self._context = contextvars.copy_context()
 
     @property
     @abstractmethod

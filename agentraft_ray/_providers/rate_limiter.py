@@ -85,7 +85,8 @@ class _Usage:
         self.in_flight = 0
         self._requests = 0
         self._tokens = 0
-        self._expiries: list[tuple[float, int, _Entry]] = []  # a heap; an entry's earliest time counts
+        # A heap; an entry's earliest time counts.
+        self._expiries: list[tuple[float, int, _Entry]] = []
         self._numbers = itertools.count()
         self._next_request_at = -math.inf
         self._next_tokens_at = -math.inf
@@ -99,14 +100,19 @@ class _Usage:
             times.append(self._next_request_at)
             if self._requests >= limit.requests_per_minute:
                 times.append(self._expiries[0][0])
-        if claim.needs_slot and limit.max_concurrency is not None and self.in_flight >= limit.max_concurrency:
+        if (
+            claim.needs_slot
+            and limit.max_concurrency is not None
+            and self.in_flight >= limit.max_concurrency
+        ):
             return math.inf
         if claim.needs_slot and limit.tokens_per_minute is not None:
             if demand.tokens is None and not self._samples and self.in_flight:
                 return math.inf  # the first response supplies the estimate
             if self._tokens and self._tokens + self._estimate(demand) > limit.tokens_per_minute:
                 times.append(self._expiries[0][0])
-            if demand.priority >= Priority.BATCH_VERDICT:  # a burst would leave nothing for a minute
+            # A burst would leave nothing for a minute.
+            if demand.priority >= Priority.BATCH_VERDICT:
                 times.append(self._next_tokens_at)
         return max(times)
 
@@ -117,12 +123,16 @@ class _Usage:
         self.in_flight += claim.needs_slot
         self._add(entry, now + MAX_TRANSIT_S + WINDOW_S)
         if limit.requests_per_minute is not None:
-            self._next_request_at = max(self._next_request_at, now - _BURST_S) + WINDOW_S / limit.requests_per_minute
+            self._next_request_at = (
+                max(self._next_request_at, now - _BURST_S) + WINDOW_S / limit.requests_per_minute
+            )
         self._next_tokens_at = max(self._next_tokens_at, now - _BURST_S)
         self._pace_tokens(limit, entry.tokens)
         return entry
 
-    def finish(self, claim: LimitClaim, demand: LimitDemand, entry: _Entry, tokens: int | None, now: float) -> None:
+    def finish(
+        self, claim: LimitClaim, demand: LimitDemand, entry: _Entry, tokens: int | None, now: float
+    ) -> None:
         """Free the slot of a request and, if it has a response, replace its estimate."""
         self.in_flight -= claim.needs_slot
         if tokens is None:
@@ -140,7 +150,11 @@ class _Usage:
         heapq.heappush(self._expiries, (now + WINDOW_S, next(self._numbers), entry))
 
     def _estimate(self, demand: LimitDemand) -> int:
-        return math.ceil(sum(self._samples) / max(1, len(self._samples))) if demand.tokens is None else demand.tokens
+        return (
+            math.ceil(sum(self._samples) / max(1, len(self._samples)))
+            if demand.tokens is None
+            else demand.tokens
+        )
 
     def _pace_tokens(self, limit: RateLimit, tokens: int) -> None:
         if limit.tokens_per_minute is not None:
@@ -175,7 +189,9 @@ class RateLimiter:
     def __init__(self) -> None:
         self.overrides: dict[str, RateLimit] = {}
         self._usage: defaultdict[str, _Usage] = defaultdict(_Usage)
-        self._queues: dict[tuple[Priority, tuple[LimitClaim, ...]], OrderedDict[Reservation, None]] = {}
+        self._queues: dict[
+            tuple[Priority, tuple[LimitClaim, ...]], OrderedDict[Reservation, None]
+        ] = {}
         self._numbers = itertools.count()
         self._requested: set[str] = set()
         self._paused_until = -math.inf
@@ -216,7 +232,10 @@ class RateLimiter:
         now = loop.time()
         while isinstance(found := self._next(now), Reservation):
             self._dequeue(found)
-            found.entries = [self._usage[claim.name].start(claim, found.demand, now) for claim in found.demand.claims]
+            found.entries = [
+                self._usage[claim.name].start(claim, found.demand, now)
+                for claim in found.demand.claims
+            ]
             found.on_grant()
         if self._timer is not None:
             self._timer.cancel()
@@ -224,7 +243,10 @@ class RateLimiter:
 
     def _next(self, now: float) -> Reservation | float:
         """Return the first reservation that may start, or else the time to check again."""
-        heads = sorted((next(iter(queue)) for queue in self._queues.values()), key=lambda head: (head.demand.priority, head.number))
+        heads = sorted(
+            (next(iter(queue)) for queue in self._queues.values()),
+            key=lambda head: (head.demand.priority, head.number),
+        )
         blocked: set[str] = set()
         wake_at = math.inf
         for head in heads:
@@ -233,9 +255,16 @@ class RateLimiter:
                 return head
             if now < self._paused_until:
                 return self._paused_until
-            waits = {claim.name: at for claim in demand.claims if (at := self._ready_at(claim, demand, now)) > now}
-            # A claim without a slot may overtake: an earlier demand could be waiting for its caller.
-            if not waits and not any(claim.needs_slot and claim.name in blocked for claim in demand.claims):
+            waits = {
+                claim.name: at
+                for claim in demand.claims
+                if (at := self._ready_at(claim, demand, now)) > now
+            }
+            # A claim without a slot may overtake: an earlier demand could be waiting for its
+            # caller.
+            if not waits and not any(
+                claim.needs_slot and claim.name in blocked for claim in demand.claims
+            ):
                 return head
             blocked.update(waits)
             wake_at = min([wake_at, *waits.values()])

@@ -1,4 +1,6 @@
-"""The list of model providers (`PROVIDERS`), and the choice of one from the environment. Add a new provider here."""
+"""The list of model providers (`PROVIDERS`), and the choice of one from the environment. Add a new
+provider here.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +30,11 @@ __all__ = [
 
 
 class Provider(NamedTuple):
-    """How a provider is reached: its module here, the package it needs, our extra that brings it, and what shows credentials.
+    """How a provider is reached: its module here, the package it needs, our extra that brings it,
+    and what shows credentials.
 
-    `credentials` lists alternatives; each is the environment variables that must all be set. `ambient`: they may also come from
-    files, or from the machine itself.
+    `credentials` lists alternatives; each is the environment variables that must all be set.
+    `ambient`: they may also come from files, or from the machine itself.
     """
 
     module: str
@@ -41,7 +44,9 @@ class Provider(NamedTuple):
     ambient: bool = False
 
     def is_installed(self) -> bool:
-        """Whether the package can be imported; does not import it (a namespace package above it aside)."""
+        """Whether the package can be imported; does not import it (a namespace package above it
+        aside).
+        """
         return not missing_modules(self.extra)
 
     def has_credentials(self, environ: Mapping[str, str]) -> bool:
@@ -53,7 +58,10 @@ class Provider(NamedTuple):
         if not self.is_installed():
             return f"needs the package {self.package}: {self.install_hint()}"
         if not has_key and not self.ambient and not self.has_credentials(environ):
-            return f"has no credentials: set {' or '.join(' and '.join(names) for names in self.credentials)}"
+            return (
+                "has no credentials: set "
+                f"{' or '.join(' and '.join(names) for names in self.credentials)}"
+            )
         return ""
 
     def install_hint(self) -> str:
@@ -61,7 +69,8 @@ class Provider(NamedTuple):
         return install_command(self.extra)
 
 
-_SECRET = ("_API_KEY", "_SECRET_ACCESS_KEY", "_BEARER_TOKEN_BEDROCK")  # of the variables below; the others name things
+# Of the variables below; the others name things.
+_SECRET = ("_API_KEY", "_SECRET_ACCESS_KEY", "_BEARER_TOKEN_BEDROCK")
 
 # In the order in which the environment is searched.
 PROVIDERS: dict[str, Provider] = {
@@ -81,7 +90,9 @@ PROVIDERS: dict[str, Provider] = {
     ),
     "openai": Provider("openai", "openai", "openai", (("OPENAI_API_KEY",),)),
     "anthropic": Provider("anthropic", "anthropic", "anthropic", (("ANTHROPIC_API_KEY",),)),
-    "gemini": Provider("gemini", "google.genai", "google", (("GOOGLE_API_KEY",), ("GEMINI_API_KEY",))),
+    "gemini": Provider(
+        "gemini", "google.genai", "google", (("GOOGLE_API_KEY",), ("GEMINI_API_KEY",))
+    ),
 }
 
 
@@ -94,10 +105,13 @@ def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
 
 PROVIDER_VARIABLE = "AGENTRAFT_VERIFIER_PROVIDER"
 BEDROCK_SWITCH = "AGENTRAFT_USE_BEDROCK"
-"""Says that the machine itself has credentials for Bedrock, a role for instance, which no variable shows."""
+"""Says that the machine itself has credentials for Bedrock, a role for instance, which no variable
+shows.
+"""
 MODEL_VARIABLE = "AGENTRAFT_VERIFIER_MODEL"
 LOCAL = "local"
-"""The provider that is a model of one's own, served by vLLM; it is never chosen unless it is named."""
+"""The provider that is a model of one's own, served by vLLM; it is never chosen unless it is named.
+"""
 
 _RULES_ONLY = ("none", "rules")
 _OFF = ("", "0", "false", "no", "off")
@@ -114,9 +128,11 @@ _URL_VARIABLES = {
 
 
 def base_url_in(provider: str, environ: Mapping[str, str]) -> str | None:
-    """Return the URL of the server that replaces OpenAI or Anthropic according to `environ`, if any.
+    """Return the URL of the server that replaces OpenAI or Anthropic according to `environ`, if
+    any.
 
-    The endpoints of Bedrock and Gemini are left to their SDKs, which also consult profiles and other settings.
+    The endpoints of Bedrock and Gemini are left to their SDKs, which also consult profiles and
+    other settings.
     """
     return _url_in(provider, environ) if provider in OFFICIAL_HOSTS else None
 
@@ -134,7 +150,8 @@ class FoundModel(NamedTuple):
 
 
 def find(environ: Mapping[str, str]) -> FoundModel | None:
-    """The provider that `environ` names or has credentials for and whose package is installed, or None; see `verifier.detect`.
+    """The provider that `environ` names or has credentials for and whose package is installed, or
+    None; see `verifier.detect`.
 
     Raises VerifierUnavailable for a forced provider that could not be asked.
     """
@@ -158,12 +175,17 @@ def find(environ: Mapping[str, str]) -> FoundModel | None:
 
 
 def choose(environ: Mapping[str, str]) -> FoundModel:
-    """The provider that `environ` names, installed or not. Raises VerifierUnavailable where it names none."""
+    """The provider that `environ` names, installed or not. Raises VerifierUnavailable where it
+    names none.
+    """
     forced = _forced_name(environ)
     name = forced if forced in PROVIDERS else None if forced else _first_with_credentials(environ)
     if name is None:
         known = ", ".join(PROVIDERS)
-        raise VerifierUnavailable(f"which model is to judge? Pass provider= ({known}) or complete_fn=, or set {PROVIDER_VARIABLE}")
+        raise VerifierUnavailable(
+            f"which model is to judge? Pass provider= ({known}) or complete_fn=, or set "
+            f"{PROVIDER_VARIABLE}"
+        )
     return _found(name, environ)
 
 
@@ -172,14 +194,24 @@ def _forced_name(environ: Mapping[str, str]) -> str:
 
 
 def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
-    """The first provider with credentials and its package; where no package is there, the first with credentials."""
+    """The first provider with credentials and its package; where no package is there, the first
+    with credentials.
+    """
     is_on = environ.get(BEDROCK_SWITCH, "").strip().casefold() not in _OFF
-    named = [name for name, provider in PROVIDERS.items() if provider.has_credentials(environ) or (name == "bedrock" and is_on)]
+    named = [
+        name
+        for name, provider in PROVIDERS.items()
+        if provider.has_credentials(environ) or (name == "bedrock" and is_on)
+    ]
     return next((name for name in named if PROVIDERS[name].is_installed()), next(iter(named), None))
 
 
 def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
-    region = (environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or None) if name == "bedrock" else None
+    region = (
+        (environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or None)
+        if name == "bedrock"
+        else None
+    )
     return FoundModel(name, environ.get(MODEL_VARIABLE, "").strip() or None, region)
 
 
@@ -188,7 +220,10 @@ def _check_forced(name: str, environ: Mapping[str, str]) -> None:
     asked = f"{PROVIDER_VARIABLE}={name}"
     provider = PROVIDERS.get(name)
     if provider is None:
-        problem = f"is unknown: use one of {', '.join(PROVIDERS)}, local for a model of your own, or none for rules only"
+        problem = (
+            f"is unknown: use one of {', '.join(PROVIDERS)}, local for a model of your own, or "
+            "none for rules only"
+        )
     else:
         problem = provider.missing(environ, has_key=base_url_in(name, environ) is not None)
     if not problem:
@@ -204,19 +239,24 @@ def _announce(found: FoundModel, environ: Mapping[str, str]) -> None:
         return
     _warned.add(destination)
     _log.warning(
-        "No verifier was specified, and credentials for %s are in the environment. Task inputs, step outputs and tool calls will be sent"
-        " to %s for verification. To keep them local, set %s=none or pass verifier= to wrap(). To accept this and hide the warning, set"
-        " %s=%s.",
+        "No verifier was specified, and credentials for %s are in the environment. Task inputs, "
+        "step outputs and tool calls will be sent to %s for verification. To keep them local, set "
+        "%s=none or pass verifier= to wrap(). To accept this and hide the warning, set %s=%s.",
         *(found.provider, destination, PROVIDER_VARIABLE, PROVIDER_VARIABLE, found.provider),
     )
 
 
 def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
-    host = urlsplit(_url_in(found.provider, environ) or "").netloc.rpartition("@")[2] or OFFICIAL_HOSTS.get(found.provider)
+    host = urlsplit(_url_in(found.provider, environ) or "").netloc.rpartition("@")[
+        2
+    ] or OFFICIAL_HOSTS.get(found.provider)
     region = "region chosen by the provider"
     if found.provider == "bedrock":
         region = f"region {found.region or _configured_aws_region()}"
-        region += ", from which this model's requests may be routed to any AWS region" * model.startswith("global.")
+        region += (
+            ", from which this model's requests may be routed to any AWS region"
+            * model.startswith("global.")
+        )
     return f"host {host}, {region}" if host else region
 
 
@@ -232,8 +272,9 @@ def _warn_once(name: str) -> None:
     _warned.add(name)
     provider = PROVIDERS[name]
     warnings.warn(
-        f"credentials for {name} are set but the package {provider.package} is missing, so outputs are judged by rules only;"
-        f" {provider.install_hint()}, or set {PROVIDER_VARIABLE}=none to say that rules are enough",
+        f"credentials for {name} are set but the package {provider.package} is missing, so "
+        f"outputs are judged by rules only; {provider.install_hint()}, or set "
+        f"{PROVIDER_VARIABLE}=none to say that rules are enough",
         RuntimeWarning,
         stacklevel=5,
     )

@@ -18,13 +18,15 @@ __all__ = ["AppendQueue"]
 R = TypeVar("R", bound=ActiveRun)
 
 _IN_FLIGHT_MAX = 2
-# A second batch is sent while one is in flight when it has so many appends, or has waited so long; else when the first one returns.
+# A second batch is sent while one is in flight when it has so many appends, or has waited so long;
+# else when the first one returns.
 _GATHER_RUNS, _GATHER_S = 64, 0.02
 _ROUNDS_TO_SEND = 2  # of the event loop, from the start of a batch to its socket
 
 
 class AppendQueue(Generic[R]):
-    """Empties the `appends` of a scheduler into its logs, at most `max_runs` in a batch. `spawn` makes a task of what takes time.
+    """Empties the `appends` of a scheduler into its logs, at most `max_runs` in a batch. `spawn`
+    makes a task of what takes time.
 
     `appended` processes the answers; a host may do something else first.
     """
@@ -35,7 +37,8 @@ class AppendQueue(Generic[R]):
         logs: RunLogs,
         max_runs: int,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
-        appended: Callable[[Sequence[tuple[R, AppendEntry]], Sequence[Answer | StoreError]], None] | None = None,
+        appended: Callable[[Sequence[tuple[R, AppendEntry]], Sequence[Answer | StoreError]], None]
+        | None = None,
     ) -> None:
         self.refused = 0
         self._scheduler = scheduler
@@ -61,8 +64,9 @@ class AppendQueue(Generic[R]):
             self._gathering = asyncio.get_running_loop().call_later(_GATHER_S, self._start)
 
     def end(self, run: R) -> None:
-        """Append the end of a run when its children have been told to end. So a process that dies in between leaves none behind: the run
-        resumes elsewhere, and they are told again."""
+        """Append the end of a run when its children have been told to end. So a process that dies
+        in between leaves none behind: the run resumes elsewhere, and they are told again.
+        """
         self._spawn(self._end(run))
 
     async def _end(self, run: R) -> None:
@@ -74,7 +78,9 @@ class AppendQueue(Generic[R]):
             self.after(self._scheduler.append, run)
 
     def after(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Do something that may lead to appends, and append them at once if the store need not wait."""
+        """Do something that may lead to appends, and append them at once if the store need not
+        wait.
+        """
         if not self._is_instant or self._is_flushing:
             work(*arguments)
             return
@@ -106,7 +112,8 @@ class AppendQueue(Generic[R]):
         taken = self._scheduler.take_appends(self._max_runs)
         try:
             answers = await self._answers([entry for _, entry in taken])
-            if self._scheduler.appends and self._in_flight == 1:  # the store works on the next batch while these answers are processed
+            # The store works on the next batch while these answers are processed.
+            if self._scheduler.appends and self._in_flight == 1:
                 self._start()
                 for _ in range(_ROUNDS_TO_SEND):
                     await asyncio.sleep(0)
@@ -121,9 +128,13 @@ class AppendQueue(Generic[R]):
     async def _answers(self, entries: list[AppendEntry]) -> list[Answer | StoreError]:
         try:
             answers = await self._store.append_many(entries)
-        except StoreError as error:  # no answer for any of them: the logs will show whether something was written
+        except StoreError as error:
+            # No answer for any of them: the logs will show whether something was written.
             answers = [copy(error) for _ in entries]
         except Exception as error:  # noqa: BLE001 - the boundary to a store that may be a user's
-            answers = [StoreError(f"the store failed to append: {type(error).__name__}: {error}") for _ in entries]
+            answers = [
+                StoreError(f"the store failed to append: {type(error).__name__}: {error}")
+                for _ in entries
+            ]
         self.refused += len(answers) - list(map(type, answers)).count(Answer)
         return answers

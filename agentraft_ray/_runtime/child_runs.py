@@ -1,4 +1,6 @@
-"""Runs that a step begins and waits for. Each has an id that follows from its parent, so that a restarted step finds it again."""
+"""Runs that a step begins and waits for. Each has an id that follows from its parent, so that a
+restarted step finds it again.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,8 @@ _DEPTH_MAX = 5  # each level multiplies the retries of those below
 _ORIGIN_CHARS_MAX = 100
 _POLL_S = 0.1
 _MAX_DEFINITIONS = 10_000
-_MAX_IDLE_COORDINATORS = 16  # a step that builds its child's pipeline needs a new coordinator each time
+# A step that builds its child's pipeline needs a new coordinator each time.
+_MAX_IDLE_COORDINATORS = 16
 _MODULE = re.compile(r"\w+\.")  # a module has another name when it is run as a script
 _CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
 
@@ -68,7 +71,9 @@ class _Coordinator(Protocol):
     @property
     def client(self) -> _Client: ...
 
-    async def run(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunResult: ...
+    async def run(
+        self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
+    ) -> RunResult: ...
 
     async def resume(self, run_id: str) -> RunResult: ...
 
@@ -113,15 +118,26 @@ class _Wrapped:
 
 
 class ChildRuns:
-    """Runs the children of one host of steps. `wrap` makes a coordinator of a pipeline; it may block."""
+    """Runs the children of one host of steps. `wrap` makes a coordinator of a pipeline; it may
+    block.
+    """
 
     def __init__(self, wrap: Callable[[Pipeline], _Coordinator]) -> None:
         self._wrap = wrap
-        self._coordinators: dict[int, _Wrapped] = {}  # by the id of the pipeline, least recently used first
+        # By the id of the pipeline, least recently used first.
+        self._coordinators: dict[int, _Wrapped] = {}
         self._running: dict[str, asyncio.Future[RunResult]] = {}
         self._leaving: set[asyncio.Future[None]] = set()
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, parent: str, mode: ChildMode) -> RunResult:
+    async def run(
+        self,
+        pipeline: Pipeline,
+        task: Task,
+        run_id: str,
+        budget: BudgetSpec | None,
+        parent: str,
+        mode: ChildMode,
+    ) -> RunResult:
         """Start or resume a child run, and return its result when it finishes or waits.
 
         If this call is cancelled, the child continues unless its parent has ended.
@@ -135,8 +151,11 @@ class ChildRuns:
         with self._wrapped(pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             result = await self._follow(wrapped, task, run_id, budget, mode)
-            if result.is_parked and await coordinator.connection.call(add_parent(coordinator.client.logs, run_id, parent)):
-                return await self._follow(wrapped, task, run_id, budget, "resume")  # an earlier decision has not woken this parent
+            if result.is_parked and await coordinator.connection.call(
+                add_parent(coordinator.client.logs, run_id, parent)
+            ):
+                # An earlier decision has not woken this parent.
+                return await self._follow(wrapped, task, run_id, budget, "resume")
             return result
 
     async def result(self, pipeline: Pipeline, run_id: str) -> RunResult:
@@ -150,10 +169,14 @@ class ChildRuns:
             coordinator = await asyncio.shield(wrapped.coordinator)
             return await coordinator.connection.call(coordinator.client.result(run_id))
 
-    async def _follow(self, wrapped: _Wrapped, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
+    async def _follow(
+        self, wrapped: _Wrapped, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode
+    ) -> RunResult:
         coordinator, work = wrapped.coordinator.result(), self._running.get(run_id)
         if work is None or work.done():
-            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, task, run_id, budget, mode))
+            work = self._running[run_id] = asyncio.ensure_future(
+                _drive(coordinator, task, run_id, budget, mode)
+            )
             work.add_done_callback(lambda done: self._forget(run_id, done))
         wrapped.use_for(work)
         try:
@@ -175,11 +198,18 @@ class ChildRuns:
             await wrapped.close()
 
     def _wrapped(self, pipeline: Pipeline) -> _Wrapped:
-        """Return the coordinator of a pipeline. Creating one closes the coordinators that have been idle for longest."""
+        """Return the coordinator of a pipeline. Creating one closes the coordinators that have been
+        idle for longest.
+        """
         wrapped = self._coordinators.pop(id(pipeline), None)
         if wrapped is None:
-            wrapped = _Wrapped(pipeline, asyncio.get_running_loop().run_in_executor(runtime_threads, self._wrap, pipeline))
-            for key in [key for key, other in self._coordinators.items() if not other.users][:-_MAX_IDLE_COORDINATORS]:
+            wrapped = _Wrapped(
+                pipeline,
+                asyncio.get_running_loop().run_in_executor(runtime_threads, self._wrap, pipeline),
+            )
+            for key in [key for key, other in self._coordinators.items() if not other.users][
+                :-_MAX_IDLE_COORDINATORS
+            ]:
                 self._clean_up(self._coordinators.pop(key).close())
         self._coordinators[id(pipeline)] = wrapped
         return wrapped
@@ -198,21 +228,29 @@ class ChildRuns:
             work.exception()  # its caller may have been cancelled
 
 
-async def _drive(coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
+async def _drive(
+    coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode
+) -> RunResult:
     """Run a child until it finishes or waits. A lost store or coordinator is waited out."""
     while True:
         result = None if mode == "start" else await _result_if_exists(coordinator, run_id)
         if result is None:
             result = await coordinator.run(task, run_id=run_id, budget=_limits(budget, FREE))
         else:
-            if result.status in ("failed", "cancelled") and (mode == "retry" or result.error_fields.get("by_parent")):
+            if result.status in ("failed", "cancelled") and (
+                mode == "retry" or result.error_fields.get("by_parent")
+            ):
                 await coordinator.reopen(run_id, budget=_limits(budget, result.cost))
             elif result.status not in ("running", "waiting"):
                 return result
             # The origin of a fork must not cancel a child that the fork is waiting for.
-            await coordinator.connection.call(add_parent(coordinator.client.logs, run_id, task.parent))
+            await coordinator.connection.call(
+                add_parent(coordinator.client.logs, run_id, task.parent)
+            )
             result = await coordinator.resume(run_id)
-        if result.status not in ("running", "waiting") or (result.is_parked and all(wait.kind != "drained" for wait in result.waits)):
+        if result.status not in ("running", "waiting") or (
+            result.is_parked and all(wait.kind != "drained" for wait in result.waits)
+        ):
             return result
         mode = "resume"
         await asyncio.sleep(_POLL_S)
@@ -224,16 +262,27 @@ async def _result_if_exists(coordinator: _Coordinator, run_id: str) -> RunResult
     return None
 
 
-async def _leave(coordinator: _Coordinator, work: asyncio.Future[RunResult], run_id: str, parent: str) -> None:
-    """Cancel an abandoned child run if its parent has ended: it may have been created after the parent cancelled the others."""
+async def _leave(
+    coordinator: _Coordinator, work: asyncio.Future[RunResult], run_id: str, parent: str
+) -> None:
+    """Cancel an abandoned child run if its parent has ended: it may have been created after the
+    parent cancelled the others.
+    """
     try:
         while not await _exists(coordinator, run_id) and not work.done():
             await asyncio.wait([work], timeout=_POLL_S)
         logs = coordinator.client.logs
-        if await coordinator.has_ended(parent) and not await coordinator.connection.call(has_other_parent(logs, run_id, parent)):
+        if await coordinator.has_ended(parent) and not await coordinator.connection.call(
+            has_other_parent(logs, run_id, parent)
+        ):
             await coordinator.cancel(run_id, by_parent=True)
     except AgentRaftError as error:
-        _log.warning("run %s: not cancelled with its parent, and may still run: %s", run_id, error, extra={"run_id": run_id})
+        _log.warning(
+            "run %s: not cancelled with its parent, and may still run: %s",
+            run_id,
+            error,
+            extra={"run_id": run_id},
+        )
 
 
 async def _exists(coordinator: _Coordinator, run_id: str) -> bool:
@@ -248,25 +297,43 @@ def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
     if budget is None:
         return None
     tokens = None if budget.tokens is None else budget.tokens + spent.tokens
-    return Budget(budget.attempts, tokens, None if budget.usd is None else budget.usd + spent.known_usd, reserve=budget.reserved)
+    return Budget(
+        budget.attempts,
+        tokens,
+        None if budget.usd is None else budget.usd + spent.known_usd,
+        reserve=budget.reserved,
+    )
 
 
 def fingerprint_of_child(pipeline: Pipeline) -> bytes:
-    """Return a digest that distinguishes the pipelines that a step runs, and is the same in every process.
+    """Return a digest that distinguishes the pipelines that a step runs, and is the same in every
+    process.
 
-    It covers the pipeline's name and each step's name, function name, parents, goal, version and output type, but not the code.
+    It covers the pipeline's name and each step's name, function name, parents, goal, version and
+    output type, but not the code.
     """
     steps = [
-        (step.name, getattr(step.fn, "__qualname__", ""), pipeline.parents(index), step.goal, step.version, _MODULE.sub("", output.schema))
-        for index, (step, output) in enumerate(zip(pipeline.block, output_types(pipeline), strict=True))
+        (
+            step.name,
+            getattr(step.fn, "__qualname__", ""),
+            pipeline.parents(index),
+            step.goal,
+            step.version,
+            _MODULE.sub("", output.schema),
+        )
+        for index, (step, output) in enumerate(
+            zip(pipeline.block, output_types(pipeline), strict=True)
+        )
     ]
     return digest_of_parts(ascii((pipeline.name, pipeline.repeats, steps)).encode())
 
 
 class ChildDefinitions:
-    """Detects a step that requests the same child run with two pipelines that have one fingerprint but different code.
+    """Detects a step that requests the same child run with two pipelines that have one fingerprint
+    but different code.
 
-    Code is compared only within one process, because a new deployment may change it without changing its meaning.
+    Code is compared only within one process, because a new deployment may change it without
+    changing its meaning.
     """
 
     def __init__(self) -> None:
@@ -277,31 +344,42 @@ class ChildDefinitions:
         code = hash(tuple(_code_of(step.fn) for step in pipeline.block))
         if self._seen.setdefault(run_id, code) != code:
             raise NonRetryableError(
-                f"two different pipelines named {pipeline.name!r} have the same step names, so the second would return the output of the "
-                "first. Give each pipeline its own name."
+                f"two different pipelines named {pipeline.name!r} have the same step names, so "
+                "the second would return the output of the first. Give each pipeline its own name."
             )
         if len(self._seen) > _MAX_DEFINITIONS:
             self._seen.popitem(last=False)
 
 
 def _code_of(fn: Any) -> tuple[Any, ...]:
-    """Return the code of a step function, with the strings that are bound to it, such as a model name."""
+    """Return the code of a step function, with the strings that are bound to it, such as a model
+    name.
+    """
     if isinstance(fn, functools.partial):
-        return _code_of(fn.func), *(value for value in (*fn.args, *fn.keywords.values()) if isinstance(value, str))
+        return _code_of(fn.func), *(
+            value for value in (*fn.args, *fn.keywords.values()) if isinstance(value, str)
+        )
     bound = list(getattr(fn, "__defaults__", None) or ())
     for cell in getattr(fn, "__closure__", None) or ():
         with contextlib.suppress(ValueError):  # an empty cell
             bound.append(cell.cell_contents)
-    return getattr(fn, "__code__", None), getattr(fn, "defined_at", None), *(value for value in bound if isinstance(value, str))
+    return (
+        getattr(fn, "__code__", None),
+        getattr(fn, "defined_at", None),
+        *(value for value in bound if isinstance(value, str)),
+    )
 
 
 def child_id(parent: str, *parts: bytes) -> str:
-    """The id of a run that a step of `parent` begins: it sorts next to the parent in lists. Raises AgentRaftError where runs begin runs
-    without end."""
+    """The id of a run that a step of `parent` begins: it sorts next to the parent in lists. Raises
+    AgentRaftError where runs begin runs without end.
+    """
     found = _CHILD.fullmatch(parent)
     origin, depth = (found[1], int(found[2]) + 1) if found else (parent, 1)
     if depth > _DEPTH_MAX:
         raise AgentRaftError(
-            f"run {parent} is nested {_DEPTH_MAX} runs deep and cannot start another; does its pipeline run itself?", run_id=parent
+            f"run {parent} is nested {_DEPTH_MAX} runs deep and cannot start another; does its "
+            "pipeline run itself?",
+            run_id=parent,
         )
     return f"{origin[:_ORIGIN_CHARS_MAX]}.{depth}.{digest_of_parts(parent.encode(), *parts).hex()[:16]}"

@@ -1,7 +1,9 @@
-"""The reader of an owner's queue, which names the runs that have received a command or were claimed by another owner.
+"""The reader of an owner's queue, which names the runs that have received a command or were claimed
+by another owner.
 
-The commands themselves are in the durable inbox of each run, which is read at every claim. The queue only says where to look, so a lost
-entry delays a command until the next sweep and never loses it.
+The commands themselves are in the durable inbox of each run, which is read at every claim. The
+queue only says where to look, so a lost entry delays a command until the next sweep and never loses
+it.
 """
 
 from __future__ import annotations
@@ -26,10 +28,12 @@ class QueueReader:
     """Blocks on the queue of `owner` while the owner has runs.
 
     Args:
-        poll_s: The delay before reading starts, so that short runs need no task or connection, and the pause after a store error.
+        poll_s: The delay before reading starts, so that short runs need no task or connection, and
+            the pause after a store error.
         has_runs: Returns whether the owner has any runs.
         deliver: Checks the runs that the queue has named. May raise StoreError.
-        sweep: Checks all runs. It is called rarely, and after anything that may have lost an entry. May raise StoreError.
+        sweep: Checks all runs. It is called rarely, and after anything that may have lost an entry.
+            May raise StoreError.
     """
 
     def __init__(
@@ -74,7 +78,10 @@ class QueueReader:
     def _start(self) -> None:
         self._timer = None
         if self._has_runs():
-            self._tasks = [asyncio.create_task(self._read(), name="command queue"), asyncio.create_task(self._keep_sweeping())]
+            self._tasks = [
+                asyncio.create_task(self._read(), name="command queue"),
+                asyncio.create_task(self._keep_sweeping()),
+            ]
 
     async def _read(self) -> None:
         is_lost = False
@@ -83,12 +90,18 @@ class QueueReader:
                 self._lapses = self._owner.lapses
                 self._sweep_now.set()
             try:
-                self._cursor, run_ids = await self._store.read_queue(self._owner.id, self._cursor, self._poll_s * _POLLS_PER_SWEEP)
+                self._cursor, run_ids = await self._store.read_queue(
+                    self._owner.id, self._cursor, self._poll_s * _POLLS_PER_SWEEP
+                )
                 await self._deliver(run_ids)
                 is_lost = False
             except Exception as error:  # noqa: BLE001 - the boundary to a store that may be a user's
                 if not is_lost:
-                    _log.warning("the commands for coordinator %s cannot be read: %s; trying again", self._owner.id, error)
+                    _log.warning(
+                        "the commands for coordinator %s cannot be read: %s; trying again",
+                        self._owner.id,
+                        error,
+                    )
                 is_lost = True
                 await asyncio.sleep(self._poll_s)
                 self._sweep_now.set()

@@ -1,4 +1,6 @@
-"""Commands from outside: approve, deny, answer and cancel through the inbox of a run, and retry of a run that has failed."""
+"""Commands from outside: approve, deny, answer and cancel through the inbox of a run, and retry of
+a run that has failed.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,27 @@ from agentraft_ray._identity import OwnerToken, chain, digest_of_parts
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Announce, CommandReceived
 from agentraft_ray._protocol.plan import BudgetSpec
-from agentraft_ray._protocol.records import Question, RunAdmitted, RunReopened, abbreviated, encode_record
+from agentraft_ray._protocol.records import (
+    Question,
+    RunAdmitted,
+    RunReopened,
+    abbreviated,
+    encode_record,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import budget_spec
 from agentraft_ray._runtime.run_log import RunLogs, append_entry
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import Cipher
-from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreFull, StoreUnavailable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    LogCorrupted,
+    RunExpired,
+    RunNotFound,
+    StoreFull,
+    StoreUnavailable,
+)
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE
 
@@ -70,17 +85,23 @@ async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bo
 
     The ancestors of a child run are woken, because they may be suspended until it continues.
 
-    Raises LogCorrupted without the key of the log: the owner of the run accepts no commands from others.
+    Raises LogCorrupted without the key of the log: the owner of the run accepts no commands from
+    others.
     """
     first = await logs.record(run_id, 0)
-    is_pushed = await logs.store.push_command(run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body)))
-    if wakes_parent and isinstance(first, RunAdmitted):  # also for a repeated command, whose first sender may have failed here
+    is_pushed = await logs.store.push_command(
+        run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body))
+    )
+    # Also for a repeated command, whose first sender may have failed here.
+    if wakes_parent and isinstance(first, RunAdmitted):
         await wake_parent(logs, first.task.parent, run_id, command.id)
     return is_pushed
 
 
 async def wake_parent(logs: RunLogs, parent: str, run_id: str, command_id: str) -> None:
-    """Wake the ancestors of a run that has received a command, once however often this is called. `parent` is "" if it has none."""
+    """Wake the ancestors of a run that has received a command, once however often this is called.
+    `parent` is "" if it has none.
+    """
     if parent:
         wake_id = f"wake-{digest_of_parts(run_id.encode(), command_id.encode()).hex()[:32]}"
         for one in (parent, *await added_parents(logs, run_id)):
@@ -96,13 +117,16 @@ async def add_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
     """
     if (await logs.first_record(run_id)).task.parent == parent:
         return False
-    command = Command(_ADDED_PARENT + parent, msgspec.msgpack.encode(_Body("share", by=parent, by_parent=True)))
+    command = Command(
+        _ADDED_PARENT + parent, msgspec.msgpack.encode(_Body("share", by=parent, by_parent=True))
+    )
     return await push(logs, run_id, command, wakes_parent=False)
 
 
 async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
     """Return the runs that were passed to `add_parent` for a child run."""
-    ids = {command.id for command in await logs.store.inbox(run_id)}  # first: a command that leaves the inbox is in the log
+    # First: a command that leaves the inbox is in the log.
+    ids = {command.id for command in await logs.store.inbox(run_id)}
     with contextlib.suppress(RunNotFound, RunExpired):
         ids.update((await logs.fold(run_id)).commands)
     return sorted(one.removeprefix(_ADDED_PARENT) for one in ids if one.startswith(_ADDED_PARENT))
@@ -118,36 +142,60 @@ def _place(command: Command) -> bytes:
 
 
 def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
-    """The machine's event for a command; what cannot be read is taken as one without effect, so that it leaves the inbox."""
+    """The machine's event for a command; what cannot be read is taken as one without effect, so
+    that it leaves the inbox.
+    """
     try:
-        body = msgspec.msgpack.decode(cipher.decrypt_blob(run_id, _place(command), command.body), type=_Body)
+        body = msgspec.msgpack.decode(
+            cipher.decrypt_blob(run_id, _place(command), command.body), type=_Body
+        )
     except (msgspec.MsgspecError, ValueError, LogCorrupted):
         body = _Body("unreadable")
-    return CommandReceived(command.id, body.kind, body.step, body.lineage, body.output, body.by, body.note, body.by_parent)
+    return CommandReceived(
+        command.id,
+        body.kind,
+        body.step,
+        body.lineage,
+        body.output,
+        body.by,
+        body.note,
+        body.by_parent,
+    )
 
 
 def approval_command(state: RunState, kind: str, step: str, by: str, note: str) -> Command:
-    """Approve or deny what the run waits for now: exactly this output in this lineage, or the running of the step.
+    """Approve or deny what the run waits for now: exactly this output in this lineage, or the
+    running of the step.
 
     Raises AgentRaftError if the step waits for no decision.
     """
     index = state.plan.index_of(step)
     if index is None:
-        raise AgentRaftError(f"run {state.run_id}: pipeline {state.plan.spec.name!r} has no step {step!r}", step=step)
+        raise AgentRaftError(
+            f"run {state.run_id}: pipeline {state.plan.spec.name!r} has no step {step!r}", step=step
+        )
     by, note = plain_text(by, _TEXT_CHARS_MAX), plain_text(note, _TEXT_CHARS_MAX)
     lineage = state.history(index).lineage
     proposal = state.proposed.get(index)
     if proposal is not None and proposal.certificate is not None:
         body = _Body(kind, index, lineage, proposal.output.digest, by, note)
-    elif index in state.ready and state.plan.step(index).approve_before and (index, lineage) not in state.approved_to_run:
+    elif (
+        index in state.ready
+        and state.plan.step(index).approve_before
+        and (index, lineage) not in state.approved_to_run
+    ):
         body = _Body(kind, index, lineage, b"", by, note)
     else:
-        raise AgentRaftError(f"run {state.run_id}: step {step!r} waits for no approval now; read the run first", step=step)
+        raise AgentRaftError(
+            f"run {state.run_id}: step {step!r} waits for no approval now; read the run first",
+            step=step,
+        )
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
 async def asking_run(logs: RunLogs, state: RunState, question: str) -> RunState:
-    """Return the run that asks a question: the given run, or else one of its descendants. `question` is a text or id, or "" for any.
+    """Return the run that asks a question: the given run, or else one of its descendants.
+    `question` is a text or id, or "" for any.
 
     Raises AgentRaftError if several descendants ask it.
     """
@@ -164,58 +212,100 @@ async def asking_run(logs: RunLogs, state: RunState, question: str) -> RunState:
     if len(found) > 1:
         children = ", ".join(run.run_id for run in found)
         raise AgentRaftError(
-            f"several child runs of {state.run_id} wait for an answer. Pass question=, or answer each by its id: {children}"
+            f"several child runs of {state.run_id} wait for an answer. Pass question=, or answer "
+            f"each by its id: {children}"
         )
     return found[0] if found else state
 
 
 def _open_questions(state: RunState, question: str) -> list[tuple[int, bytes, Question]]:
-    asked = [(step, name, one) for step, questions in state.questions.items() for name, one in questions.items()]
+    asked = [
+        (step, name, one)
+        for step, questions in state.questions.items()
+        for name, one in questions.items()
+    ]
     return [one for one in asked if not question or question in (one[1].hex(), one[2].text)]
 
 
 def open_question(state: RunState, question: str) -> tuple[int, bytes, Question]:
-    """Return the step, id and record of the open question with this id or text, or of the only one if `question` is "".
+    """Return the step, id and record of the open question with this id or text, or of the only one
+    if `question` is "".
 
     Raises AgentRaftError unless exactly one question matches.
     """
     asked, found = _open_questions(state, ""), _open_questions(state, question)
     if state.finished is not None or not found:
-        raise AgentRaftError(f"run {state.run_id} waits for no {'such ' if question and asked else ''}answer now; read the run first")
+        raise AgentRaftError(
+            f"run {state.run_id} waits for no {'such ' if question and asked else ''}answer now; "
+            "read the run first"
+        )
     if len(found) > 1:
         texts = "; ".join(f"{name.hex()} {abbreviated(one.text, 100)!r}" for _, name, one in found)
-        raise AgentRaftError(f"run {state.run_id} asks several questions; name one by its id: {texts}")
+        raise AgentRaftError(
+            f"run {state.run_id} asks several questions; name one by its id: {texts}"
+        )
     return found[0]
 
 
-def answer_command(state: RunState, answer: str, question: str, by: str, *, endorses: str = "") -> Command:
-    """Return the command that answers a question; see `open_question`. With `endorses`, it has that kind and only records a vote.
+def answer_command(
+    state: RunState, answer: str, question: str, by: str, *, endorses: str = ""
+) -> Command:
+    """Return the command that answers a question; see `open_question`. With `endorses`, it has that
+    kind and only records a vote.
 
     Raises AgentRaftError if no step asks the question, or the answer is not allowed.
     """
     step, name, asked_for = open_question(state, question)
     answer = plain_text(answer)
     if answer not in asked_for.options and (asked_for.options or len(answer) > MAX_ANSWER_CHARS):
-        allowed = f"one of {', '.join(map(repr, asked_for.options))}" if asked_for.options else f"up to {MAX_ANSWER_CHARS:,} characters"
-        raise AgentRaftError(f"run {state.run_id}: the answer to {asked_for.text!r:.200} is {allowed}, not {answer!r:.100}")
+        allowed = (
+            f"one of {', '.join(map(repr, asked_for.options))}"
+            if asked_for.options
+            else f"up to {MAX_ANSWER_CHARS:,} characters"
+        )
+        raise AgentRaftError(
+            f"run {state.run_id}: the answer to {asked_for.text!r:.200} is {allowed}, not "
+            f"{answer!r:.100}"
+        )
     about = digest_of_parts(name, answer.encode()) if endorses else name
-    body = _Body(endorses or "answer", step, state.history(step).lineage, about, plain_text(by, _TEXT_CHARS_MAX), answer)
+    body = _Body(
+        endorses or "answer",
+        step,
+        state.history(step).lineage,
+        about,
+        plain_text(by, _TEXT_CHARS_MAX),
+        answer,
+    )
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
 def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
-    """Return the command that cancels a run in any state. `by_parent` marks the cancellation of a child run whose parent has ended."""
-    body = _Body("cancel", by="its parent" if by_parent else plain_text(by, _TEXT_CHARS_MAX), by_parent=by_parent)
+    """Return the command that cancels a run in any state. `by_parent` marks the cancellation of a
+    child run whose parent has ended.
+    """
+    body = _Body(
+        "cancel",
+        by="its parent" if by_parent else plain_text(by, _TEXT_CHARS_MAX),
+        by_parent=by_parent,
+    )
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
 async def has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
-    """Return True if a fork or origin of `parent` still waits for this child run, and is not being cancelled."""
-    for other in {(await logs.first_record(run_id)).task.parent, *await added_parents(logs, run_id)} - {parent, ""}:
+    """Return True if a fork or origin of `parent` still waits for this child run, and is not being
+    cancelled.
+    """
+    for other in {
+        (await logs.first_record(run_id)).task.parent,
+        *await added_parents(logs, run_id),
+    } - {parent, ""}:
         with contextlib.suppress(RunNotFound, RunExpired):
-            commands = await logs.store.inbox(other)  # first: a command that leaves the inbox is in the log
+            # First: a command that leaves the inbox is in the log.
+            commands = await logs.store.inbox(other)
             state = await logs.fold(other)
-            is_cancelled = any(command_event(other, command, logs.cipher).kind == "cancel" for command in commands)
+            is_cancelled = any(
+                command_event(other, command, logs.cipher).kind == "cancel" for command in commands
+            )
             if state.finished is None and run_id in state.children and not is_cancelled:
                 return True
     return False
@@ -236,7 +326,12 @@ async def cancel_children(logs: RunLogs, parent: RunState) -> None:
         except (StoreUnavailable, StoreFull):
             raise
         except AgentRaftError as error:
-            _log.warning("run %s was not cancelled with its parent: %s", run_id, error, extra={"run_id": run_id})
+            _log.warning(
+                "run %s was not cancelled with its parent: %s",
+                run_id,
+                error,
+                extra={"run_id": run_id},
+            )
 
     await asyncio.gather(*map(cancel, parent.children))
 
@@ -250,10 +345,12 @@ async def end_unattended(
     epoch: int = 0,
     tell: Callable[[RunState, Announce], None] | None = None,
 ) -> bool:
-    """Claim a run for `owner` and let it take its commands without starting anything; whether it has finished now.
+    """Claim a run for `owner` and let it take its commands without starting anything; whether it
+    has finished now.
 
-    False also where another coordinator works on it: that one finds the commands by itself. `epoch` = the highest known one; `poll_s` =
-    before reading a run again that another process has claimed first. Raises StoreError, RunNotFound.
+    False also where another coordinator works on it: that one finds the commands by itself. `epoch`
+    = the highest known one; `poll_s` = before reading a run again that another process has claimed
+    first. Raises StoreError, RunNotFound.
     """
     while True:
         meta = await logs.meta(run_id)
@@ -266,21 +363,31 @@ async def end_unattended(
             return False
         if claimed.kind is AnswerKind.FOREIGN:
             raise logs.refuse_foreign(run_id)
-        if claimed.kind is not AnswerKind.APPENDED or not await _take_commands(logs, run_id, claimed.token, poll_s, tell):
+        if claimed.kind is not AnswerKind.APPENDED or not await _take_commands(
+            logs, run_id, claimed.token, poll_s, tell
+        ):
             await asyncio.sleep(poll_s)
 
 
 async def end_children(logs: RunLogs, owner: str, parent: RunState, *, poll_s: float) -> None:
-    """Let the child runs that no coordinator is executing take the cancellation from their parent. See `end_unattended`."""
+    """Let the child runs that no coordinator is executing take the cancellation from their parent.
+    See `end_unattended`.
+    """
     for child in parent.children:
         with contextlib.suppress(RunNotFound):  # it was about to be created
             await end_unattended(logs, owner, child, poll_s=poll_s)
 
 
 async def _take_commands(
-    logs: RunLogs, run_id: str, token: OwnerToken, poll_s: float, tell: Callable[[RunState, Announce], None] | None
+    logs: RunLogs,
+    run_id: str,
+    token: OwnerToken,
+    poll_s: float,
+    tell: Callable[[RunState, Announce], None] | None,
 ) -> bool:
-    """Whether the effect of the commands is in the log; False if another owner has taken the run from us, who claimed it as `token`."""
+    """Whether the effect of the commands is in the log; False if another owner has taken the run
+    from us, who claimed it as `token`.
+    """
     state = await logs.fold(run_id)
     if state.token != token:
         return False
@@ -305,13 +412,22 @@ async def _take_commands(
 _BY_CHARS_MAX = 200
 
 
-async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by: str = "", anew: bool = True, fresh: bool = False) -> None:
-    """Reopen a failed or cancelled run, so that it can be resumed. Its committed steps stay; `anew`: those that failed get fresh retries.
+async def reopen(
+    logs: RunLogs,
+    run_id: str,
+    *,
+    budget: Budget | None = None,
+    by: str = "",
+    anew: bool = True,
+    fresh: bool = False,
+) -> None:
+    """Reopen a failed or cancelled run, so that it can be resumed. Its committed steps stay;
+    `anew`: those that failed get fresh retries.
 
     With `fresh`, no recorded call is replayed.
 
-    What the run has spent counts on; a limit that `budget` gives replaces the run's, the others stay. Raises AgentRaftError for a run that
-    succeeded, runs or waits, RunNotFound, RunExpired.
+    What the run has spent counts on; a limit that `budget` gives replaces the run's, the others
+    stay. Raises AgentRaftError for a run that succeeded, runs or waits, RunNotFound, RunExpired.
     """
     while True:
         state = await logs.fold(run_id)
@@ -328,18 +444,35 @@ async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by
         )
         stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
         head = chain(state.head, stored)
-        entry = AppendEntry(run_id, owner, head, state.index, state.head, (stored,), head, state.token, status="parked", reopens=True)
+        entry = AppendEntry(
+            run_id,
+            owner,
+            head,
+            state.index,
+            state.head,
+            (stored,),
+            head,
+            state.token,
+            status="parked",
+            reopens=True,
+        )
         answer = await logs.store.append(entry)
         if answer.kind is AnswerKind.APPENDED:
             return
         if answer.kind is AnswerKind.FOREIGN:
             raise logs.refuse_foreign(run_id)
         if answer.kind is AnswerKind.FINISHED:  # all but the tombstone has expired just now
-            raise RunExpired(f"run {run_id!r} has expired; use a new run id to run it again", run_id=run_id, outcome="")
+            raise RunExpired(
+                f"run {run_id!r} has expired; use a new run id to run it again",
+                run_id=run_id,
+                outcome="",
+            )
 
 
 def is_undecided(state: RunState, step: str) -> bool:
-    """Whether the run has failed because no one was asked about an output of the step, which can still be decided."""
+    """Whether the run has failed because no one was asked about an output of the step, which can
+    still be decided.
+    """
     index = state.plan.index_of(step)
     error = None if state.finished is None else state.finished.error
     return error is not None and error.kind == "OutputUndecided" and index in state.proposed
@@ -350,15 +483,21 @@ def _raised(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
         return given
     names = ("attempts", "tokens", "usd", "seconds")
     changed = {name: value for name in names if (value := getattr(given, name)) is not None}
-    return replace(present, **changed, reserve=given.reserve if given.reserved != FREE else present.reserve)
+    return replace(
+        present, **changed, reserve=given.reserve if given.reserved != FREE else present.reserve
+    )
 
 
 def _refuse_unfailed(state: RunState) -> None:
     run_id, finished = state.run_id, state.finished
     if finished is None and state.parked is not None:
         waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
-        raise AgentRaftError(f"run {run_id} has not failed: it waits for {waits}. Resume it instead", run_id=run_id)
+        raise AgentRaftError(
+            f"run {run_id} has not failed: it waits for {waits}. Resume it instead", run_id=run_id
+        )
     if finished is None:
         raise AgentRaftError(f"run {run_id} has not failed: it is running", run_id=run_id)
     if finished.outcome == "succeeded":
-        raise AgentRaftError(f"run {run_id} has succeeded; fork it to do a part of it again", run_id=run_id)
+        raise AgentRaftError(
+            f"run {run_id} has succeeded; fork it to do a part of it again", run_id=run_id
+        )

@@ -1,4 +1,6 @@
-"""What `wrap` makes of a pipeline and its settings: everything that a process needs to host its runs, except a store and a clock."""
+"""What `wrap` makes of a pipeline and its settings: everything that a process needs to host its
+runs, except a store and a clock.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,15 @@ from typing import Any, Protocol, cast
 
 from agentraft_ray._identity import digest_of_parts, is_batch_run
 from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
-from agentraft_ray._protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
+from agentraft_ray._protocol.plan import (
+    BudgetSpec,
+    Plan,
+    PlanSpec,
+    Policies,
+    StepSpec,
+    fingerprint_of,
+    plan_of,
+)
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.import_paths import import_object
@@ -22,7 +32,16 @@ from agentraft_ray._runtime.outputs import OutputType, output_types
 from agentraft_ray._runtime.sanitize import checked_verdict
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
-from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnBreakerOpen, OnUndecided, Price, RateLimit, RetryPolicy
+from agentraft_ray.limits import (
+    Budget,
+    FreshCalibration,
+    Limits,
+    OnBreakerOpen,
+    OnUndecided,
+    Price,
+    RateLimit,
+    RetryPolicy,
+)
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
@@ -44,16 +63,22 @@ __all__ = [
 ]
 
 ROLLBACK_DEPTH = 3
-_MAX_INLINE_BYTES = 64 * 1024  # a larger output is stored as a blob, and its record holds the digest
-_VERIFIER_HOLD_S = 5.0  # a step waits through a shorter pause of its verifier without a record in the log
+# A larger output is stored as a blob, and its record holds the digest.
+_MAX_INLINE_BYTES = 64 * 1024
+# A step waits through a shorter pause of its verifier without a record in the log.
+_VERIFIER_HOLD_S = 5.0
 _NO_VERDICT = VerificationResult.fault("there was no verdict yet")
 _warned: set[str] = set()
-_HOW_TO_MEASURE = "run `agentraft verifier calibrate --out FILE`, and use CalibratedVerifier(verifier, FILE)"
+_HOW_TO_MEASURE = (
+    "run `agentraft verifier calibrate --out FILE`, and use CalibratedVerifier(verifier, FILE)"
+)
 
 
 @dataclass(frozen=True)
 class RunSettings:
-    """The settings of `wrap` that are plain data, hence the same in every process; it documents them."""
+    """The settings of `wrap` that are plain data, hence the same in every process; it documents
+    them.
+    """
 
     retry: RetryPolicy = field(default_factory=RetryPolicy)
     failure_threshold: int = 5
@@ -70,13 +95,16 @@ class RunSettings:
     on_undecided: OnUndecided | None = None  # as the pipeline says
     outage_timeout_s: float = 900.0
     prices: dict[str, Price] = field(default_factory=dict)
-    redact: Any = None  # a `Redact` function or its import path; an encoded definition holds only a path
+    # A `Redact` function or its import path; an encoded definition holds only a path.
+    redact: Any = None
     rate_limits: dict[str, RateLimit] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class StepFunction:
-    """What it takes to run a step. `is_async`: it runs on the event loop. `votes`: each call is one of several samples."""
+    """What it takes to run a step. `is_async`: it runs on the event loop. `votes`: each call is one
+    of several samples.
+    """
 
     fn: Callable[[StepContext], Any]
     output_type: OutputType
@@ -87,15 +115,20 @@ class StepFunction:
 def _is_async(fn: Callable[..., Any]) -> bool:
     while isinstance(fn, partial):
         fn = fn.func
-    if getattr(getattr(fn, "__code__", None), "co_flags", 0) & inspect.CO_COROUTINE:  # also a proxy of such a function
+    # Also a proxy of such a function.
+    if getattr(getattr(fn, "__code__", None), "co_flags", 0) & inspect.CO_COROUTINE:
         return True
-    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(getattr(fn, "__call__", None))  # noqa: B004
+    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(
+        getattr(fn, "__call__", None)  # noqa: B004
+    )
 
 
 @dataclass(frozen=True)
 class CompiledPipeline:
-    """A pipeline with its verifier and policies. `plain` is the plain breaker where the user passed one, `calibrated` what the
-    calibrations of models must be that judge HIGH steps. `definition` = the bytes that it was loaded from, b"" where it was made here."""
+    """A pipeline with its verifier and policies. `plain` is the plain breaker where the user passed
+    one, `calibrated` what the calibrations of models must be that judge HIGH steps. `definition` =
+    the bytes that it was loaded from, b"" where it was made here.
+    """
 
     pipeline: Pipeline
     plan: Plan
@@ -108,32 +141,47 @@ class CompiledPipeline:
     prices: dict[str, Price] = field(default_factory=dict, repr=False)
     redact: Redact | None = field(default=None, repr=False)
     rate_limits: dict[str, RateLimit] = field(default_factory=dict, repr=False)
-    settings: RunSettings = field(default_factory=RunSettings, repr=False, compare=False)  # from which it was compiled
+    # From which it was compiled.
+    settings: RunSettings = field(default_factory=RunSettings, repr=False, compare=False)
 
     @property
     def child_settings(self) -> RunSettings:
         """The settings that child runs inherit."""
-        return RunSettings(limits=self.limits, prices=self.prices, redact=self.redact, rate_limits=self.rate_limits)
+        return RunSettings(
+            limits=self.limits, prices=self.prices, redact=self.redact, rate_limits=self.rate_limits
+        )
 
     def limit_scope(self, run_id: str, permits: Permits) -> LimitScope | None:
         """Return the value of `current_limits` for the steps and verifiers of a run."""
         if current_interceptor.get() is not None and (job := current_limits.get()) is not None:
-            return LimitScope(self.rate_limits, job.permits, job.is_batch)  # a trial on a worker shares the cluster's limits
+            # A trial on a worker shares the cluster's limits.
+            return LimitScope(self.rate_limits, job.permits, job.is_batch)
         is_batch = is_batch_run(run_id)
-        return LimitScope(self.rate_limits, permits, is_batch) if is_batch or self.rate_limits else None
+        return (
+            LimitScope(self.rate_limits, permits, is_batch)
+            if is_batch or self.rate_limits
+            else None
+        )
 
     @cached_property
     def functions(self) -> tuple[StepFunction, ...]:
         """Those of the pipeline's block; step `n` has ``functions[n % plan.width]``."""
         pairs = zip(self.pipeline.block, self.output_types, strict=True)
         return tuple(
-            StepFunction(cast("Callable[[StepContext], Any]", step.fn), output, _is_async(step.fn), step.vote is not None)
+            StepFunction(
+                cast("Callable[[StepContext], Any]", step.fn),
+                output,
+                _is_async(step.fn),
+                step.vote is not None,
+            )
             for step, output in pairs
         )
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
-        """What judges each step of the block: the pipeline's verifier, together with the step's own where it has one."""
+        """What judges each step of the block: the pipeline's verifier, together with the step's own
+        where it has one.
+        """
         return tuple(_verifier_of(step, self.verifier) for step in self.pipeline.block)
 
     def verifier_of(self, step: int) -> Verifier:
@@ -143,21 +191,34 @@ class CompiledPipeline:
     @property
     def own_verifiers(self) -> tuple[Verifier, ...]:
         """The verifiers that steps have of their own."""
-        return tuple(step.verifier for step in self.pipeline.block if isinstance(step.verifier, Verifier))
+        return tuple(
+            step.verifier for step in self.pipeline.block if isinstance(step.verifier, Verifier)
+        )
 
     @property
     def engines(self) -> tuple[EngineSettings, ...]:
         """The engines of local models that its verifiers ask."""
-        return tuple(dict.fromkeys(engine for verifier in self.verifiers for engine in verifier.engines()))
+        return tuple(
+            dict.fromkeys(engine for verifier in self.verifiers for engine in verifier.engines())
+        )
 
     @cached_property
     def identity(self) -> bytes:
-        """What processes call it among themselves. The plan's fingerprint is the same for pipelines that differ in their code alone."""
-        return digest_of_parts(self.plan.fingerprint, self.definition) if self.definition else self.plan.fingerprint
+        """What processes call it among themselves. The plan's fingerprint is the same for pipelines
+        that differ in their code alone.
+        """
+        return (
+            digest_of_parts(self.plan.fingerprint, self.definition)
+            if self.definition
+            else self.plan.fingerprint
+        )
 
     def uncalibrated(self, step: int, now: float) -> str | None:
         """Why the verifier may not judge a step at `now`; None if it may."""
-        if self.calibrated is None or self.pipeline.step_at(step).criticality is not Criticality.HIGH:
+        if (
+            self.calibrated is None
+            or self.pipeline.step_at(step).criticality is not Criticality.HIGH
+        ):
             return None
         return _lack(self.verifier_of(step), self.pipeline.step_at(step).name, self.calibrated, now)
 
@@ -168,16 +229,27 @@ class CompiledPipeline:
 
 
 def compile_pipeline(
-    pipeline: Pipeline, verifier: Verifier, settings: RunSettings, plain: CircuitBreaker | None = None
+    pipeline: Pipeline,
+    verifier: Verifier,
+    settings: RunSettings,
+    plain: CircuitBreaker | None = None,
 ) -> CompiledPipeline:
-    """Put a pipeline, its verifier and the settings together. Raises InvalidConfig, InvalidPipeline."""
+    """Put a pipeline, its verifier and the settings together. Raises InvalidConfig,
+    InvalidPipeline.
+    """
     verifiers = {step.name: _verifier_of(step, verifier) for step in pipeline.block}
-    high = {step.name: verifiers[step.name] for step in pipeline.block if step.criticality is Criticality.HIGH}
+    high = {
+        step.name: verifiers[step.name]
+        for step in pipeline.block
+        if step.criticality is Criticality.HIGH
+    }
     _check_models(high, settings.require_model or settings.require_calibration is not None)
     if settings.require_calibration is not None:
         _check_calibrations(high, settings.require_calibration)
     _check_outputs(pipeline)
-    policy = BreakerPolicy(failure_threshold=settings.failure_threshold, cooldown_s=settings.cooldown_seconds)
+    policy = BreakerPolicy(
+        failure_threshold=settings.failure_threshold, cooldown_s=settings.cooldown_seconds
+    )
     plan = plan_of_pipeline(pipeline, verifier, settings)
     return CompiledPipeline(
         pipeline,
@@ -197,7 +269,10 @@ def compile_pipeline(
 def _redact_of(settings: RunSettings) -> Redact | None:
     redact = import_object(settings.redact) if isinstance(settings.redact, str) else settings.redact
     if redact is not None and (not callable(redact) or _is_async(redact)):
-        raise InvalidConfig(f"redact must be a synchronous function of a call's name and arguments, got {redact!r:.100}")
+        raise InvalidConfig(
+            "redact must be a synchronous function of a call's name and arguments, got "
+            f"{redact!r:.100}"
+        )
     return cast("Redact | None", redact)
 
 
@@ -207,7 +282,10 @@ def _verifier_of(step: Step, general: Verifier) -> Verifier:
         return general
     if not isinstance(own, Verifier):
         kind = own.__name__ if isinstance(own, type) else type(own).__name__
-        raise InvalidConfig(f"step {step.name!r}: verifier must be a Verifier, not {kind}; CallableVerifier makes one of a function")
+        raise InvalidConfig(
+            f"step {step.name!r}: verifier must be a Verifier, not {kind}; CallableVerifier makes "
+            "one of a function"
+        )
     return StepVerifier(general, own)
 
 
@@ -215,17 +293,30 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
     """The plan that a pipeline and its settings make: what the protocol sees of them."""
     retry, budget, limits = settings.retry, settings.budget, settings.limits
     if settings.max_rollback_depth < 0:
-        raise InvalidConfig(f"max_rollback_depth={settings.max_rollback_depth} must not be negative; 0 switches deep rollback off")
+        raise InvalidConfig(
+            f"max_rollback_depth={settings.max_rollback_depth} must not be negative; 0 switches "
+            "deep rollback off"
+        )
     if settings.on_breaker_open not in {"park", "fail"}:
-        raise InvalidConfig(f"on_breaker_open={settings.on_breaker_open!r} is unknown; use 'park' or 'fail'")
+        raise InvalidConfig(
+            f"on_breaker_open={settings.on_breaker_open!r} is unknown; use 'park' or 'fail'"
+        )
     if not 0 <= settings.outage_timeout_s < float("inf"):
-        raise InvalidConfig(f"outage_timeout_s={settings.outage_timeout_s!r} must be a number of seconds from 0 up")
+        raise InvalidConfig(
+            f"outage_timeout_s={settings.outage_timeout_s!r} must be a number of seconds from 0 up"
+        )
     on_undecided = settings.on_undecided or pipeline.on_undecided
     if on_undecided not in {"ask", "fail"}:
         raise InvalidConfig(f"on_undecided={on_undecided!r} is unknown; use 'ask' or 'fail'")
     steps = []
-    for position, (step, output) in enumerate(zip(pipeline.block, output_types(pipeline), strict=True)):
-        parents = pipeline.parents(position) if pipeline.repeats == 1 else ((position - 1,) if position else ())
+    for position, (step, output) in enumerate(
+        zip(pipeline.block, output_types(pipeline), strict=True)
+    ):
+        parents = (
+            pipeline.parents(position)
+            if pipeline.repeats == 1
+            else ((position - 1,) if position else ())
+        )
         steps.append(
             StepSpec(
                 step.name,
@@ -265,7 +356,11 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         host_times_steps=True,
         verifier_hold_s=_VERIFIER_HOLD_S,
         keep_rejected=settings.keep_rejected,
-        step_verifiers=tuple(step.verifier.identity if step.verifier else "" for step in pipeline.block) if has_own else (),
+        step_verifiers=tuple(
+            step.verifier.identity if step.verifier else "" for step in pipeline.block
+        )
+        if has_own
+        else (),
         on_undecided=on_undecided,
         outage_timeout_s=settings.outage_timeout_s,
         redacts=settings.redact is not None,
@@ -275,13 +370,18 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         fingerprint_of(spec)  # here, where what cannot be stored is the caller's mistake
         return plan_of(spec)
     except UnicodeEncodeError as error:
-        raise InvalidPipeline(f"pipeline {pipeline.name!r}: its name, a goal or a version holds a lone surrogate: {error}") from None
+        raise InvalidPipeline(
+            f"pipeline {pipeline.name!r}: its name, a goal or a version holds a lone surrogate: "
+            f"{error}"
+        ) from None
 
 
 def budget_spec(budget: Budget) -> BudgetSpec:
     """A budget as logs hold it. Raises InvalidConfig for something else."""
     if not isinstance(budget, Budget):
-        raise InvalidConfig(f"budget must be a Budget, not {budget!r:.100}; write Budget(attempts=20), for instance")
+        raise InvalidConfig(
+            f"budget must be a Budget, not {budget!r:.100}; write Budget(attempts=20), for instance"
+        )
     reserve = (budget.reserve.tokens, budget.reserve.usd, budget.reserve.seconds)
     return BudgetSpec(budget.attempts, budget.tokens, budget.usd, budget.seconds, reserve)
 
@@ -290,13 +390,19 @@ def _check_calibrations(high: Mapping[str, Verifier], wanted: FreshCalibration) 
     for step, verifier in high.items():
         lack = _lack(verifier, step, wanted, time.time())
         if lack is not None:
-            raise InvalidConfig(f"HIGH steps ({_some(high)}) are to be judged by calibrated models only: {lack}")
+            raise InvalidConfig(
+                f"HIGH steps ({_some(high)}) are to be judged by calibrated models only: {lack}"
+            )
 
 
 def _lack(verifier: Verifier, step: str, wanted: FreshCalibration, now: float) -> str | None:
     """What the calibrations of a verifier lack, in words that say what to do."""
     for calibration in verifier.calibrations(Criticality.HIGH):
-        flaw = f"{verifier.name} has a model without one" if calibration is None else calibration.flaw(wanted, step, now)
+        flaw = (
+            f"{verifier.name} has a model without one"
+            if calibration is None
+            else calibration.flaw(wanted, step, now)
+        )
         if flaw is not None:
             who = "" if calibration is None else f"the calibration of {calibration.verifier} "
             return f"{who}{flaw}; {_HOW_TO_MEASURE}"
@@ -309,14 +415,19 @@ def _check_outputs(pipeline: Pipeline) -> None:
         what = f"step {output.step!r}: {output.unkept}"
         if output.unkept and what not in _warned:
             _warned.add(what)
-            warnings.warn(f"{what}; return plain data, a dataclass or a pydantic model (docs/values.md)", stacklevel=4)
+            warnings.warn(
+                f"{what}; return plain data, a dataclass or a pydantic model (docs/values.md)",
+                stacklevel=4,
+            )
 
 
 def _check_models(high: Mapping[str, Verifier], require_model: bool) -> None:
     unseen = [name for name, verifier in high.items() if not verifier.uses_model(Criticality.HIGH)]
     if not unseen:
         return
-    what = f"HIGH steps ({_some(unseen)}) are judged by rules alone: no model verifier is configured"
+    what = (
+        f"HIGH steps ({_some(unseen)}) are judged by rules alone: no model verifier is configured"
+    )
     if require_model:
         raise InvalidConfig(f"{what}; pass verifier=TieredVerifier(l2=...) or set a provider's key")
     if "high" not in _warned:
@@ -329,9 +440,13 @@ def _some(names: Iterable[str]) -> str:
 
 
 class Breakers(Protocol):
-    """The breakers of one policy. None from `acquire`: the breaker itself is asked, and answers later with an event."""
+    """The breakers of one policy. None from `acquire`: the breaker itself is asked, and answers
+    later with an event.
+    """
 
-    def acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied | None: ...
+    def acquire(
+        self, command: AcquirePermit, run_id: str, now: float
+    ) -> PermitGranted | PermitDenied | None: ...
 
     def settle(self, permit: object, outcome: str, now: float, /) -> None: ...
 
@@ -342,9 +457,10 @@ class Breakers(Protocol):
 class HostedStep:
     """What all runs share of one step of a pipeline's block, in one process.
 
-    `instant_verifier` is None where a user's function decides about approval, which only a verifier's process calls. `has_returned` and
-    `was_judged` say that what the step and its verifier need is really there. `seconds` = how long the step takes: its latest time, or
-    half of the estimate before if that is more.
+    `instant_verifier` is None where a user's function decides about approval, which only a
+    verifier's process calls. `has_returned` and `was_judged` say that what the step and its
+    verifier need is really there. `seconds` = how long the step takes: its latest time, or half of
+    the estimate before if that is more.
     """
 
     output_type: OutputType
@@ -355,27 +471,33 @@ class HostedStep:
 
 
 class HostedPipeline:
-    """What all runs of one pipeline share in one process. The host sets `breakers` before the first run starts.
+    """What all runs of one pipeline share in one process. The host sets `breakers` before the first
+    run starts.
 
     Step `n` is ``block[n % width]``.
     """
 
     breakers: Breakers
-    on_first_success: Callable[[], None] | None = None  # checks for rate limits that matched nothing
+    # Checks for rate limits that matched nothing.
+    on_first_success: Callable[[], None] | None = None
 
     def __init__(self, compiled: CompiledPipeline) -> None:
         self.compiled = compiled
         self.plan = compiled.plan
         self.fingerprint = compiled.plan.fingerprint
         self.identity = compiled.identity
-        self.counter = counter_of(compiled.plan) if current_interceptor.get() is None else None  # trials are not real runs
+        # Trials are not real runs.
+        self.counter = counter_of(compiled.plan) if current_interceptor.get() is None else None
         self.steps = compiled.pipeline.steps
         self.width = compiled.plan.width
         self.block = [
             HostedStep(output_type, None if callable(step.needs_approval) else verifier)
-            for step, output_type, verifier in zip(compiled.pipeline.block, compiled.output_types, compiled.verifiers, strict=True)
+            for step, output_type, verifier in zip(
+                compiled.pipeline.block, compiled.output_types, compiled.verifiers, strict=True
+            )
         ]
-        self._last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)  # fixed rules answer with one shared verdict
+        # Fixed rules answer with one shared verdict.
+        self._last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)
 
     def checked(self, result: object) -> VerificationResult:
         """A verdict that fits a log and says who gave it; what makes no sense is a verifier fault."""

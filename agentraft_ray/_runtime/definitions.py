@@ -1,4 +1,6 @@
-"""The definition of a wrapped pipeline, and the store document through which other processes find it by its fingerprint."""
+"""The definition of a wrapped pipeline, and the store document through which other processes find
+it by its fingerprint.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +32,12 @@ __all__ = [
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):
-    """A pipeline and a verifier by import path ("" = not by path), the settings of `wrap`, and the pickled rest.
+    """A pipeline and a verifier by import path ("" = not by path), the settings of `wrap`, and the
+    pickled rest.
 
-    `value` = ``{"pipeline": ..., "verifier": ...}`` of what has no path, b"" where everything has one. Without a verifier in
-    either, every process finds one as `wrap` does; where that differs, the fingerprints do.
+    `value` = ``{"pipeline": ..., "verifier": ...}`` of what has no path, b"" where everything has
+    one. Without a verifier in either, every process finds one as `wrap` does; where that differs,
+    the fingerprints do.
     """
 
     pipeline: str
@@ -43,7 +47,9 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_by_path(self) -> bool:
-        """True if the definition consists of import paths, so that it can be loaded after its cluster has shut down."""
+        """True if the definition consists of import paths, so that it can be loaded after its
+        cluster has shut down.
+        """
         return not self.value
 
 
@@ -53,17 +59,25 @@ def document_name(fingerprint: bytes) -> str:
 
 
 async def definition_in(store: RunStore, plan: Plan) -> bytes | None:
-    """The definition by path of the pipeline with this plan, None where the store does not know it. Raises StoreError."""
+    """The definition by path of the pipeline with this plan, None where the store does not know it.
+    Raises StoreError.
+    """
     return await store.document(document_name(plan.fingerprint))
 
 
 def step_modules(pipeline: Pipeline) -> list[str]:
     """Return the names of the modules that define the step functions."""
-    return [name for step in pipeline.block if isinstance(name := getattr(step.fn, "__module__", None), str)]
+    return [
+        name
+        for step in pipeline.block
+        if isinstance(name := getattr(step.fn, "__module__", None), str)
+    ]
 
 
 def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings | None:
-    """Return the settings with the import path of their redaction hook, or None if the hook is not a variable of a module."""
+    """Return the settings with the import path of their redaction hook, or None if the hook is not
+    a variable of a module.
+    """
     redact = settings.redact
     if redact is None or isinstance(redact, str):
         return settings
@@ -72,22 +86,35 @@ def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings |
 
 
 def importable_part(compiled: CompiledPipeline) -> Definition:
-    """Return the settings and the known import paths of a pipeline. Objects without a path are left out."""
+    """Return the settings and the known import paths of a pipeline. Objects without a path are left
+    out.
+    """
     if compiled.definition:
-        return msgspec.structs.replace(msgspec.msgpack.decode(compiled.definition, type=Definition), value=b"")
+        return msgspec.structs.replace(
+            msgspec.msgpack.decode(compiled.definition, type=Definition), value=b""
+        )
     modules = application_modules(step_modules(compiled.pipeline))
-    settings = with_redact_path(compiled.settings, modules) or replace(compiled.settings, redact=None)
+    settings = with_redact_path(compiled.settings, modules) or replace(
+        compiled.settings, redact=None
+    )
     return Definition(path_of(compiled.pipeline, modules), "", settings)
 
 
 class DefinitionRecorder:
-    """The writer of the import paths of an in-process pipeline, which let `agentraft resume RUN` find the pipeline of a script.
+    """The writer of the import paths of an in-process pipeline, which let `agentraft resume RUN`
+    find the pipeline of a script.
 
-    Nothing is written if the pipeline, an explicit verifier or the redaction hook is not a variable of an importable module. An existing
-    definition is kept, because a cluster may rely on it.
+    Nothing is written if the pipeline, an explicit verifier or the redaction hook is not a variable
+    of an importable module. An existing definition is kept, because a cluster may rely on it.
     """
 
-    def __init__(self, pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings, plan: Plan) -> None:
+    def __init__(
+        self,
+        pipeline: Pipeline | str,
+        verifier: Verifier | str | None,
+        settings: RunSettings,
+        plan: Plan,
+    ) -> None:
         self._pipeline = pipeline
         self._verifier = verifier
         self._settings = settings
@@ -101,30 +128,43 @@ class DefinitionRecorder:
         definition = self._definition()
         if definition is not None and await definition_in(store, self._plan) is None:
             with contextlib.suppress(StoreFull):  # a full store must still be readable
-                await store.put_document(document_name(self._plan.fingerprint), msgspec.msgpack.encode(definition))
+                await store.put_document(
+                    document_name(self._plan.fingerprint), msgspec.msgpack.encode(definition)
+                )
         self._is_done = True
 
     def _definition(self) -> Definition | None:
-        modules = application_modules([] if isinstance(self._pipeline, str) else step_modules(self._pipeline))
-        pipeline = self._pipeline if isinstance(self._pipeline, str) else path_of(self._pipeline, modules)
+        modules = application_modules(
+            [] if isinstance(self._pipeline, str) else step_modules(self._pipeline)
+        )
+        pipeline = (
+            self._pipeline if isinstance(self._pipeline, str) else path_of(self._pipeline, modules)
+        )
         settings = with_redact_path(self._settings, modules)
         if settings is None:
             return None
         if self._verifier is None:
             return Definition(pipeline, "", settings) if pipeline else None
-        verifier = self._verifier if isinstance(self._verifier, str) else path_of(self._verifier, modules)
+        verifier = (
+            self._verifier if isinstance(self._verifier, str) else path_of(self._verifier, modules)
+        )
         return Definition(pipeline, verifier, settings) if pipeline and verifier else None
 
 
 def application_modules(first: list[str]) -> list[str]:
-    """Return `first`, then the loaded modules of the same packages or outside of site-packages, then the main program."""
+    """Return `first`, then the loaded modules of the same packages or outside of site-packages,
+    then the main program.
+    """
     packages = {name.partition(".")[0] for name in first}
     found = []
     for name, module in sys.modules.copy().items():
         package = name.partition(".")[0]
-        if type(module) is not ModuleType or package in sys.stdlib_module_names:  # attribute access would load a lazy module
+        # Attribute access would load a lazy module.
+        if type(module) is not ModuleType or package in sys.stdlib_module_names:
             continue
         file = vars(module).get("__file__")
-        if file and (package in packages or not ("site-packages" in file or "dist-packages" in file)):
+        if file and (
+            package in packages or not ("site-packages" in file or "dist-packages" in file)
+        ):
             found.append(name)
     return [*(name for name in (*first, *found) if name != "__main__"), "__main__"]

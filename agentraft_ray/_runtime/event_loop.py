@@ -18,12 +18,19 @@ T = TypeVar("T")
 
 
 class EventLoopThread:
-    """Runs coroutines in its thread. `run` blocks the caller, `wait` awaits in the caller's own loop.
+    """Runs coroutines in its thread. `run` blocks the caller, `wait` awaits in the caller's own
+    loop.
 
-    `stopped` = what is said to those who come after `stop`. `loop` = a new one to run, if not of asyncio's own kind.
+    `stopped` = what is said to those who come after `stop`. `loop` = a new one to run, if not of
+    asyncio's own kind.
     """
 
-    def __init__(self, name: str, stopped: str = "this event loop was stopped", loop: asyncio.AbstractEventLoop | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        stopped: str = "this event loop was stopped",
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
         self._stopped = stopped
         self._loop = loop or asyncio.new_event_loop()
         self._loop.set_default_executor(default_executor())
@@ -42,16 +49,21 @@ class EventLoopThread:
             raise StoreUnavailable(self._stopped)
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
-    def run(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, wait_s: float = 0.0) -> T:
-        """The result of `work`; blocks. Ctrl-C and a time-out cancel it, and it has `wait_s` to end.
+    def run(
+        self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, wait_s: float = 0.0
+    ) -> T:
+        """The result of `work`; blocks. Ctrl-C and a time-out cancel it, and it has `wait_s` to
+        end.
 
-        Raises TimeoutError after `timeout_s`, and InvalidConfig in this thread, which would wait for itself.
+        Raises TimeoutError after `timeout_s`, and InvalidConfig in this thread, which would wait
+        for itself.
         """
         if threading.current_thread() is self._thread:
             work.close()
             raise InvalidConfig(
-                "this call would block the event loop that it waits for, which runs async steps and the hooks of run_sync; write "
-                "`await asyncio.to_thread(...)` around it, or use `await coordinator.run(task)`"
+                "this call would block the event loop that it waits for, which runs async steps "
+                "and the hooks of run_sync; write `await asyncio.to_thread(...)` around it, or "
+                "use `await coordinator.run(task)`"
             )
         ended = threading.Event()
         try:
@@ -67,7 +79,9 @@ class EventLoopThread:
             raise
 
     async def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result of `work`, awaited in the loop of the caller; cancelling that cancels the work."""
+        """The result of `work`, awaited in the loop of the caller; cancelling that cancels the
+        work.
+        """
         if asyncio.get_running_loop() is self._loop:
             return await work
         return await asyncio.wrap_future(self.start(work))
@@ -78,7 +92,9 @@ class EventLoopThread:
         return self._loop.is_closed()
 
     def call(self, fn: Callable[[], object]) -> None:
-        """Schedule `fn` on this loop, with the caller's context variables. Raises StoreUnavailable if the loop is closed."""
+        """Schedule `fn` on this loop, with the caller's context variables. Raises StoreUnavailable
+        if the loop is closed.
+        """
         try:
             self._loop.call_soon_threadsafe(fn)
         except RuntimeError:
@@ -115,7 +131,9 @@ _making = threading.Lock()
 
 
 def lasting_loop() -> EventLoopThread:
-    """The event loop of every `run_sync` in this process. It lasts, because clients of providers belong to the loop that made them."""
+    """The event loop of every `run_sync` in this process. It lasts, because clients of providers
+    belong to the loop that made them.
+    """
     global _lasting  # noqa: PLW0603 - one for the process
     with _making:
         if _lasting is None:

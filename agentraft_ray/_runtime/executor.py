@@ -1,6 +1,7 @@
 """The executor of one process.
 
-The port, `Executor`, is in `scheduler.py`; the executor of a cluster is `actors/remote_executor.py`.
+The port, `Executor`, is in `scheduler.py`; the executor of a cluster is
+`actors/remote_executor.py`.
 """
 
 from __future__ import annotations
@@ -46,16 +47,26 @@ _MAX_ADVANCED_TOGETHER = 32
 
 
 class LocalPipeline(HostedPipeline):
-    """A pipeline whose steps run in this process, with the threads and child runs that it has on one event loop."""
+    """A pipeline whose steps run in this process, with the threads and child runs that it has on
+    one event loop.
+    """
 
-    def __init__(self, compiled: CompiledPipeline, breakers: LocalBreakers, runner: StepRunner, children: ChildRuns) -> None:
+    def __init__(
+        self,
+        compiled: CompiledPipeline,
+        breakers: LocalBreakers,
+        runner: StepRunner,
+        children: ChildRuns,
+    ) -> None:
         super().__init__(compiled)
         self.breakers = breakers
         self.runner = runner
         self.children = children
         self.standings = breakers.standings
         if (names := list(compiled.rate_limits)) and current_interceptor.get() is None:
-            self.on_first_success = lambda: warn_unused(compiled.pipeline.name, process_permits.unused(names))
+            self.on_first_success = lambda: warn_unused(
+                compiled.pipeline.name, process_permits.unused(names)
+            )
 
 
 LocalRun = ManagedRun[LocalPipeline]
@@ -98,19 +109,35 @@ class LocalRecorder:
         self._call = call
         self._manager = manager
 
-    async def record(self, made: tuple[InnerCall, ...], cost: Cost, sequence: int) -> CallAcknowledged | None:
+    async def record(
+        self, made: tuple[InnerCall, ...], cost: Cost, sequence: int
+    ) -> CallAcknowledged | None:
         """See `Recorder`."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
-        self._manager.appends.after(self._manager.scheduler.record, self._run, StepCalled(self._call, 0, made, cost, sequence), done)
+        self._manager.appends.after(
+            self._manager.scheduler.record,
+            self._run,
+            StepCalled(self._call, 0, made, cost, sequence),
+            done,
+        )
         return await done
 
     async def recorded(self, position: int) -> CallRecorded:
         """See `Recorder`."""
         return await self._run.outputs.fetch_call(position)
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
+    async def run(
+        self,
+        pipeline: Pipeline,
+        task: Task,
+        run_id: str,
+        budget: BudgetSpec | None,
+        mode: ChildMode,
+    ) -> RunResult:
         """See `Recorder`."""
-        return await self._run.hosted.children.run(pipeline, task, run_id, budget, self._run.run_id, mode)
+        return await self._run.hosted.children.run(
+            pipeline, task, run_id, budget, self._run.run_id, mode
+        )
 
     async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
         """See `Recorder`."""
@@ -118,7 +145,9 @@ class LocalRecorder:
 
 
 class LocalExecutor:
-    """Runs the steps and verifiers of a manager's runs on the event loop and in the threads of this process."""
+    """Runs the steps and verifiers of a manager's runs on the event loop and in the threads of this
+    process.
+    """
 
     def __init__(self, manager: RunManager[LocalPipeline]) -> None:
         self.manager = manager
@@ -126,10 +155,13 @@ class LocalExecutor:
         self.pool = TaskPool(self)
 
     def answered(self, run: LocalRun, event: AnyEvent, step: int) -> None:
-        """Pass an answer to the scheduler. While other steps are about to start, several runs advance together."""
+        """Pass an answer to the scheduler. While other steps are about to start, several runs
+        advance together.
+        """
         self.manager.scheduler.feed(run, event, step)
         self._fed += 1
-        if self._fed >= _MAX_ADVANCED_TOGETHER or not self.pool.queued or run.calls:  # its other calls may have to be cancelled
+        # Its other calls may have to be cancelled.
+        if self._fed >= _MAX_ADVANCED_TOGETHER or not self.pool.queued or run.calls:
             self._advance()
         elif self._fed == 1:
             asyncio.get_running_loop().call_soon(self._advance)
@@ -138,7 +170,7 @@ class LocalExecutor:
         self._fed = 0
         self.manager.appends.after(self.manager.scheduler.advance)
 
-    # --- the port ------------------------------------------------------------------------------------------------------------
+    # --- the port ---
 
     def run_step(self, run: LocalRun, command: RunStep | Verify) -> None:
         """See `Executor`."""
@@ -161,13 +193,19 @@ class LocalExecutor:
 
     def spent(self, run: LocalRun) -> Cost:
         """See `Executor`."""
-        return sum((call.running.bill() for call in run.calls.values() if call.running is not None), FREE)
+        return sum(
+            (call.running.bill() for call in run.calls.values() if call.running is not None), FREE
+        )
 
-    # --- one call ------------------------------------------------------------------------------------------------------------
+    # --- one call ---
 
     def begin(self, call: _Call) -> Awaitable[AnyEvent]:
         """See `JobHost`."""
-        return self._step(call, call.command) if isinstance(call.command, RunStep) else self._verdict(call, call.command)
+        return (
+            self._step(call, call.command)
+            if isinstance(call.command, RunStep)
+            else self._verdict(call, call.command)
+        )
 
     def waits(self, call: _Call) -> None:
         """See `JobHost`."""
@@ -176,7 +214,9 @@ class LocalExecutor:
             running.watch_timeout()
 
     def reply(self, call: _Call, done: AnyEvent) -> AnyEvent:
-        """See `JobHost`. Work that continued after it was cancelled is reported, too: the run books its cost since."""
+        """See `JobHost`. Work that continued after it was cancelled is reported, too: the run books
+        its cost since.
+        """
         if call.is_settled:
             self.answered(call.run, done, call.command.step)
         return done
@@ -195,7 +235,10 @@ class LocalExecutor:
     def name(self, call: _Call) -> str:
         """See `JobHost`."""
         step = call.run.hosted.plan.name(call.command.step)
-        return f"{'step' if isinstance(call.command, RunStep) else 'the verifier at step'} {step!r} of run {call.run.run_id}"
+        return (
+            f"{'step' if isinstance(call.command, RunStep) else 'the verifier at step'} {step!r} "
+            f"of run {call.run.run_id}"
+        )
 
     def _stop(self, call: _Call) -> None:
         task = self.pool.stop(call)
@@ -217,7 +260,8 @@ class LocalExecutor:
         if self.manager.may_be_taken_over(run):
             await self.manager.confirm_ownership(run)
         parents = run.hosted.plan.parents(step)
-        near = run.outputs.at_hand(parents) or await run.outputs.fetch(parents)  # read before the step would block the loop
+        # Read before the step would block the loop.
+        near = run.outputs.at_hand(parents) or await run.outputs.fetch(parents)
         running = call.running = run.hosted.runner.prepare(
             command, run.hosted.compiled, run.run_id, run.state.task, run.outputs, near, call
         )

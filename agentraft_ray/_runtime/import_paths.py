@@ -1,4 +1,6 @@
-"""Import paths: from ``module:attribute`` to an object and back. How pipelines and verifiers are named across processes."""
+"""Import paths: from ``module:attribute`` to an object and back. How pipelines and verifiers are
+named across processes.
+"""
 
 from __future__ import annotations
 
@@ -27,26 +29,36 @@ def import_object(path: str) -> Any:
     if "/" in module_name or module_name.endswith(".py"):
         parts = PurePath(module_name).with_suffix("").parts
         module = ".".join(parts) if all(map(str.isidentifier, parts)) else parts[-1]
-        raise InvalidConfig(f"{path!r} names a file; modules are imported by their names: '{module}:{attribute}'")
+        raise InvalidConfig(
+            f"{path!r} names a file; modules are imported by their names: '{module}:{attribute}'"
+        )
     try:
         found: Any = importlib.import_module(module_name)
     except AgentRaftError:
         raise
     except ImportError as error:
-        raise InvalidConfig(f"{path!r} cannot be imported here ({error}); put its module on the path of every process") from error
+        raise InvalidConfig(
+            f"{path!r} cannot be imported here ({error}); put its module on the path of every "
+            "process"
+        ) from error
     except Exception as error:
         raise InvalidConfig(f"{path!r} cannot be imported: {described(error)}") from error
     for name in attribute.split("."):
         if not hasattr(found, name):
-            raise InvalidConfig(f"{path!r}: {getattr(found, '__name__', found)!r} has no {name!r}; name a variable of that module")
+            raise InvalidConfig(
+                f"{path!r}: {getattr(found, '__name__', found)!r} has no {name!r}; name a "
+                "variable of that module"
+            )
         found = getattr(found, name)
     return found
 
 
 def path_of(wanted: object, modules: Iterable[str]) -> str:
-    """The import path of `wanted` among the variables of `modules` (names of loaded modules); "" where it has none.
+    """The import path of `wanted` among the variables of `modules` (names of loaded modules); ""
+    where it has none.
 
-    What only the main program holds has no path, unless that was started by its name (``python -m package.module``).
+    What only the main program holds has no path, unless that was started by its name
+    (``python -m package.module``).
     """
     for name in dict.fromkeys(modules):
         module = sys.modules.get(name)
@@ -60,7 +72,8 @@ def path_of(wanted: object, modules: Iterable[str]) -> str:
 
 
 def module_name(namespace: Mapping[str, Any]) -> str:
-    """Return the name of the module with these globals, which is the same whether it is imported or run as the main program.
+    """Return the name of the module with these globals, which is the same whether it is imported or
+    run as the main program.
 
     >>> module_name({"__name__": "__main__", "__package__": "shop", "__file__": "/srv/shop/orders.py"})
     'shop.orders'

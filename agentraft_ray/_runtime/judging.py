@@ -23,7 +23,14 @@ from agentraft_ray._tracebacks import brief
 from agentraft_ray.errors import OutputMismatch
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Step
-from agentraft_ray.taxonomy import APPROVAL_NEEDED, APPROVAL_NOT_NEEDED, FREE, Allowance, Cost, VerificationResult
+from agentraft_ray.taxonomy import (
+    APPROVAL_NEEDED,
+    APPROVAL_NOT_NEEDED,
+    FREE,
+    Allowance,
+    Cost,
+    VerificationResult,
+)
 from agentraft_ray.verifier._prices import pipeline_prices
 from agentraft_ray.verifier.base import Spending, VerifyInput, billed, fault
 
@@ -32,8 +39,12 @@ __all__ = ["RunningVerdict", "judge", "verdict_about", "waits_long"]
 _ANSWER_S_MAX = 10.0
 
 
-async def with_approval(verdict: VerificationResult, step: Step, output: Callable[[], Any]) -> VerificationResult:
-    """The verdict with what the step's function says of the output that passed. `output` makes a copy for it alone."""
+async def with_approval(
+    verdict: VerificationResult, step: Step, output: Callable[[], Any]
+) -> VerificationResult:
+    """The verdict with what the step's function says of the output that passed. `output` makes a
+    copy for it alone.
+    """
     if not verdict.passed or not callable(step.needs_approval):
         return verdict
     return replace(verdict, approval=await _answer(step.needs_approval, output))
@@ -63,11 +74,13 @@ async def verdict_about(
     is_suspect: bool,
     limits: LimitScope | None,
 ) -> VerificationResult | None:
-    """The verdict about the output of `request`, by the pipeline's verifier and by the step's own one, through `checked`. What is raised is
-    a fault; only cancellation passes. A fault too where HIGH steps need a calibration that there is not, or not any more. Where the step
-    says by a function of its outputs which ones a person must approve, the verdict has its answer.
+    """The verdict about the output of `request`, by the pipeline's verifier and by the step's own
+    one, through `checked`. What is raised is a fault; only cancellation passes. A fault too where
+    HIGH steps need a calibration that there is not, or not any more. Where the step says by a
+    function of its outputs which ones a person must approve, the verdict has its answer.
 
-    With `previous`, by another mechanism than that: None if there is none, but a suspect is then judged by the same one again.
+    With `previous`, by another mechanism than that: None if there is none, but a suspect is then
+    judged by the same one again.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
     priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)
@@ -99,11 +112,16 @@ async def verdict_about(
             current_limits.reset(limited)
     verdict = checked(result)
     verdict = verdict if verdict.cost is not FREE else billed(verdict, spending)
-    return verdict if is_suspect else await with_approval(verdict, asked.step, lambda: request().output)
+    return (
+        verdict
+        if is_suspect
+        else await with_approval(verdict, asked.step, lambda: request().output)
+    )
 
 
 class RunningVerdict:
-    """A verdict in progress, with its clock and its cost, so that a cancelled verdict is charged too.
+    """A verdict in progress, with its clock and its cost, so that a cancelled verdict is charged
+    too.
 
     `call` is its id at the host; it is in the event.
     """
@@ -122,7 +140,9 @@ class RunningVerdict:
         return time.perf_counter() - self._began
 
     def bill(self) -> Cost:
-        """What it has used, for a verdict that does not come any more, or not in time; nothing when asked again."""
+        """What it has used, for a verdict that does not come any more, or not in time; nothing when
+        asked again.
+        """
         if self._billed is not None:
             return FREE
         self._billed = self.spending.so_far() + Cost(0, 0.0, self.seconds)
@@ -130,7 +150,9 @@ class RunningVerdict:
 
     def called_off(self) -> VerdictReturned:
         """The event for a verdict that is no longer awaited: it only carries the bill."""
-        return VerdictReturned(self.call, VerificationResult.fault("it was cancelled", cost=self.bill()))
+        return VerdictReturned(
+            self.call, VerificationResult.fault("it was cancelled", cost=self.bill())
+        )
 
     def returned(self, result: VerificationResult | None) -> VerdictReturned:
         """Return the event for a verdict. It is free if `bill` has already reported its cost."""
@@ -140,17 +162,27 @@ class RunningVerdict:
 
 
 async def judge(
-    hosted: HostedPipeline, outputs: RunOutputs, command: Verify, spending: Spending, permits: Permits
+    hosted: HostedPipeline,
+    outputs: RunOutputs,
+    command: Verify,
+    spending: Spending,
+    permits: Permits,
 ) -> VerificationResult | None:
-    """Return the verdict that `command` requests, or None if it requests a second opinion and no other verifier exists.
+    """Return the verdict that `command` requests, or None if it requests a second opinion and no
+    other verifier exists.
 
-    What the verifier raises is a fault; only cancellation passes through. Raises StoreError when what is to be judged cannot be read.
+    What the verifier raises is a fault; only cancellation passes through. Raises StoreError when
+    what is to be judged cannot be read.
     """
     previous, payload = command.previous, command.output
     if payload is None:
         record = await outputs.fetch_record(command.position)
         previous, payload = record.certificate.verifier, record.output
-    data = payload.data if payload.data is not None else await outputs.fetch_payload(payload, command.position)
+    data = (
+        payload.data
+        if payload.data is not None
+        else await outputs.fetch_payload(payload, command.position)
+    )
     step = command.step
     parents = outputs.state.plan.parents(step)
     near = outputs.at_hand(parents) or await outputs.fetch(parents)
@@ -170,11 +202,21 @@ async def judge(
         )
 
     limits = hosted.compiled.limit_scope(outputs.state.run_id, permits)
-    return await verdict_about(hosted.compiled, step, request, previous, hosted.checked, is_suspect=command.output is None, limits=limits)
+    return await verdict_about(
+        hosted.compiled,
+        step,
+        request,
+        previous,
+        hosted.checked,
+        is_suspect=command.output is None,
+        limits=limits,
+    )
 
 
 def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:
-    """Whether a parked run waits for people, or for a verifier for longer than a caller should wait."""
+    """Whether a parked run waits for people, or for a verifier for longer than a caller should
+    wait.
+    """
     if is_for_people(state.parked or ()):
         return wait_s > 0.0  # else a question has its default answer at once
     if not any(wait.kind == "verifier" for wait in state.parked or ()):

@@ -18,7 +18,9 @@ _NAME = b"label"
 
 
 class RunLabel(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The fields of a run that never change. `is_cut` is True if `goal` is only the start of the goal."""
+    """The fields of a run that never change. `is_cut` is True if `goal` is only the start of the
+    goal.
+    """
 
     pipeline: str
     goal: str
@@ -34,7 +36,14 @@ _decode = msgspec.msgpack.Decoder(RunLabel).decode
 def label_of(state: RunState) -> RunLabel:
     """Return the label of a run."""
     goal, origin = state.task.goal, None if state.forked_from is None else state.forked_from[0]
-    return RunLabel(state.plan.spec.name, goal[:_MAX_GOAL_CHARS], len(goal) > _MAX_GOAL_CHARS, state.plan.size, state.admitted_at, origin)
+    return RunLabel(
+        state.plan.spec.name,
+        goal[:_MAX_GOAL_CHARS],
+        len(goal) > _MAX_GOAL_CHARS,
+        state.plan.size,
+        state.admitted_at,
+        origin,
+    )
 
 
 def encode_label(cipher: Cipher, state: RunState) -> bytes:
@@ -43,7 +52,9 @@ def encode_label(cipher: Cipher, state: RunState) -> bytes:
 
 
 def decode_label(cipher: Cipher, run_id: str, stored: bytes) -> RunLabel | None:
-    """Return a stored label, or None if it is empty or unreadable. The first record then has its fields, or shows the error."""
+    """Return a stored label, or None if it is empty or unreadable. The first record then has its
+    fields, or shows the error.
+    """
     try:
         return _decode(cipher.decrypt_blob(run_id, _NAME, stored))
     except (LogCorrupted, msgspec.DecodeError):

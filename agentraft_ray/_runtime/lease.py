@@ -1,4 +1,6 @@
-"""The lease of one coordinator: while it is renewed, others leave its runs alone; when it is late, dispatch stops."""
+"""The lease of one coordinator: while it is renewed, others leave its runs alone; when it is late,
+dispatch stops.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +19,16 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class Owner:
-    """A coordinator's identity in one event loop. `id` is random, so that no two incarnations of a coordinator share it."""
+    """A coordinator's identity in one event loop. `id` is random, so that no two incarnations of a
+    coordinator share it.
+    """
 
     def __init__(self, store: RunStore, ttl_s: float, name: str = "") -> None:
         """`name` begins the id; what follows is random."""
         self.id = name + uuid.uuid4().hex[:16]
         self.is_revoked = False  # a successor has declared this one dead
-        self.lapses = 0  # renewals that may have come after the lease had expired: the runs may have other owners
+        # Renewals that may have come after the lease had expired: the runs may have other owners.
+        self.lapses = 0
         self._store = store
         self._ttl_s = ttl_s
         self._renewed_at = 0.0
@@ -35,7 +40,9 @@ class Owner:
         self._changing = asyncio.Lock()  # the release of a lease must not overtake its next renewal
 
     async def enter(self) -> None:
-        """Hold the lease, and renew it while there is at least one user. Raises StoreError when it cannot be had."""
+        """Hold the lease, and renew it while there is at least one user. Raises StoreError when it
+        cannot be had.
+        """
         if not self._users and not self._is_fresh:
             async with self._changing:
                 if not self._users and not self._is_fresh:
@@ -45,7 +52,9 @@ class Owner:
         self._renew_later()
 
     async def leave(self, *, keeps_lease: bool = False) -> None:
-        """One user less. With `keeps_lease` it leaves no run that others could want: the lease is left to the next user, or expires."""
+        """One user less. With `keeps_lease` it leaves no run that others could want: the lease is
+        left to the next user, or expires.
+        """
         self._users -= 1
         if self._is_to_release or not keeps_lease or self._renewal is not None:
             await self.release()
@@ -83,11 +92,15 @@ class Owner:
         return time.monotonic() - self._renewed_at > self._ttl_s / 2
 
     async def confirm(self) -> None:
-        """Ask the store for the lease now. Raises OwnershipLost when a successor has it, StoreError when that cannot be known."""
+        """Ask the store for the lease now. Raises OwnershipLost when a successor has it, StoreError
+        when that cannot be known.
+        """
         await self._renew()
 
     async def alive(self) -> None:
-        """Wait until the lease is fresh. Raises StoreError when the store cannot be reached within its own deadline."""
+        """Wait until the lease is fresh. Raises StoreError when the store cannot be reached within
+        its own deadline.
+        """
         while self.is_late:
             await asyncio.shield(self._renewing())
 
@@ -104,7 +117,9 @@ class Owner:
         if renewal.cancelled():
             return
         if renewal.exception() is not None:  # `is_late` stops dispatch meanwhile
-            _log.warning("the lease of coordinator %s was not renewed: %s", self.id, renewal.exception())
+            _log.warning(
+                "the lease of coordinator %s was not renewed: %s", self.id, renewal.exception()
+            )
         if not self.is_revoked:
             self._renew_later()
 
@@ -126,8 +141,12 @@ class Owner:
             raise
         except StoreError:
             raise
-        except Exception as error:  # the boundary to the store's code: after any error the lease is late
-            message = f"the lease of coordinator {self.id} was not renewed: {type(error).__name__}: {error}; resume its runs"
+        except Exception as error:
+            # The boundary to the store's code: after any error the lease is late.
+            message = (
+                f"the lease of coordinator {self.id} was not renewed: {type(error).__name__}: "
+                f"{error}; resume its runs"
+            )
             raise StoreError(message) from error
         if self._renewed_at and time.monotonic() - self._renewed_at > self._ttl_s:
             self.lapses += 1

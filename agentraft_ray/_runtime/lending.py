@@ -1,4 +1,6 @@
-"""Frees the slot of a step while the step waits for another run, so that nested runs cannot deadlock."""
+"""Frees the slot of a step while the step waits for another run, so that nested runs cannot
+deadlock.
+"""
 
 from __future__ import annotations
 

@@ -12,14 +12,23 @@ from agentraft_ray._protocol.messages import (
     PermitDenied,
     PermitGranted,
 )
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, CircuitBreaker, LocalPermit, Permit, ScopedBreakers, ScopeStatus
+from agentraft_ray.breaker import (
+    BreakerPolicy,
+    BreakerState,
+    CircuitBreaker,
+    LocalPermit,
+    Permit,
+    ScopedBreakers,
+    ScopeStatus,
+)
 from agentraft_ray.errors import (
     CircuitBreakerOpen,
 )
 
 __all__ = ["LocalBreakers"]
 
-_SOON_S = 1.0  # while one attempt tries whether the trouble is over, the others ask again after this
+# While one attempt tries whether the trouble is over, the others ask again after this.
+_SOON_S = 1.0
 
 
 class LocalBreakers:
@@ -30,22 +39,32 @@ class LocalBreakers:
         self._plain = plain
         self._turn = threading.Lock()  # event loops in several threads may share them
 
-    def acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied:
+    def acquire(
+        self, command: AcquirePermit, run_id: str, now: float
+    ) -> PermitGranted | PermitDenied:
         """A permit for an attempt, or when to ask again."""
         with self._turn:
-            if self._plain is not None and not command.scope.startswith(SCOPE):  # it counts what steps do, not what they wait for
+            # It counts what steps do, not what they wait for.
+            if self._plain is not None and not command.scope.startswith(SCOPE):
                 try:
                     self._plain.check()
                 except CircuitBreakerOpen as refused:
                     return PermitDenied(command.call, "run", now + refused.fields["retry_after_s"])
             generation = self._scoped.closed_generation(command.scope)
             if generation is not None:
-                return PermitGranted(command.call, LocalPermit(command.scope, generation, command.attempt_id, run_id))
-            answer = self._scoped.acquire(command.scope, command.attempt_id, command.call.token.owner, run_id, now)
+                return PermitGranted(
+                    command.call, LocalPermit(command.scope, generation, command.attempt_id, run_id)
+                )
+            answer = self._scoped.acquire(
+                command.scope, command.attempt_id, command.call.token.owner, run_id, now
+            )
             if isinstance(answer, Permit):
                 return PermitGranted(command.call, answer, answer.probe)
-            if self._scoped.state(command.scope, now) is BreakerState.HALF_OPEN:  # the current probe may close it at any moment
-                return PermitDenied(command.call, answer.scope, min(answer.retry_at_s, now + _SOON_S), is_tried=True)
+            # The current probe may close it at any moment.
+            if self._scoped.state(command.scope, now) is BreakerState.HALF_OPEN:
+                return PermitDenied(
+                    command.call, answer.scope, min(answer.retry_at_s, now + _SOON_S), is_tried=True
+                )
             return PermitDenied(command.call, answer.scope, answer.retry_at_s)
 
     def standings(self, now: float) -> dict[str, tuple[ScopeStatus, int, int]]:
@@ -58,8 +77,17 @@ class LocalBreakers:
         with self._turn:
             if type(permit) is not LocalPermit:
                 self._scoped.settle(permit, outcome, now)
-            elif outcome == "failure" or (outcome == "success" and not self._scoped.is_healthy(permit.scope)):
-                self._scoped.observe(permit.scope, permit.generation, permit.attempt_id, permit.run_id, outcome == "failure", now)
+            elif outcome == "failure" or (
+                outcome == "success" and not self._scoped.is_healthy(permit.scope)
+            ):
+                self._scoped.observe(
+                    permit.scope,
+                    permit.generation,
+                    permit.attempt_id,
+                    permit.run_id,
+                    outcome == "failure",
+                    now,
+                )
             if self._plain is not None and outcome == "success":
                 self._plain.record_success()
             elif self._plain is not None and outcome in {"failure", "error"}:

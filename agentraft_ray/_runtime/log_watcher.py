@@ -1,4 +1,6 @@
-"""The one poller for runs that this process follows but does not own. Owners are notified through their queue instead."""
+"""The one poller for runs that this process follows but does not own. Owners are notified through
+their queue instead.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,9 @@ class Condition(NamedTuple):
 
 
 class LogWatcher:
-    """Polls the store for all watched runs in one batch, every `poll_s` seconds, and only while a caller waits."""
+    """Polls the store for all watched runs in one batch, every `poll_s` seconds, and only while a
+    caller waits.
+    """
 
     def __init__(self, store: RunStore, poll_s: float | None = None) -> None:
         self._store = store
@@ -49,7 +53,9 @@ class LogWatcher:
         self._nudged = asyncio.Event()
 
     def until(self, run_id: str, condition: Condition) -> asyncio.Future[None]:
-        """Return a future that completes when the condition is met. Completing or cancelling it ends the watch."""
+        """Return a future that completes when the condition is met. Completing or cancelling it
+        ends the watch.
+        """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(run_id, {})[future] = condition
         future.add_done_callback(lambda _: self._remove(run_id, future))
@@ -90,25 +96,39 @@ class LogWatcher:
                 is_lost = False
             except StoreError as error:
                 if not is_lost:
-                    _log.warning("the logs of %d runs cannot be watched: %s; trying again", len(self._waiting), error)
+                    _log.warning(
+                        "the logs of %d runs cannot be watched: %s; trying again",
+                        len(self._waiting),
+                        error,
+                    )
                 is_lost = True
                 self._complete(lambda _, condition: condition.outage)
-            await asyncio.sleep(min(_MAX_PAUSE_S, max(_GATHER_S, (loop.time() - started) / _MAX_BUSY_SHARE)))
+            await asyncio.sleep(
+                min(_MAX_PAUSE_S, max(_GATHER_S, (loop.time() - started) / _MAX_BUSY_SHARE))
+            )
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.poll_s):
                     await self._nudged.wait()
             self._nudged.clear()
 
     async def _check(self) -> None:
-        conditions = [(run_id, condition) for run_id, waiting in self._waiting.items() for condition in waiting.values()]
+        conditions = [
+            (run_id, condition)
+            for run_id, waiting in self._waiting.items()
+            for condition in waiting.values()
+        ]
         run_ids = list(self._waiting)
         metas = dict(zip(run_ids, await self._store.metas(run_ids), strict=True))
         for meta in metas.values():
             if isinstance(meta, StoreUnavailable):
                 raise meta
-        owners = sorted({condition.owner for _, condition in conditions if condition.owner is not None})
+        owners = sorted(
+            {condition.owner for _, condition in conditions if condition.owner is not None}
+        )
         dead = {owner for owner in owners if not await self._store.lease_alive(owner)}
-        inboxes = await self._store.inboxes([run_id for run_id, condition in conditions if condition.commands])
+        inboxes = await self._store.inboxes(
+            [run_id for run_id, condition in conditions if condition.commands]
+        )
 
         def is_over(run_id: str, condition: Condition) -> bool:
             if run_id not in metas:  # added during this poll

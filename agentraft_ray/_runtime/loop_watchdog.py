@@ -21,17 +21,21 @@ _BLOCKED_S = 2.0
 
 
 class WatchedLoop:
-    """An event loop that steps run on. `busy` says whether any of them run a job; `running` names the job of a task, "" for other tasks.
+    """An event loop that steps run on. `busy` says whether any of them run a job; `running` names
+    the job of a task, "" for other tasks.
 
     One thread watches all of them, and only while they are busy.
     """
 
-    def __init__(self, busy: Callable[[], bool], running: Callable[[asyncio.Task[object]], str]) -> None:
+    def __init__(
+        self, busy: Callable[[], bool], running: Callable[[asyncio.Task[object]], str]
+    ) -> None:
         self._busy = busy
         self._running = running
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
-        self._asked_at: float | None = None  # when the loop was asked for a heartbeat that it has not sent
+        # When the loop was asked for a heartbeat that it has not sent.
+        self._asked_at: float | None = None
         self._suspect = ""  # the job that was running at the previous check
         self._named: set[str] = set()
 
@@ -60,13 +64,15 @@ class WatchedLoop:
     def _name(self, loop: asyncio.AbstractEventLoop, blocked_s: float) -> None:
         task = asyncio.current_task(loop)
         what = "" if task is None else self._running(task)
-        previous, self._suspect = self._suspect, what  # a loop that is busy with many short jobs is not blocked by any of them
+        # A loop that is busy with many short jobs is not blocked by any of them.
+        previous, self._suspect = self._suspect, what
         if blocked_s >= _BLOCKED_S and what and what == previous and what not in self._named:
             self._named.add(what)
             where = at_work(thread=self._thread)
             _log.warning(
-                "%s has blocked its event loop for %.0f s (%s), and all other runs there wait; make it a plain `def` function, or call "
-                "what blocks with `await asyncio.to_thread(...)`",
+                "%s has blocked its event loop for %.0f s (%s), and all other runs there wait; "
+                "make it a plain `def` function, or call what blocks with `await "
+                "asyncio.to_thread(...)`",
                 what,
                 blocked_s,
                 where,

@@ -48,14 +48,18 @@ class RunReport(NamedTuple):
 
 
 class Follower(Protocol):
-    """A caller that is notified about a run. The methods must not block or raise. `finished` and `failed` are the last calls."""
+    """A caller that is notified about a run. The methods must not block or raise. `finished` and
+    `failed` are the last calls.
+    """
 
     @property
     def is_cancelled(self) -> bool:
         """True while the task that waits for the run is being cancelled."""
 
     def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
-        """Events follow from log position `index` on. Earlier events are in the log. `admitted` is set if the run was just created."""
+        """Events follow from log position `index` on. Earlier events are in the log. `admitted` is
+        set if the run was just created.
+        """
 
     def event(self, run_id: str, announce: Announce) -> None:
         """Receive an event."""
@@ -80,8 +84,10 @@ class RunRequest(Generic[P]):
         listening: Whether the follower receives events.
         budget: The budget of a new run, instead of the pipeline's.
         trace: The context of the caller's span, or "".
-        restart: Whether to start a new epoch if the run is waiting here, so that its verifiers and services are tried again.
-        passive: Whether to leave the run unclaimed while it waits for an operator, or for a decision under another live owner.
+        restart: Whether to start a new epoch if the run is waiting here, so that its verifiers and
+            services are tried again.
+        passive: Whether to leave the run unclaimed while it waits for an operator, or for a
+            decision under another live owner.
     """
 
     run_id: str
@@ -106,7 +112,8 @@ class PendingRun(Generic[P]):
     Attributes:
         rewound: A description of the records that the log has lost, or "".
         passive: See `RunRequest`.
-        yields_until: The event loop time until which a passive run is left to another live owner, whatever it waits for.
+        yields_until: The event loop time until which a passive run is left to another live owner,
+            whatever it waits for.
         is_released: Whether its last follower has given it up.
         is_stale: Whether it has changed since the current attempt to claim it started.
         watch: The wait for a change in the store, while the run cannot be claimed.
@@ -138,15 +145,26 @@ class ManagedRun(ActiveRun, Generic[P]):
     Attributes:
         followers: The callers to notify, and whether each has asked for events.
         listeners: The followers that currently receive events.
-        joining: The followers that receive events once their marker has passed through the machine, in order.
+        joining: The followers that receive events once their marker has passed through the machine,
+            in order.
         is_reported: Whether all followers have been told about the current wait.
         context: The context variables of the submitter, which steps in the same process see.
         lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
         rewound_at: The length of the log when a loss of records was detected, or 0.
-        stopping: The tasks of cancelled steps and verifiers in this process, which may still be cleaning up.
+        stopping: The tasks of cancelled steps and verifiers in this process, which may still be
+            cleaning up.
     """
 
-    __slots__ = ("context", "followers", "is_reported", "joining", "lapses", "listeners", "rewound_at", "stopping")
+    __slots__ = (
+        "context",
+        "followers",
+        "is_reported",
+        "joining",
+        "lapses",
+        "listeners",
+        "rewound_at",
+        "stopping",
+    )
     hosted: P
 
     def __init__(
@@ -163,7 +181,9 @@ class ManagedRun(ActiveRun, Generic[P]):
     ) -> None:
         self.followers = {} if followers is None else followers
         self.listeners = [follower for follower, listens in self.followers.items() if listens]
-        super().__init__(hosted, state, store, cipher, trace, listening=listening or bool(self.listeners))
+        super().__init__(
+            hosted, state, store, cipher, trace, listening=listening or bool(self.listeners)
+        )
         self.context = contextvars.copy_context() if context is None else context
         self.lapses = self.rewound_at = 0
         self.is_reported = False
@@ -172,7 +192,9 @@ class ManagedRun(ActiveRun, Generic[P]):
 
     @property
     def is_cancelled(self) -> bool:
-        """True if a caller that waits for the run is being cancelled, as when the event loop shuts down."""
+        """True if a caller that waits for the run is being cancelled, as when the event loop shuts
+        down.
+        """
         return any(follower.is_cancelled for follower in self.followers)
 
     def remove(self, follower: Follower) -> None:

@@ -1,7 +1,7 @@
 """The life cycle of runs: submit, claim, restore, detect a rewind, take commands, adopt orphans.
 
-One process, the coordinator actor, the command line and the HTTP server all host `RunManager`. They differ in the executor, in how
-pipelines are found, and in their followers.
+One process, the coordinator actor, the command line and the HTTP server all host `RunManager`. They
+differ in the executor, in how pipelines are found, and in their followers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,13 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan, plan_of
-from agentraft_ray._protocol.records import RunParked, Wait, is_for_people, needs_operator, needs_people
+from agentraft_ray._protocol.records import (
+    RunParked,
+    Wait,
+    is_for_people,
+    needs_operator,
+    needs_people,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.append_queue import AppendQueue
 from agentraft_ray._runtime.command_queue import QueueReader
@@ -29,7 +35,14 @@ from agentraft_ray._runtime.commands import command_event, wake_parent
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.log_watcher import Condition, LogWatcher
-from agentraft_ray._runtime.managed_run import Follower, ManagedRun, PendingRun, PipelineFinder, RunReport, RunRequest
+from agentraft_ray._runtime.managed_run import (
+    Follower,
+    ManagedRun,
+    PendingRun,
+    PipelineFinder,
+    RunReport,
+    RunRequest,
+)
 from agentraft_ray._runtime.observers import Mirror
 from agentraft_ray._runtime.outputs import RunOutputs
 from agentraft_ray._runtime.recovery import Recovery, refuse_unreadable, rewound_record
@@ -46,7 +59,14 @@ from agentraft_ray._runtime.run_log import (
 )
 from agentraft_ray._runtime.scheduler import Executor, Scheduler
 from agentraft_ray._throttled_log import ThrottledWarning
-from agentraft_ray.checkpoint.base import Admission, Answer, AnswerKind, AppendEntry, Command, RunMeta
+from agentraft_ray.checkpoint.base import (
+    Admission,
+    Answer,
+    AnswerKind,
+    AppendEntry,
+    Command,
+    RunMeta,
+)
 from agentraft_ray.errors import (
     AgentRaftError,
     DurabilityUnverified,
@@ -79,7 +99,8 @@ _MAX_APPEND_RUNS = 256  # runs in one call of `append_many`
 _CHUNK = 500  # runs in one store call
 _CLAIM_PAUSE_S = 0.05
 _CLOSE_POLL_S = 0.01
-_ATTACHED = "attached"  # the type of a marker among a run's events, after which new listeners receive them
+# The type of a marker among a run's events, after which new listeners receive them.
+_ATTACHED = "attached"
 
 
 class AtCapacity(StoreUnavailable):
@@ -87,7 +108,9 @@ class AtCapacity(StoreUnavailable):
 
 
 class Adoption(NamedTuple):
-    """The number of runs that a search for orphans has adopted, and the live owners of the selected runs that it has left alone."""
+    """The number of runs that a search for orphans has adopted, and the live owners of the selected
+    runs that it has left alone.
+    """
 
     adopted: int
     live_owners: set[str]
@@ -101,17 +124,21 @@ class _Watch(NamedTuple):
 
 
 class RunManager(Generic[P]):
-    """The runs of one owner on one event loop. The host must hold the owner's lease while the manager has runs.
+    """The runs of one owner on one event loop. The host must hold the owner's lease while the
+    manager has runs.
 
     Args:
         logs: The store and its cipher.
         owner: The identity under which runs are claimed.
         make_executor: Returns the executor, which reports to `scheduler` of the given manager.
         find_pipeline: Finds the pipeline of a run that was not submitted with one.
-        persistent: True for a service, which keeps runs without followers and waits through store outages. Otherwise a run is held
-            only while it has a follower, and a store outage is reported to the follower.
-        max_runs: The number of runs above which submissions wait. Runs that wait for a human do not count. None means no limit.
-        capacity_wait_s: How long a submission waits for capacity before it is answered with `AtCapacity`.
+        persistent: True for a service, which keeps runs without followers and waits through store
+            outages. Otherwise a run is held only while it has a follower, and a store outage is
+            reported to the follower.
+        max_runs: The number of runs above which submissions wait. Runs that wait for a human do not
+            count. None means no limit.
+        capacity_wait_s: How long a submission waits for capacity before it is answered with
+            `AtCapacity`.
         known: The acknowledged lengths of logs, if they are shared with other managers.
         mirror: A checkpoint store to update after each append.
         collects_commits: Whether reports include the verdict of each step.
@@ -156,13 +183,18 @@ class RunManager(Generic[P]):
         self.recovery = Recovery(logs, owner.id, self.known)
         self.pending: dict[str, PendingRun[P]] = {}
         self.admitting: dict[str, int] = {}  # run id -> admissions in flight
-        self.stuck: OrderedDict[str, str] = OrderedDict()  # run id -> why its pipeline is not available
+        # Run id -> why its pipeline is not available.
+        self.stuck: OrderedDict[str, str] = OrderedDict()
         self._ended: OrderedDict[str, None] = OrderedDict()  # see `resume_lost`
-        self._unconfirmed: OrderedDict[str, None] = OrderedDict()  # separate, so that the many ended runs do not displace these
-        self._yielded: OrderedDict[str, None] = OrderedDict()  # left to another owner, or found finished
+        # Separate, so that the many ended runs do not displace these.
+        self._unconfirmed: OrderedDict[str, None] = OrderedDict()
+        # Left to another owner, or found finished.
+        self._yielded: OrderedDict[str, None] = OrderedDict()
         self._missed: set[str] = set()  # runs that the queue named while they were being admitted
-        self._resting: set[ManagedRun[P]] = set()  # runs that have waited for a human; most still do
-        self._unreported: dict[ManagedRun[P], bool] = {}  # runs that have started to wait -> whether to check their owner
+        # Runs that have waited for a human; most still do.
+        self._resting: set[ManagedRun[P]] = set()
+        # Runs that have started to wait -> whether to check their owner.
+        self._unreported: dict[ManagedRun[P], bool] = {}
         self._reporter: asyncio.Task[None] | None = None
         self._has_left = asyncio.Event()
         self._recoveries = asyncio.Semaphore(_MAX_RECOVERIES)
@@ -172,10 +204,20 @@ class RunManager(Generic[P]):
         self._watcher = LogWatcher(self.store, poll_s)
         self.poll_s = self._watcher.poll_s
         self._has_watched = False
-        self._queue = QueueReader(self.store, owner, self.poll_s, lambda: bool(self.held), self.deliver, self._check_all)
-        self.scheduler: Scheduler[ManagedRun[P]] = Scheduler(self._clock, logs.cipher, make_executor(self), self, drain_s)
+        self._queue = QueueReader(
+            self.store, owner, self.poll_s, lambda: bool(self.held), self.deliver, self._check_all
+        )
+        self.scheduler: Scheduler[ManagedRun[P]] = Scheduler(
+            self._clock, logs.cipher, make_executor(self), self, drain_s
+        )
         self.runs = self.scheduler.runs
-        self.appends = AppendQueue(self.scheduler, logs, _MAX_APPEND_RUNS, self.spawn, None if mirror is None else self._mirrored)
+        self.appends = AppendQueue(
+            self.scheduler,
+            logs,
+            _MAX_APPEND_RUNS,
+            self.spawn,
+            None if mirror is None else self._mirrored,
+        )
 
     @property
     def held(self) -> int:
@@ -186,13 +228,15 @@ class RunManager(Generic[P]):
         """Return True if the run is among the `held` runs."""
         return run_id in self.runs or run_id in self.pending or run_id in self.admitting
 
-    # --- submitting ----------------------------------------------------------------------------------------------------------
+    # --- submitting ---
 
     async def submit(self, submissions: Sequence[RunRequest[P]]) -> list[bool | AgentRaftError]:
-        """Start or continue runs. New runs are created and claimed in one write, which is durable on return.
+        """Start or continue runs. New runs are created and claimed in one write, which is durable
+        on return.
 
         Returns:
-            For each submission, whether it created its run, or the error that rejected it, such as RunIdConflict or `AtCapacity`.
+            For each submission, whether it created its run, or the error that rejected it, such as
+            RunIdConflict or `AtCapacity`.
         """
         answers: dict[int, bool | AgentRaftError] = {}
         new: list[tuple[int, RunRequest[P]]] = []
@@ -203,9 +247,17 @@ class RunManager(Generic[P]):
                 answers[at] = self._conflict(one) or self._attach(one)
             else:
                 new.append((at, one))
-        count = len(new) if self._max_runs is None else await self._capacity_for([one for _, one in new], may_wait=not answers)
+        count = (
+            len(new)
+            if self._max_runs is None
+            else await self._capacity_for([one for _, one in new], may_wait=not answers)
+        )
         for at, _ in new[count:]:
-            answers[at] = AtCapacity(f"{self._max_runs:,} runs are in progress here; submit again when some of them have ended", url="")
+            answers[at] = AtCapacity(
+                f"{self._max_runs:,} runs are in progress here; submit again when some of them "
+                "have ended",
+                url="",
+            )
         if count:
             answers |= await self._admit(new[:count])
         return [answers[at] for at in range(len(submissions))]
@@ -219,12 +271,16 @@ class RunManager(Generic[P]):
         return conflict(one.run_id, (state.task, state.plan), one.task, one.hosted.plan)
 
     async def _capacity_for(self, new: Sequence[RunRequest[P]], *, may_wait: bool) -> int:
-        """Return how many of these submissions fit, after waiting a while for capacity for the first."""
+        """Return how many of these submissions fit, after waiting a while for capacity for the
+        first.
+        """
         assert self._max_runs is not None
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._capacity_wait_s
         while self.held + len(new) > self._max_runs:
-            self._resting = {run for run in self._resting if not run.is_gone and run.state.parked is not None}
+            self._resting = {
+                run for run in self._resting if not run.is_gone and run.state.parked is not None
+            }
             free, count = self._max_runs - self.held + len(self._resting), 0
             for one in new:
                 free -= one.run_id not in self.pending
@@ -233,7 +289,9 @@ class RunManager(Generic[P]):
                 count += 1
             if count < len(new):
                 self._at_capacity.log(
-                    "Submissions are waiting because %d runs are in progress. Raise the setting max_runs.", self._max_runs
+                    "Submissions are waiting because %d runs are in progress. Raise the setting "
+                    "max_runs.",
+                    self._max_runs,
                 )
             if count or not new or not may_wait or loop.time() >= deadline:
                 return count
@@ -243,24 +301,31 @@ class RunManager(Generic[P]):
                     await self._has_left.wait()
         return len(new)
 
-    async def _admit(self, new: Sequence[tuple[int, RunRequest[P]]]) -> dict[int, bool | AgentRaftError]:
+    async def _admit(
+        self, new: Sequence[tuple[int, RunRequest[P]]]
+    ) -> dict[int, bool | AgentRaftError]:
         made = [self._admission(one) for _, one in new]
         lapses = self.owner.lapses
         stored = await self._write_admissions(made)
         answers: dict[int, bool | AgentRaftError] = {}
-        # Created runs come first, with no await between them: while the log of another run is read, a recovery could advance one.
-        for (at, one), admission, answer in sorted(zip(new, made, stored, strict=True), key=lambda entry: _exists(entry[2])):
+        # Created runs come first, with no await between them: while the log of another run is read,
+        # a recovery could advance one.
+        for (at, one), admission, answer in sorted(
+            zip(new, made, stored, strict=True), key=lambda entry: _exists(entry[2])
+        ):
             is_missed = one.run_id in self._missed
             self._missed.discard(one.run_id)
             try:
                 await admission.settle(answer)
             except AgentRaftError as error:
                 answers[at] = error
-                if isinstance(answer, OUTAGES):  # it may have been written, under a lease that keeps other owners away
+                # It may have been written, under a lease that keeps other owners away.
+                if isinstance(answer, OUTAGES):
                     self._note(self._unconfirmed, one.run_id, None)
                 continue
             answers[at] = admission.created
-            is_ours = admission.is_claimed and self.owner.lapses == lapses  # after a lapse, another owner may have taken it
+            # After a lapse, another owner may have taken it.
+            is_ours = admission.is_claimed and self.owner.lapses == lapses
             if is_ours and one.run_id not in self.runs and one.run_id not in self.pending:
                 self._start_new(one, admission, is_missed=is_missed)
                 continue
@@ -273,10 +338,13 @@ class RunManager(Generic[P]):
         assert one.task is not None
         assert one.hosted is not None
         plan = one.hosted.plan if one.budget is None else one.hosted.plan.within(one.budget)
-        owner = self.owner.id if self.known.get(one.run_id) is None else ""  # a known run is restored, which detects a lost log
+        # A known run is restored, which detects a lost log.
+        owner = self.owner.id if self.known.get(one.run_id) is None else ""
         return PendingAdmission(self.logs, one.run_id, one.task, plan, owner, one.trace, tracing())
 
-    async def _write_admissions(self, made: Sequence[PendingAdmission]) -> list[Admission | StoreError]:
+    async def _write_admissions(
+        self, made: Sequence[PendingAdmission]
+    ) -> list[Admission | StoreError]:
         admitting, new_runs = self.admitting, [admission.new for admission in made]
         for new in new_runs:
             admitting[new.run_id] = admitting.get(new.run_id, 0) + 1
@@ -295,22 +363,32 @@ class RunManager(Generic[P]):
                     admitting[new.run_id] = left
 
     async def _park_unconfirmed(self, admitted: RunState) -> None:
-        """Park a run whose admission was cancelled. It may still be written, under a lease that keeps other owners away."""
+        """Park a run whose admission was cancelled. It may still be written, under a lease that
+        keeps other owners away.
+        """
         logs, run_id = self.logs, admitted.run_id
         await logs.admit(run_id, admitted.task, admitted.plan)  # answered after the first admission
         state = await logs.fold(run_id)
-        if state.token.owner == self.owner.id and run_id not in self.runs and run_id not in self.pending:
+        if (
+            state.token.owner == self.owner.id
+            and run_id not in self.runs
+            and run_id not in self.pending
+        ):
             machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
             machine.drain(self._clock())
             if (ready := machine.take_ready()) is not None:
                 await self.store.append(append_entry(run_id, ready, logs.cipher))
 
-    def _start_new(self, one: RunRequest[P], admission: PendingAdmission, *, is_missed: bool) -> None:
+    def _start_new(
+        self, one: RunRequest[P], admission: PendingAdmission, *, is_missed: bool
+    ) -> None:
         assert one.hosted is not None
         state, commits = admission.state, self._new_commits()
         if commits is not None:
             commits.expect(state.plan.size)
-        run = self._new_run(PendingRun(one.run_id, one.followers()), one.hosted, state, admission.trace, commits)
+        run = self._new_run(
+            PendingRun(one.run_id, one.followers()), one.hosted, state, admission.trace, commits
+        )
         for follower in run.listeners:
             follower.attached(run.run_id, state.index, state)
         self.appends.after(self.scheduler.adopt, run)
@@ -318,7 +396,12 @@ class RunManager(Generic[P]):
             self.spawn(self._check_quietly(run.run_id))
 
     def _new_run(
-        self, pending: PendingRun[P], hosted: P, state: RunState, trace: RunTrace | None, commits: Commits | None
+        self,
+        pending: PendingRun[P],
+        hosted: P,
+        state: RunState,
+        trace: RunTrace | None,
+        commits: Commits | None,
     ) -> ManagedRun[P]:
         run = ManagedRun(
             hosted,
@@ -337,16 +420,20 @@ class RunManager(Generic[P]):
     def _new_commits(self) -> Commits | None:
         return Commits() if self._collects_commits else None
 
-    # --- following -----------------------------------------------------------------------------------------------------------
+    # --- following ---
 
     def _attach(self, one: RunRequest[P]) -> bool:
-        """Follow an existing run, and restore it unless it is active. Return False, because no run is created."""
+        """Follow an existing run, and restore it unless it is active. Return False, because no run
+        is created.
+        """
         run = self.runs.get(one.run_id)
         if run is not None and one.restart and run.state.parked is not None and not run.is_draining:
             self.restart(one.run_id, one.hosted)
             run = None
         if run is None or (run.is_draining and not self.scheduler.is_draining):
-            self._add_pending(PendingRun(one.run_id, one.followers(), one.hosted, passive=one.passive))
+            self._add_pending(
+                PendingRun(one.run_id, one.followers(), one.hosted, passive=one.passive)
+            )
         elif one.follower is not None:
             self._attach_active(run, one.follower, one.listening)
         return False
@@ -354,8 +441,9 @@ class RunManager(Generic[P]):
     def _attach_active(self, run: ManagedRun[P], follower: Follower, listening: bool) -> None:
         run.followers[follower] = listening or run.followers.get(follower, False)
         if listening:
-            # Earlier decisions were not announced and may not be in the log yet. The marker passes through the machine, so the log has
-            # everything before it and the machine announces everything after it.
+            # Earlier decisions were not announced and may not be in the log yet. The marker passes
+            # through the machine, so the log has everything before it and the machine announces
+            # everything after it.
             run.machine.listening = True
             run.machine.announce(_ATTACHED, -1, 0, "")
             run.joining.append(follower)
@@ -363,10 +451,13 @@ class RunManager(Generic[P]):
         if run.announced_waits is not None and run.ready is None and not run.is_gone:
             self._report_wait_soon(run, checks_owner=True)
         else:
-            run.announced_waits = None  # if the run still waits after its current append, all followers are notified
+            # If the run still waits after its current append, all followers are notified.
+            run.announced_waits = None
 
     def release(self, run_id: str, follower: Follower) -> bool:
-        """Drain a run if this is its only follower. Return True if so; the follower is then notified when the run has left."""
+        """Drain a run if this is its only follower. Return True if so; the follower is then
+        notified when the run has left.
+        """
         pending, run = self.pending.get(run_id), self.runs.get(run_id)
         if pending is not None and list(pending.followers) == [follower]:
             pending.is_released = True
@@ -378,7 +469,9 @@ class RunManager(Generic[P]):
         return False
 
     def unfollow(self, run_id: str, follower: Follower) -> None:
-        """Stop notifying a follower. Unless the manager is persistent, a run without followers is dropped as if its owner had died."""
+        """Stop notifying a follower. Unless the manager is persistent, a run without followers is
+        dropped as if its owner had died.
+        """
         pending, run = self.pending.get(run_id), self.runs.get(run_id)
         if pending is not None and follower in pending.followers:
             del pending.followers[follower]
@@ -395,11 +488,19 @@ class RunManager(Generic[P]):
             self.scheduler.drop(run)
             self._left(run)
 
-    # --- restoring -----------------------------------------------------------------------------------------------------------
+    # --- restoring ---
 
-    def recover(self, run_ids: Iterable[str], hosted: P | None = None, *, passive: bool = False) -> int:
-        """Restore runs from their logs as soon as they can be claimed. Return how many were not held yet. See `RunRequest.passive`."""
-        return sum(self._add_pending(PendingRun(run_id, {}, hosted, passive=passive)) for run_id in run_ids if run_id not in self.runs)
+    def recover(
+        self, run_ids: Iterable[str], hosted: P | None = None, *, passive: bool = False
+    ) -> int:
+        """Restore runs from their logs as soon as they can be claimed. Return how many were not
+        held yet. See `RunRequest.passive`.
+        """
+        return sum(
+            self._add_pending(PendingRun(run_id, {}, hosted, passive=passive))
+            for run_id in run_ids
+            if run_id not in self.runs
+        )
 
     def restart(self, run_id: str, hosted: P | None = None) -> None:
         """Start a new epoch of an active run, optionally with another version of its pipeline."""
@@ -408,18 +509,41 @@ class RunManager(Generic[P]):
             self.scheduler.drop(run)
             self._recover_again(run, hosted=hosted)
 
-    def _recover_again(self, run: ManagedRun[P], rewound: str = "", *, passive: bool = False, hosted: P | None = None) -> None:
+    def _recover_again(
+        self,
+        run: ManagedRun[P],
+        rewound: str = "",
+        *,
+        passive: bool = False,
+        hosted: P | None = None,
+    ) -> None:
         """Restore a run that the scheduler has dropped, for the same followers."""
-        self._remember(run)  # an apparent new owner, or a store that was unavailable, may hide a loss of records
-        pending = PendingRun(run.run_id, run.followers, hosted or run.hosted, run.context, rewound, passive, is_released=run.is_draining)
-        pending.yields_until = asyncio.get_running_loop().time() + run.hosted.compiled.limits.verifier_park_retry_s
+        # An apparent new owner, or a store that was unavailable, may hide a loss of records.
+        self._remember(run)
+        pending = PendingRun(
+            run.run_id,
+            run.followers,
+            hosted or run.hosted,
+            run.context,
+            rewound,
+            passive,
+            is_released=run.is_draining,
+        )
+        pending.yields_until = (
+            asyncio.get_running_loop().time() + run.hosted.compiled.limits.verifier_park_retry_s
+        )
         self._add_pending(pending)
 
     def _add_pending(self, new: PendingRun[P]) -> bool:
-        """Restore a run, or merge `new` into the restoration in progress. Return True in the first case."""
+        """Restore a run, or merge `new` into the restoration in progress. Return True in the first
+        case.
+        """
         pending = self.pending.setdefault(new.run_id, new)
         if pending is not new:
-            pending.hosted, pending.rewound = pending.hosted or new.hosted, pending.rewound or new.rewound
+            pending.hosted, pending.rewound = (
+                pending.hosted or new.hosted,
+                pending.rewound or new.rewound,
+            )
             pending.is_released = pending.is_released and new.is_released
             for follower, listens in new.followers.items():
                 pending.followers[follower] = listens or pending.followers.get(follower, False)
@@ -430,9 +554,13 @@ class RunManager(Generic[P]):
         return pending is new
 
     def _start_restoring(self, pending: PendingRun[P]) -> None:
-        if pending.task is None and pending.run_id not in self.runs:  # otherwise it starts when the draining run has left
+        # Otherwise it starts when the draining run has left.
+        if pending.task is None and pending.run_id not in self.runs:
             pending.task = self.spawn(self._restore(pending))
-            pending.task.add_done_callback(lambda _: self._give_up(pending, self._closed_error(pending.run_id)))  # if it was cancelled
+            # If it was cancelled.
+            pending.task.add_done_callback(
+                lambda _: self._give_up(pending, self._closed_error(pending.run_id))
+            )
 
     async def _restore(self, pending: PendingRun[P]) -> None:
         run_id = pending.run_id
@@ -446,16 +574,23 @@ class RunManager(Generic[P]):
             except OwnershipLost:
                 continue
             except FingerprintMismatch as error:
-                if pending.hosted is hosted:  # otherwise a follower has brought the pipeline meanwhile
+                # Otherwise a follower has brought the pipeline meanwhile.
+                if pending.hosted is hosted:
                     self._note(self.stuck, run_id, str(error))
                     self._give_up(pending, error)
             except Exception as error:  # noqa: BLE001 - reported to the followers
-                if not isinstance(error, OUTAGES) or not (self._persistent or pending.passive) or self._is_leaving(pending):
+                if (
+                    not isinstance(error, OUTAGES)
+                    or not (self._persistent or pending.passive)
+                    or self._is_leaving(pending)
+                ):
                     self._give_up(pending, self._explained(run_id, error))
                     self._park_soon(run_id, error)
                     continue
                 if not pending.has_warned:
-                    _log.warning("run %s waits for its store: %s", run_id, error, extra={"run_id": run_id})
+                    _log.warning(
+                        "run %s waits for its store: %s", run_id, error, extra={"run_id": run_id}
+                    )
                 pending.has_warned = True
                 await asyncio.sleep(self.poll_s)
 
@@ -463,15 +598,22 @@ class RunManager(Generic[P]):
         return pending.is_released or self.scheduler.is_draining
 
     def _explained(self, run_id: str, error: Exception) -> Exception:
-        """Report a known run that has disappeared as a loss. The clients of a persistent manager submit such a run again instead."""
+        """Report a known run that has disappeared as a loss. The clients of a persistent manager
+        submit such a run again instead.
+        """
         known = self.known.get(run_id)
         if not isinstance(error, RunNotFound) or known is None or self._persistent:
             return error
-        message = f"run {run_id}: its log of {known.index} records is gone from the store; restore the store"
+        message = (
+            f"run {run_id}: its log of {known.index} records is gone from the store; restore the "
+            "store"
+        )
         return LogRewound(message, run_id=run_id, acknowledged=known.index, found=0)
 
     async def _try_claim(self, pending: PendingRun[P]) -> _Watch | None:
-        """Make one attempt to claim and start a run. Return the change to wait for if it belongs to another owner."""
+        """Make one attempt to claim and start a run. Return the change to wait for if it belongs to
+        another owner.
+        """
         run_id = pending.run_id
         meta = await self.logs.meta(run_id)
         if meta.status == "finished":
@@ -483,7 +625,11 @@ class RunManager(Generic[P]):
         admitted = await self.logs.admitted(run_id)
         hosted = await self._pipeline_for(pending, plan_of(admitted.plan))
         pending.rewound = pending.rewound or self.recovery.lost(run_id, meta)
-        if pending.passive and not pending.rewound and (watch := await self._reason_to_yield(pending, meta)) is not None:
+        if (
+            pending.passive
+            and not pending.rewound
+            and (watch := await self._reason_to_yield(pending, meta)) is not None
+        ):
             return watch
         trace, lapses = traced(hosted.plan, run_id, admitted.trace), self.owner.lapses
         answer = await self.recovery.claim(run_id, meta, trace)
@@ -498,13 +644,17 @@ class RunManager(Generic[P]):
         return None
 
     async def _pipeline_for(self, pending: PendingRun[P], admitted: Plan) -> P:
-        """Return the pipeline to resume with. Raise FingerprintMismatch if there is none, or if it cannot read the run's outputs."""
+        """Return the pipeline to resume with. Raise FingerprintMismatch if there is none, or if it
+        cannot read the run's outputs.
+        """
         hosted, run_id = pending.hosted, pending.run_id
         if hosted is None or hosted.fingerprint != admitted.fingerprint:
             try:
                 hosted = await self._find_pipeline(admitted)
             except FingerprintMismatch as error:
-                raise FingerprintMismatch(f"run {run_id}: {error}", **error.fields | {"run_id": run_id}) from error
+                raise FingerprintMismatch(
+                    f"run {run_id}: {error}", **error.fields | {"run_id": run_id}
+                ) from error
         if self.known.get(run_id) is None:
             await refuse_unreadable(self.logs, run_id, hosted.compiled)
         return hosted
@@ -518,28 +668,58 @@ class RunManager(Generic[P]):
         changed = Condition(lambda now: now.index != state.index)
         if needs_operator(waits):
             return _Watch(changed)
-        is_free = owner == self.owner.id or not waits or any(wait.kind == "drained" for wait in waits)
-        if is_free or not await self.store.lease_alive(owner) or await self.store.inbox(pending.run_id):
+        is_free = (
+            owner == self.owner.id or not waits or any(wait.kind == "drained" for wait in waits)
+        )
+        if (
+            is_free
+            or not await self.store.lease_alive(owner)
+            or await self.store.inbox(pending.run_id)
+        ):
             return None
-        has_default = any(question.until for asked in state.questions.values() for question in asked.values())
-        left_s = math.inf if is_for_people(waits) and not has_default else pending.yields_until - asyncio.get_running_loop().time()
+        has_default = any(
+            question.until for asked in state.questions.values() for question in asked.values()
+        )
+        left_s = (
+            math.inf
+            if is_for_people(waits) and not has_default
+            else pending.yields_until - asyncio.get_running_loop().time()
+        )
         if left_s <= 0:
             return None
-        # The owner may have stopped holding the run without giving up its lease, so commands are watched for as well.
-        return _Watch(changed._replace(owner=owner, commands=True), None if left_s == math.inf else left_s)
+        # The owner may have stopped holding the run without giving up its lease, so commands are
+        # watched for as well.
+        return _Watch(
+            changed._replace(owner=owner, commands=True), None if left_s == math.inf else left_s
+        )
 
     def _wait_for_owner(self, pending: PendingRun[P], owner: str) -> _Watch | None:
         run_id = pending.run_id
-        if not pending.followers and not pending.passive:  # its owner continues it, or the manager that watches that owner
+        # Its owner continues it, or the manager that watches that owner.
+        if not pending.followers and not pending.passive:
             self._note(self._yielded, run_id, None)
             self._forget(pending)
             return None
         if not pending.has_warned and not pending.passive:
             pending.has_warned = True
-            message = "run %s: coordinator %s owns it, or has just died; waiting until its lease expires"
-            _log.log(logging.INFO if self._persistent else logging.WARNING, message, run_id, owner, extra={"run_id": run_id})
+            message = (
+                "run %s: coordinator %s owns it, or has just died; waiting until its lease expires"
+            )
+            _log.log(
+                logging.INFO if self._persistent else logging.WARNING,
+                message,
+                run_id,
+                owner,
+                extra={"run_id": run_id},
+            )
         reports_outage = not self._persistent and not pending.passive
-        return _Watch(Condition(lambda meta: meta.status != "open" or meta.token.owner != owner, owner, outage=reports_outage))
+        return _Watch(
+            Condition(
+                lambda meta: meta.status != "open" or meta.token.owner != owner,
+                owner,
+                outage=reports_outage,
+            )
+        )
 
     async def _watch(self, pending: PendingRun[P], watch: _Watch) -> None:
         if self._is_leaving(pending):
@@ -554,10 +734,20 @@ class RunManager(Generic[P]):
             finally:
                 pending.watch = None
 
-    async def _start_claimed(self, pending: PendingRun[P], hosted: P, claimed: Answer, trace: RunTrace | None, lapses: int) -> None:
+    async def _start_claimed(
+        self,
+        pending: PendingRun[P],
+        hosted: P,
+        claimed: Answer,
+        trace: RunTrace | None,
+        lapses: int,
+    ) -> None:
         commits, run_id = self._new_commits(), pending.run_id
-        state, commands, lost = await self.recovery.restore(run_id, claimed, None if commits is None else _noting(commits))
-        if self.owner.lapses != lapses:  # another owner may have claimed the run since the log was read
+        state, commands, lost = await self.recovery.restore(
+            run_id, claimed, None if commits is None else _noting(commits)
+        )
+        # Another owner may have claimed the run since the log was read.
+        if self.owner.lapses != lapses:
             return
         del self.pending[run_id]
         self.stuck.pop(run_id, None)
@@ -565,7 +755,10 @@ class RunManager(Generic[P]):
         for follower in run.listeners:
             follower.attached(run_id, state.index, None)
         if rewound := pending.rewound or lost:
-            message = "run %s: the store has lost acknowledged records (%s). The run waits until it is resumed"
+            message = (
+                "run %s: the store has lost acknowledged records (%s). The run waits until it is "
+                "resumed"
+            )
             _log.warning(message, run_id, rewound, extra={"run_id": run_id})
             run.rewound_at = state.index
             self.appends.after(self.scheduler.park, run, rewound_record(rewound))
@@ -582,14 +775,24 @@ class RunManager(Generic[P]):
         run_id = pending.run_id
         if pending.followers:
             if meta.expired:
-                message = f"run {run_id!r} has {meta.outcome} and its log has expired; use a new run id to run it again"
+                message = (
+                    f"run {run_id!r} has {meta.outcome} and its log has expired; use a new run id "
+                    "to run it again"
+                )
                 raise RunExpired(message, run_id=run_id, outcome=meta.outcome)
             commits = self._new_commits()
             state = await self.logs.fold(run_id, None if commits is None else _noting(commits))
             if state.finished is None:  # reopened meanwhile
                 return
-            last, outputs = state.plan.size - 1, RunOutputs(state, (None,), self.store, self.logs.cipher, 0)
-            output = (await outputs.fetch((last,)))[last] if state.finished.outcome == "succeeded" else None
+            last, outputs = (
+                state.plan.size - 1,
+                RunOutputs(state, (None,), self.store, self.logs.cipher, 0),
+            )
+            output = (
+                (await outputs.fetch((last,)))[last]
+                if state.finished.outcome == "succeeded"
+                else None
+            )
             for follower, listens in list(pending.followers.items()):
                 if listens:
                     follower.attached(run_id, state.index, None)
@@ -607,8 +810,18 @@ class RunManager(Generic[P]):
             follower.failed(run_id, error, None)
         if not pending.followers and not self._is_leaving(pending):
             # A passive search finds the runs of all pipelines that share the store.
-            is_foreign = pending.passive and isinstance(error, FingerprintMismatch) and "changed" not in error.fields
-            _log.log(logging.DEBUG if is_foreign else logging.WARNING, "run %s: cannot resume: %s", run_id, error, extra={"run_id": run_id})
+            is_foreign = (
+                pending.passive
+                and isinstance(error, FingerprintMismatch)
+                and "changed" not in error.fields
+            )
+            _log.log(
+                logging.DEBUG if is_foreign else logging.WARNING,
+                "run %s: cannot resume: %s",
+                run_id,
+                error,
+                extra={"run_id": run_id},
+            )
 
     def _forget(self, pending: PendingRun[P]) -> None:
         del self.pending[pending.run_id]
@@ -617,7 +830,8 @@ class RunManager(Generic[P]):
         self._has_left.set()
 
     def _remember(self, run: ManagedRun[P]) -> None:
-        if run.acknowledged.index > run.rewound_at:  # a loss must not be forgotten until the log records it
+        # A loss must not be forgotten until the log records it.
+        if run.acknowledged.index > run.rewound_at:
             self.recovery.remember(run)
 
     def _note(self, runs: OrderedDict[str, V], run_id: str, value: V) -> None:
@@ -629,14 +843,20 @@ class RunManager(Generic[P]):
     def _closed_error(self, run_id: str) -> AgentRaftError:
         if self._persistent:
             return StoreUnavailable(
-                "this cluster was shut down; submit the run to another one over the same store, or call resume_all there"
+                "this cluster was shut down; submit the run to another one over the same store, "
+                "or call resume_all there"
             )
-        return RunWaiting(f"run {run_id}: this coordinator was closed, or another coordinator works on it", run_id=run_id)
+        return RunWaiting(
+            f"run {run_id}: this coordinator was closed, or another coordinator works on it",
+            run_id=run_id,
+        )
 
-    # --- commands and other owners -------------------------------------------------------------------------------------------
+    # --- commands and other owners ---
 
     async def deliver(self, run_ids: Sequence[str]) -> None:
-        """Take the commands of these runs, and give up the waiting runs among them that have another owner. Raises StoreError."""
+        """Take the commands of these runs, and give up the waiting runs among them that have
+        another owner. Raises StoreError.
+        """
         active = []
         for run_id in dict.fromkeys(run_ids):
             if run_id in self.runs:
@@ -656,20 +876,33 @@ class RunManager(Generic[P]):
         self._take(run, await self.store.inbox(run_id))
 
     def _take(self, run: ManagedRun[P] | None, commands: Sequence[Command]) -> None:
-        """Pass on commands that were read during this epoch of the run. A later epoch reads the inbox itself."""
+        """Pass on commands that were read during this epoch of the run. A later epoch reads the
+        inbox itself.
+        """
         if commands and run is not None and not run.is_gone:
             self._wake_parent_soon(run, commands)
             self.appends.after(self.scheduler.take, run.run_id, commands)
 
     def _wake_parent_soon(self, run: ManagedRun[P], commands: Sequence[Command]) -> None:
-        """Repeat the second write of `push`, in case the sender of a command failed after the first."""
+        """Repeat the second write of `push`, in case the sender of a command failed after the
+        first.
+        """
         if parent := run.state.task.parent:
             for command in commands:
-                if command.id not in (run.seen or ()) and not command_event(run.run_id, command, self.logs.cipher).by_parent:
-                    self.spawn(self._through_outages(partial(wake_parent, self.logs, parent, run.run_id, command.id)))
+                if (
+                    command.id not in (run.seen or ())
+                    and not command_event(run.run_id, command, self.logs.cipher).by_parent
+                ):
+                    self.spawn(
+                        self._through_outages(
+                            partial(wake_parent, self.logs, parent, run.run_id, command.id)
+                        )
+                    )
 
     async def _through_outages(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Repeat a write until the store is available. Other store errors have been reported by the calls that met them first."""
+        """Repeat a write until the store is available. Other store errors have been reported by the
+        calls that met them first.
+        """
         with contextlib.suppress(AgentRaftError):
             while True:
                 with contextlib.suppress(*OUTAGES):
@@ -690,29 +923,43 @@ class RunManager(Generic[P]):
             await asyncio.sleep(0)  # a store in memory never yields
 
     async def _check_owners(self, run_ids: Iterable[str]) -> None:
-        """Any owner may claim a waiting run. This one appends nothing meanwhile, so it would not notice."""
-        waiting = [run for run_id in run_ids if (run := self.runs.get(run_id)) is not None and run.state.parked is not None]
+        """Any owner may claim a waiting run. This one appends nothing meanwhile, so it would not
+        notice.
+        """
+        waiting = [
+            run
+            for run_id in run_ids
+            if (run := self.runs.get(run_id)) is not None and run.state.parked is not None
+        ]
         if waiting:
             await self.drop_taken_over(waiting)
 
     async def drop_taken_over(self, runs: Iterable[ManagedRun[P]] | None = None) -> int:
-        """Drop and restore the given runs, or all runs, if they have another owner or their logs have lost records.
+        """Drop and restore the given runs, or all runs, if they have another owner or their logs
+        have lost records.
 
         Returns the number of such runs. Raises StoreError.
         """
         checked, lost = list(self.runs.values() if runs is None else runs), 0
-        logs = [Acknowledged(run.acknowledged.token, run.acknowledged.index, run.acknowledged.head) for run in checked]
-        for run, log, meta in zip(checked, logs, await self.store.metas([run.run_id for run in checked]), strict=True):
+        logs = [
+            Acknowledged(run.acknowledged.token, run.acknowledged.index, run.acknowledged.head)
+            for run in checked
+        ]
+        for run, log, meta in zip(
+            checked, logs, await self.store.metas([run.run_id for run in checked]), strict=True
+        ):
             if isinstance(meta, StoreError):
                 raise meta
-            if run.is_gone or (meta is not None and meta.token == run.machine.token and not log.lost(meta)):
+            if run.is_gone or (
+                meta is not None and meta.token == run.machine.token and not log.lost(meta)
+            ):
                 continue
             self.scheduler.drop(run)
             self._recover_again(run, passive=run.is_reported and run.announced_waits is not None)
             lost += 1
         return lost
 
-    # --- orphans -------------------------------------------------------------------------------------------------------------
+    # --- orphans ---
 
     async def adopt_orphans(
         self,
@@ -721,12 +968,14 @@ class RunManager(Generic[P]):
         fingerprints: Collection[bytes] | None = None,
         watch_waiting: bool = False,
     ) -> Adoption:
-        """Resume the unfinished runs whose owner has no lease. Runs that wait for an operator and incomplete forks are skipped.
+        """Resume the unfinished runs whose owner has no lease. Runs that wait for an operator and
+        incomplete forks are skipped.
 
         Args:
             select: Returns whether to consider a run.
             fingerprints: The pipelines whose runs are adopted. None means all.
-            watch_waiting: Whether to also watch waiting runs that have a live owner, and continue them when they receive a command.
+            watch_waiting: Whether to also watch waiting runs that have a live owner, and continue
+                them when they receive a command.
 
         Raises:
             StoreError: The store cannot be read.
@@ -736,23 +985,37 @@ class RunManager(Generic[P]):
         for start in range(0, len(run_ids), _CHUNK):
             part, free = run_ids[start : start + _CHUNK], []
             for run_id, meta in zip(part, await self.store.metas(part), strict=True):
-                if not isinstance(meta, RunMeta) or meta.status == "finished" or not select(run_id, meta):
+                if (
+                    not isinstance(meta, RunMeta)
+                    or meta.status == "finished"
+                    or not select(run_id, meta)
+                ):
                     continue
                 owner = meta.token.owner
                 if owner not in alive:
                     alive[owner] = await self.store.lease_alive(owner)
                 if not alive[owner] or (watch_waiting and meta.status == "parked"):
                     free.append((run_id, meta))
-            wanted = await asyncio.gather(*(self._is_adoptable(run_id, meta, fingerprints) for run_id, meta in free))
-            adopted = [run_id for (run_id, _), is_wanted in zip(free, wanted, strict=True) if is_wanted]
+            wanted = await asyncio.gather(
+                *(self._is_adoptable(run_id, meta, fingerprints) for run_id, meta in free)
+            )
+            adopted = [
+                run_id for (run_id, _), is_wanted in zip(free, wanted, strict=True) if is_wanted
+            ]
             count += self.recover(adopted, passive=watch_waiting)
         return Adoption(count, {owner for owner, is_alive in alive.items() if is_alive})
 
-    async def _is_adoptable(self, run_id: str, meta: RunMeta, fingerprints: Collection[bytes] | None) -> bool:
-        with contextlib.suppress(LogCorrupted, RunNotFound, RunExpired):  # reported when the run is restored
+    async def _is_adoptable(
+        self, run_id: str, meta: RunMeta, fingerprints: Collection[bytes] | None
+    ) -> bool:
+        # Reported when the run is restored.
+        with contextlib.suppress(LogCorrupted, RunNotFound, RunExpired):
             if is_partial((await self.logs.first_record(run_id)).forked_from, meta):
                 return False
-            if fingerprints is not None and (await self.logs.admitted_plan(run_id)).fingerprint not in fingerprints:
+            if (
+                fingerprints is not None
+                and (await self.logs.admitted_plan(run_id)).fingerprint not in fingerprints
+            ):
                 return False
             if meta.status == "parked":
                 record = await self.logs.record(run_id, meta.index - 1)
@@ -760,26 +1023,36 @@ class RunManager(Generic[P]):
         return True
 
     async def resume_lost(self) -> None:
-        """Resume runs that are unfinished in the store under this owner without being held here. Raises StoreError.
+        """Resume runs that are unfinished in the store under this owner without being held here.
+        Raises StoreError.
 
-        That happens when a replica becomes the primary without the end of a run or another owner's claim, or when an admission or a claim
-        was written but not answered.
+        That happens when a replica becomes the primary without the end of a run or another owner's
+        claim, or when an admission or a claim was written but not answered.
         """
         ended, unconfirmed, yielded = self._ended, self._unconfirmed, self._yielded
         if not ended and not unconfirmed and not yielded:
             return
-        run_ids = [run_id for run_id in await self.store.open_runs() if run_id in ended or run_id in unconfirmed or run_id in yielded]
+        run_ids = [
+            run_id
+            for run_id in await self.store.open_runs()
+            if run_id in ended or run_id in unconfirmed or run_id in yielded
+        ]
         for run_id, meta in zip(run_ids, await self.store.metas(run_ids), strict=True):
             if not isinstance(meta, RunMeta) or meta.status == "finished":
                 continue
-            if meta.token.owner == self.owner.id or (meta.status == "open" and (run_id in ended or run_id in unconfirmed)):
+            if meta.token.owner == self.owner.id or (
+                meta.status == "open" and (run_id in ended or run_id in unconfirmed)
+            ):
                 for noted in (ended, unconfirmed, yielded):
                     noted.pop(run_id, None)
                 if self.recover([run_id]):
-                    message = "run %s continues: the store has lost its last records, or has written them without an answer"
+                    message = (
+                        "run %s continues: the store has lost its last records, or has written "
+                        "them without an answer"
+                    )
                     _log.warning(message, run_id, extra={"run_id": run_id})
 
-    # --- calls from the scheduler and the executor ---------------------------------------------------------------------------
+    # --- calls from the scheduler and the executor ---
 
     def on_append(self) -> None:
         """See `SchedulerHost`."""
@@ -814,7 +1087,9 @@ class RunManager(Generic[P]):
         has_output = state.finished.outcome == "succeeded"
         output = run.outputs.at_hand((last,)).get(last) if has_output else None
         if has_output and output is None:  # too large to have stayed in memory
-            self._add_pending(PendingRun(run.run_id, dict.fromkeys(run.followers, False), run.hosted))
+            self._add_pending(
+                PendingRun(run.run_id, dict.fromkeys(run.followers, False), run.hosted)
+            )
             return
         report = RunReport(state, output, run.commits, run)
         for follower in run.followers:
@@ -837,20 +1112,35 @@ class RunManager(Generic[P]):
             self._reporter = self.spawn(self._report_waits())
 
     async def _report_waits(self) -> None:
-        """Check and report new waits in batches. One read per run would delay commands behind thousands of reads."""
+        """Check and report new waits in batches. One read per run would delay commands behind
+        thousands of reads.
+        """
         while self._unreported:
-            batch = {run: self._unreported.pop(run) for run in list(itertools.islice(self._unreported, _CHUNK))}
+            batch = {
+                run: self._unreported.pop(run)
+                for run in list(itertools.islice(self._unreported, _CHUNK))
+            }
             inboxes: dict[str, list[Command]] = {}
             with contextlib.suppress(StoreError):
                 inboxes = await self.store.inboxes([run.run_id for run in batch if run.followers])
-                await self._check_owners(run.run_id for run, checks_owner in batch.items() if checks_owner)
+                await self._check_owners(
+                    run.run_id for run, checks_owner in batch.items() if checks_owner
+                )
             for run in batch:
-                if not run.is_gone and run.announced_waits is not None and run not in self._unreported:
+                if (
+                    not run.is_gone
+                    and run.announced_waits is not None
+                    and run not in self._unreported
+                ):
                     self._report_wait(run, inboxes.get(run.run_id, []))
 
     def _report_wait(self, run: ManagedRun[P], commands: Sequence[Command]) -> None:
         """Report a wait, unless the decision has already been sent and is only not delivered yet."""
-        if run.ready is not None or not run.machine.idle or any(command.id not in (run.seen or ()) for command in commands):
+        if (
+            run.ready is not None
+            or not run.machine.idle
+            or any(command.id not in (run.seen or ()) for command in commands)
+        ):
             run.announced_waits = None  # the scheduler reports the wait again if it persists
             self._wake_parent_soon(run, commands)
             self.appends.after(self.scheduler.take, run.run_id, commands)
@@ -869,7 +1159,9 @@ class RunManager(Generic[P]):
                 self._resting.add(run)
                 self._has_left.set()
         elif run.machine.wake_at is None:
-            asyncio.get_running_loop().call_later(run.hosted.compiled.limits.verifier_park_retry_s, self._retry_verifier, run)
+            asyncio.get_running_loop().call_later(
+                run.hosted.compiled.limits.verifier_park_retry_s, self._retry_verifier, run
+            )
 
     def _retry_verifier(self, run: ManagedRun[P]) -> None:
         if not run.is_gone and run.state.parked is not None and not run.is_draining:
@@ -884,26 +1176,52 @@ class RunManager(Generic[P]):
             self._fail(run, self.logs.refuse_foreign(run_id))
         elif answer.kind is AnswerKind.NO_BLOB:
             self._fail(
-                run, LogCorrupted(f"run {run_id}: a blob that its log needs is gone from the store", run_id=run_id, index=answer.index)
+                run,
+                LogCorrupted(
+                    f"run {run_id}: a blob that its log needs is gone from the store",
+                    run_id=run_id,
+                    index=answer.index,
+                ),
             )
         else:
-            _log.info("run %s: the store answered %s; reading the log again", run_id, answer.kind.value, extra={"run_id": run_id})
-            has_lost = answer.kind in {AnswerKind.MOVED, AnswerKind.MISSING} or answer.token.epoch < run.machine.token.epoch
-            self._recover_again(run, f"the store answered {answer.kind.value} to record {run.acknowledged.index}" if has_lost else "")
+            _log.info(
+                "run %s: the store answered %s; reading the log again",
+                run_id,
+                answer.kind.value,
+                extra={"run_id": run_id},
+            )
+            has_lost = (
+                answer.kind in {AnswerKind.MOVED, AnswerKind.MISSING}
+                or answer.token.epoch < run.machine.token.epoch
+            )
+            self._recover_again(
+                run,
+                f"the store answered {answer.kind.value} to record {run.acknowledged.index}"
+                if has_lost
+                else "",
+            )
 
     def on_broken(self, run: ManagedRun[P], error: Exception) -> None:
         """See `SchedulerHost`."""
-        if isinstance(error, OwnershipLost) or (self._persistent and isinstance(error, StoreError) and not isinstance(error, LogCorrupted)):
+        if isinstance(error, OwnershipLost) or (
+            self._persistent
+            and isinstance(error, StoreError)
+            and not isinstance(error, LogCorrupted)
+        ):
             self._recover_again(run)
         else:
             self._fail(run, error)
 
     def may_be_taken_over(self, run: ManagedRun[P]) -> bool:
-        """Return True if the lease is late or has lapsed, so that no step may start before `confirm_ownership` returns."""
+        """Return True if the lease is late or has lapsed, so that no step may start before
+        `confirm_ownership` returns.
+        """
         return self.owner.is_late or self.owner.lapses != run.lapses
 
     async def confirm_ownership(self, run: ManagedRun[P]) -> None:
-        """Wait until the lease is fresh and the run is known to be owned here. Raises OwnershipLost or StoreError."""
+        """Wait until the lease is fresh and the run is known to be owned here. Raises OwnershipLost
+        or StoreError.
+        """
         if self.owner.is_late:
             await self.owner.alive()
         lapses, run_id = self.owner.lapses, run.run_id
@@ -911,7 +1229,11 @@ class RunManager(Generic[P]):
             return
         meta = await self.logs.meta(run_id)
         if meta.token != run.machine.token:
-            raise OwnershipLost(f"run {run_id}: {meta.token.owner} took it over", run_id=run_id, owner=meta.token.owner)
+            raise OwnershipLost(
+                f"run {run_id}: {meta.token.owner} took it over",
+                run_id=run_id,
+                owner=meta.token.owner,
+            )
         run.lapses = lapses
 
     def interrupt(self, run: ManagedRun[P], error: Exception) -> None:
@@ -922,20 +1244,26 @@ class RunManager(Generic[P]):
 
     def _fail(self, run: ManagedRun[P], error: Exception) -> None:
         if self._persistent:
-            _log.error("run %s: cannot resume", run.run_id, exc_info=error, extra={"run_id": run.run_id})
+            _log.error(
+                "run %s: cannot resume", run.run_id, exc_info=error, extra={"run_id": run.run_id}
+            )
         self._left(run)
         for follower in run.followers:
             follower.failed(run.run_id, error, run)
         self._park_soon(run.run_id, error)
 
     def _park_soon(self, run_id: str, error: Exception) -> None:
-        """Park a run that was given up. While it is open under a lease that lives on, it looks active and nobody can claim or cancel it."""
+        """Park a run that was given up. While it is open under a lease that lives on, it looks
+        active and nobody can claim or cancel it.
+        """
         if self._persistent and not self.scheduler.is_draining:
             wait = Wait("poisoned", f"its coordinator failed with {type(error).__name__}")
             self.spawn(self._through_outages(partial(self._park_given_up, run_id, wait)))
 
     async def _park_given_up(self, run_id: str, wait: Wait) -> None:
-        while (meta := await self.logs.meta(run_id)).status == "open" and meta.token.owner == self.owner.id:
+        while (
+            meta := await self.logs.meta(run_id)
+        ).status == "open" and meta.token.owner == self.owner.id:
             state = await self.logs.fold(run_id)
             if self.holds(run_id) or state.token != meta.token or state.finished is not None:
                 return
@@ -943,11 +1271,15 @@ class RunManager(Generic[P]):
             machine.persist(RunParked.on([wait], self._clock()))
             ready = machine.take_ready()
             assert ready is not None
-            if (await self.store.append(append_entry(run_id, ready, self.logs.cipher))).kind is not AnswerKind.MOVED:
+            if (
+                await self.store.append(append_entry(run_id, ready, self.logs.cipher))
+            ).kind is not AnswerKind.MOVED:
                 return
 
     def _left(self, run: ManagedRun[P]) -> None:
-        if self._persistent or (run.state.finished is not None and run.acknowledged.index == run.state.index):
+        if self._persistent or (
+            run.state.finished is not None and run.acknowledged.index == run.state.index
+        ):
             self.known.forget(run.run_id)
         else:
             self._remember(run)
@@ -963,7 +1295,9 @@ class RunManager(Generic[P]):
                 return
             self._timer.cancel()
         self._timer_at = due
-        self._timer = asyncio.get_running_loop().call_later(max(0.0, due - self._clock()), self._tick)
+        self._timer = asyncio.get_running_loop().call_later(
+            max(0.0, due - self._clock()), self._tick
+        )
 
     def _tick(self) -> None:
         self._timer = None
@@ -971,7 +1305,11 @@ class RunManager(Generic[P]):
         if (due := self.scheduler.next_tick) is not None:
             self.on_timer(due)
 
-    def _mirrored(self, taken: Sequence[tuple[ManagedRun[P], AppendEntry]], answers: Sequence[Answer | StoreError]) -> None:
+    def _mirrored(
+        self,
+        taken: Sequence[tuple[ManagedRun[P], AppendEntry]],
+        answers: Sequence[Answer | StoreError],
+    ) -> None:
         """Update the user's checkpoint store before the runs continue."""
         for one, answer in zip(taken, answers, strict=True):
             if isinstance(answer, Answer) and answer.kind is AnswerKind.APPENDED:
@@ -986,7 +1324,7 @@ class RunManager(Generic[P]):
         await self._mirror.follow(run.state, run.outputs, ready.index, ready.decided)
         self.scheduler.appended([one], [answer])
 
-    # --- tasks and shutdown --------------------------------------------------------------------------------------------------
+    # --- tasks and shutdown ---
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` in a task that `close` cancels."""
@@ -1035,7 +1373,9 @@ class RunManager(Generic[P]):
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
-        await asyncio.gather(self._queue.stop(), self._watcher.close(), *tasks, return_exceptions=True)
+        await asyncio.gather(
+            self._queue.stop(), self._watcher.close(), *tasks, return_exceptions=True
+        )
         return len(left)
 
 

@@ -1,4 +1,6 @@
-"""What follows a run from outside: its events, live and again from the log, and the mirror in a user's own checkpoint store."""
+"""What follows a run from outside: its events, live and again from the log, and the mirror in a
+user's own checkpoint store.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,13 @@ import msgspec
 from agentraft_ray._protocol.announce import announcements
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import OwnerClaimed, Record, RolledBack, RunFinished, StepCommitted
+from agentraft_ray._protocol.records import (
+    OwnerClaimed,
+    Record,
+    RolledBack,
+    RunFinished,
+    StepCommitted,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.outputs import RunOutputs
 from agentraft_ray._runtime.run_log import RunLogs
@@ -50,7 +58,9 @@ EventHook = Callable[[Event], Awaitable[None] | None]
 
 
 class EventSink:
-    """Calls a hook with every event. What an async hook does runs beside the run; `flush` waits for it."""
+    """Calls a hook with every event. What an async hook does runs beside the run; `flush` waits for
+    it.
+    """
 
     def __init__(self, hook: EventHook) -> None:
         self._hook = hook
@@ -79,7 +89,8 @@ _FIRST_CLAIM = 2  # the length of a log that ends with its first claim
 class EventSequencer:
     """Sends the events of one run to a hook, each once and in order, across epochs and owners.
 
-    A manager sends live events from some log position on. Earlier events that the hook has not received are read from the log first.
+    A manager sends live events from some log position on. Earlier events that the hook has not
+    received are read from the log first.
     """
 
     def __init__(self, logs: RunLogs, run_id: str, plan: Plan, hook: EventHook) -> None:
@@ -89,12 +100,15 @@ class EventSequencer:
         self._sink = EventSink(hook)
         self._began_at = time.time()
         self._last = _BEFORE_ALL  # (position, n) of the last event that derives from the log
-        self._backlog: deque[Announce | int] = deque()  # live events, and log positions to catch up to
+        # Live events, and log positions to catch up to.
+        self._backlog: deque[Announce | int] = deque()
         self._reader: asyncio.Task[None] | None = None
         self._is_attached = False
 
     def attached(self, index: int, admitted: RunState | None = None) -> None:
-        """Live events follow from log position `index` on. `admitted` is the state of a new run, whose log need not be read."""
+        """Live events follow from log position `index` on. `admitted` is the state of a new run,
+        whose log need not be read.
+        """
         self._is_attached = True
         if admitted is not None and self._last == _BEFORE_ALL and self._reader is None:
             self._put(Announce("run_start", -1, 0, 0, 0, at=admitted.admitted_at))
@@ -104,7 +118,9 @@ class EventSequencer:
             self._reader = asyncio.get_running_loop().create_task(self._work_off())
 
     def event(self, announce: Announce) -> None:
-        """Send a live event. An event that arrives before `attached` is ignored, because it will be read from the log."""
+        """Send a live event. An event that arrives before `attached` is ignored, because it will be
+        read from the log.
+        """
         if self._reader is not None:
             self._backlog.append(announce)
         elif self._is_attached:
@@ -140,7 +156,9 @@ class EventSequencer:
         self._sink.put(event_of(self._run_id, self._plan, announce))
 
     async def _catch_up(self, index: int) -> None:
-        """Send the missed events before log position `index`. A new follower of an unfinished run starts at the run's last claim."""
+        """Send the missed events before log position `index`. A new follower of an unfinished run
+        starts at the run's last claim.
+        """
         missed: list[Announce] = []
         is_new, start = self._last == _BEFORE_ALL, None
         try:
@@ -148,22 +166,34 @@ class EventSequencer:
                 if state.index > index:
                     break
                 self._plan = state.plan
-                if is_new and type(record) is OwnerClaimed and state.index > _FIRST_CLAIM and state.admitted_at < self._began_at:
-                    start = (state.index - 1, Announce("run_start", -1, 0, detail=resumed(state), at=state.admitted_at))
+                if (
+                    is_new
+                    and type(record) is OwnerClaimed
+                    and state.index > _FIRST_CLAIM
+                    and state.admitted_at < self._began_at
+                ):
+                    start = (
+                        state.index - 1,
+                        Announce("run_start", -1, 0, detail=resumed(state), at=state.admitted_at),
+                    )
                 elif type(record) is RunFinished:
                     start = None
                 if state.index > self._last[0]:
                     missed += announcements_of(state, record)
         except AgentRaftError as error:
             _log.warning(
-                "run %s: its earlier events could not be read from its log: %s", self._run_id, error, extra={"run_id": self._run_id}
+                "run %s: its earlier events could not be read from its log: %s",
+                self._run_id,
+                error,
+                extra={"run_id": self._run_id},
             )
         if start is not None:
             self._put(start[1])
             self._last = (start[0], -1)
         for announce in missed:
             self._put(announce)
-        self._last = min(self._last, (index - 1, sys.maxsize))  # the log is shorter than before if the store has lost records
+        # The log is shorter than before if the store has lost records.
+        self._last = min(self._last, (index - 1, sys.maxsize))
 
 
 def announcements_of(state: RunState, record: Record) -> list[Announce]:
@@ -179,7 +209,9 @@ def resumed(state: RunState) -> str:
     return f"resumed from checkpoint {state.committed} of {state.plan.size}"
 
 
-async def _after(earlier: asyncio.Task[None] | None, waiting: Awaitable[None], event: Event) -> None:
+async def _after(
+    earlier: asyncio.Task[None] | None, waiting: Awaitable[None], event: Event
+) -> None:
     if earlier is not None:
         await earlier
     try:
@@ -192,28 +224,44 @@ def _report(error: BaseException, event: Event) -> None:
     if ends_us(error):
         raise error
     about = {"run_id": event.run_id, "step": event.step_name or None}
-    _log.error("the on_event hook failed on %s of run %s", event.type.value, event.run_id, exc_info=error, extra=about)
+    _log.error(
+        "the on_event hook failed on %s of run %s",
+        event.type.value,
+        event.run_id,
+        exc_info=error,
+        extra=about,
+    )
 
 
 def place_of(run_id: str, event_id: str | None) -> tuple[int, int]:
-    """(log position, n) of an event's id; before everything for None. Raises InvalidConfig for what is no id of this run."""
+    """(log position, n) of an event's id; before everything for None. Raises InvalidConfig for what
+    is no id of this run.
+    """
     if event_id is None:
         return -1, -1
     run, _, place = event_id.partition(":")
     position, _, n = place.partition(":")
     if run != run_id or not _is_number(position) or not _is_number(n):
-        raise InvalidConfig(f"{event_id!r} is no id of an event of run {run_id!r}; pass Event.id unchanged")
+        raise InvalidConfig(
+            f"{event_id!r} is no id of an event of run {run_id!r}; pass Event.id unchanged"
+        )
     return int(position), int(n)
 
 
 def events_behind(state: RunState, record: Record, place: tuple[int, int]) -> list[Event]:
     """The events of the last record in `state` that come after `place`."""
-    announced = [announce for announce in announcements_of(state, record) if (announce.position, announce.n) > place]
+    announced = [
+        announce
+        for announce in announcements_of(state, record)
+        if (announce.position, announce.n) > place
+    ]
     return [event_of(state.run_id, state.plan, announce) for announce in announced]
 
 
 async def logged_events(logs: RunLogs, run_id: str, after: str | None) -> AsyncIterator[Event]:
-    """The events behind the one with the id `after` (None: all). Raises RunNotFound, RunExpired, InvalidConfig, LogRewound."""
+    """The events behind the one with the id `after` (None: all). Raises RunNotFound, RunExpired,
+    InvalidConfig, LogRewound.
+    """
     place, index = place_of(run_id, after), 0
     async for state, record in logs.replay(run_id):
         index = state.index
@@ -227,7 +275,8 @@ def rewound_before(run_id: str, after: str | None, index: int) -> LogRewound:
     """The error for an event that was sent and whose record is not in the log."""
     position = place_of(run_id, after)[0]
     return LogRewound(
-        f"run {run_id}: event {after} derives from record {position}, but its log has only {index}; the store has lost records",
+        f"run {run_id}: event {after} derives from record {position}, but its log has only "
+        f"{index}; the store has lost records",
         run_id=run_id,
         acknowledged=position + 1,
         found=index,
@@ -243,17 +292,21 @@ _NEW_RECORDS = 2  # of a run without progress: its admission and its first claim
 
 
 class Mirror:
-    """Keeps a user's own checkpoint store in step with the log. It is never read back; what it raises is reported, not obeyed.
+    """Keeps a user's own checkpoint store in step with the log. It is never read back; what it
+    raises is reported, not obeyed.
 
-    A store that does not answer within five seconds is treated as one that raises. The store may outlive this process, but the log does
-    not: data of a run that is new here comes from an earlier run with the same id, and is deleted.
+    A store that does not answer within five seconds is treated as one that raises. The store may
+    outlive this process, but the log does not: data of a run that is new here comes from an earlier
+    run with the same id, and is deleted.
     """
 
     def __init__(self, store: CheckpointStore) -> None:
         self._store = store
         self._followed: OrderedDict[str, None] = OrderedDict()
 
-    async def follow(self, state: RunState, outputs: RunOutputs, first: int, records: Sequence[Record]) -> None:
+    async def follow(
+        self, state: RunState, outputs: RunOutputs, first: int, records: Sequence[Record]
+    ) -> None:
         """Mirror the commits and rollbacks that are now in the log, from position `first` on."""
         try:
             async with asyncio.timeout(_MIRROR_WAIT_S):
@@ -263,10 +316,17 @@ class Mirror:
         except Exception:  # noqa: BLE001 - the boundary to the user's code
             self._followed.pop(state.run_id, None)  # what it has missed comes with the next append
             what, run_id = type(self._store).__name__, state.run_id
-            _log.exception("the checkpoint store %s failed to mirror run %s", what, run_id, extra={"run_id": run_id})
+            _log.exception(
+                "the checkpoint store %s failed to mirror run %s",
+                what,
+                run_id,
+                extra={"run_id": run_id},
+            )
 
     async def _begin(self, state: RunState, outputs: RunOutputs, first: int) -> None:
-        """Restore the mirror to the log before position `first`: it is empty, except for a fork or a run forgotten here."""
+        """Restore the mirror to the log before position `first`: it is empty, except for a fork or
+        a run forgotten here.
+        """
         await self._store.clear(state.run_id)
         for step in range(state.plan.size if first > _NEW_RECORDS else 0):
             if state.is_committed(step) and state.position(step) < first:
@@ -275,17 +335,21 @@ class Mirror:
         if len(self._followed) > _FOLLOWED_MAX:
             self._followed.popitem(last=False)
 
-    async def _repeat(self, state: RunState, outputs: RunOutputs, first: int, records: Sequence[Record]) -> None:
+    async def _repeat(
+        self, state: RunState, outputs: RunOutputs, first: int, records: Sequence[Record]
+    ) -> None:
         for position, record in enumerate(records, first):
             if isinstance(record, StepCommitted):
                 await self._save(state, outputs, record)
             elif isinstance(record, RolledBack):
-                # This call removes everything behind a step; committed steps that a rollback in a DAG keeps are saved again. Later commits
-                # are saved in their turn.
+                # This call removes everything behind a step; committed steps that a rollback in a
+                # DAG keeps are saved again. Later commits are saved in their turn.
                 await self._store.rollback_to(state.run_id, record.suspect - 1)
                 for step in range(record.suspect, state.plan.size):
                     if state.is_committed(step) and state.position(step) < position:
-                        await self._save(state, outputs, await outputs.fetch_record(state.position(step)))
+                        await self._save(
+                            state, outputs, await outputs.fetch_record(state.position(step))
+                        )
 
     async def _save(self, state: RunState, outputs: RunOutputs, record: StepCommitted) -> None:
         certificate = record.certificate
@@ -293,4 +357,6 @@ class Mirror:
         output = outputs.decode(step, await outputs.fetch_payload(record.output))
         verdict = verdict_of(certificate).to_dict()
         name = state.plan.name(step)
-        await self._store.save(Checkpoint(state.run_id, step, name, output, certificate.attempt, verdict, record.at))
+        await self._store.save(
+            Checkpoint(state.run_id, step, name, output, certificate.attempt, verdict, record.at)
+        )

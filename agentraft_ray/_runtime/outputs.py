@@ -1,7 +1,9 @@
-"""The outputs of steps: the types that steps declare for them, and the committed ones of a run as steps and verifiers see them.
+"""The outputs of steps: the types that steps declare for them, and the committed ones of a run as
+steps and verifiers see them.
 
-An output is made to fit its type once, before it is judged: where the step declares a class and returned the data of one, as a model's
-reply is, the class is made of it. A committed output is decoded at each access, and loaded from the store if it is not in memory.
+An output is made to fit its type once, before it is judged: where the step declares a class and
+returned the data of one, as a model's reply is, the class is made of it. A committed output is
+decoded at each access, and loaded from the store if it is not in memory.
 """
 
 from __future__ import annotations
@@ -21,12 +23,31 @@ from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Seq
 from typing import Any, Protocol, cast
 
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import CallRecorded, Payload, StepCommitted, TaskRecord, decode_record
+from agentraft_ray._protocol.records import (
+    CallRecorded,
+    Payload,
+    StepCommitted,
+    TaskRecord,
+    decode_record,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.traces import CallReader
-from agentraft_ray._values.annotations import UNIONS, classes_within, field_types, namespace_of, parts_of, return_type
+from agentraft_ray._values.annotations import (
+    UNIONS,
+    classes_within,
+    field_types,
+    namespace_of,
+    parts_of,
+    return_type,
+)
 from agentraft_ray._values.fitting import Fitting
-from agentraft_ray._values.instances import Misfit, family_of, is_data_class, is_schema_of_others, kept_as
+from agentraft_ray._values.instances import (
+    Misfit,
+    family_of,
+    is_data_class,
+    is_schema_of_others,
+    kept_as,
+)
 from agentraft_ray.checkpoint._codec import Codec, decode_output, is_kept
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
@@ -53,20 +74,31 @@ _MAX_CACHED_BYTES = 1024 * 1024  # of the outputs of one run
 
 _UNREAD: Any = object()
 _STORE_PAUSE_S = 0.5
-_ENTRY_BYTES = 250  # what keeping an output takes besides its bytes; small outputs would otherwise cost many times the limit
+# What keeping an output takes besides its bytes; small outputs would otherwise cost many times the
+# limit.
+_ENTRY_BYTES = 250
 
 
 _CONTAINERS = {list, dict, tuple, abc.Sequence, abc.Mapping, types.UnionType, typing.Union}
 _log = logging.getLogger("agentraft_ray")
 _PLAIN = frozenset((str, int, float, bool, bytes))
-_NEVER_KEPT = {abc.Iterator, abc.Generator, abc.AsyncIterator, abc.AsyncGenerator, abc.Callable, abc.Coroutine, type}
+_NEVER_KEPT = {
+    abc.Iterator,
+    abc.Generator,
+    abc.AsyncIterator,
+    abc.AsyncGenerator,
+    abc.Callable,
+    abc.Coroutine,
+    type,
+}
 _ABSTRACT = {"collections", "collections.abc", "numbers", "typing", "typing_extensions"}
 
 
 class OutputType:
     """The output of one step, as its function declares it.
 
-    `annotation` is what it says after ``->``, Any where it says nothing; `flaw` says why that cannot be read.
+    `annotation` is what it says after ``->``, Any where it says nothing; `flaw` says why that
+    cannot be read.
     """
 
     def __init__(self, fn: Callable[..., Any], step: str = "", *, votes: bool = False) -> None:
@@ -83,10 +115,14 @@ class OutputType:
         self._names: dict[type, str | None] = {}
         for kind in self._types:
             name = kind.__name__
-            while name in self._kinds:  # two classes of one name are distinguished by their order, which is the same everywhere
+            # Two classes of one name are distinguished by their order, which is the same
+            # everywhere.
+            while name in self._kinds:
                 name += "'"
             self._kinds[name], self._names[kind] = kind, name
-        weak = weakref.proxy(self)  # a cycle would hold a nested function, and the data that it captures, until a garbage collection
+        # A cycle would hold a nested function, and the data that it captures, until a garbage
+        # collection.
+        weak = weakref.proxy(self)
         self._codec = Codec(weak, sort_keys=votes)
         self._fitting = Fitting(functools.partial(OutputType._types_of, weak))
 
@@ -100,12 +136,19 @@ class OutputType:
         return cls(fn)
 
     def validate(self, value: Any, subject: str) -> Any:
-        """Return `value` as the declared type. Raises OutputMismatch, whose message starts with `subject`."""
+        """Return `value` as the declared type. Raises OutputMismatch, whose message starts with
+        `subject`.
+        """
         try:
             return self._fitting.fit(value, self.annotation)
         except Misfit as misfit:
             flaws, wanted = _flaws_of(misfit), said(self.annotation)
-            raise OutputMismatch(f"{subject} must be {wanted}: {'; '.join(flaws)}", step=self.step, type=wanted, flaws=flaws) from None
+            raise OutputMismatch(
+                f"{subject} must be {wanted}: {'; '.join(flaws)}",
+                step=self.step,
+                type=wanted,
+                flaws=flaws,
+            ) from None
 
     @property
     def schema(self) -> str:
@@ -122,32 +165,64 @@ class OutputType:
         """What of the declared type no later step can get; "" where all of it can be kept."""
         if self.flaw:
             return f"what it declares cannot be read: {self.flaw}"
-        fields = (one for types_ in self._types.values() for one in types_.values() if typing.get_origin(one) not in UNIONS)
+        fields = (
+            one
+            for types_ in self._types.values()
+            for one in types_.values()
+            if typing.get_origin(one) not in UNIONS
+        )
         for part in (part for one in (self.annotation, *fields) for part in parts_of(one)):
             if isinstance(part, type) and not self._is_kept(part):
-                return f"it declares {said(self.annotation)}, and a {part.__module__}.{part.__qualname__} cannot be stored"
-            if isinstance(part, type) and part.__module__ not in _ABSTRACT and kept_as(part) is not part:
-                return f"it declares {said(self.annotation)}, and a {part.__qualname__} comes back as a plain {kept_as(part).__name__}"
+                return (
+                    f"it declares {said(self.annotation)}, and a "
+                    f"{part.__module__}.{part.__qualname__} cannot be stored"
+                )
+            if (
+                isinstance(part, type)
+                and part.__module__ not in _ABSTRACT
+                and kept_as(part) is not part
+            ):
+                return (
+                    f"it declares {said(self.annotation)}, and a {part.__qualname__} comes back "
+                    f"as a plain {kept_as(part).__name__}"
+                )
         return ""
 
     def _is_kept(self, kind: type) -> bool:
         if kind in _NEVER_KEPT:
             return False
-        is_text = is_schema_of_others(kind) and not hasattr(kind, "get_secret_value")  # or the variant that pydantic makes of one
-        is_open = is_text or kind is Any or inspect.isabstract(kind) or getattr(kind, "_is_protocol", False) or kind.__module__ in _ABSTRACT
-        return is_open or kind in self._types or is_kept(kind) or next(_subclasses(kind), None) is not None
+        # Or the variant that pydantic makes of one.
+        is_text = is_schema_of_others(kind) and not hasattr(kind, "get_secret_value")
+        is_open = (
+            is_text
+            or kind is Any
+            or inspect.isabstract(kind)
+            or getattr(kind, "_is_protocol", False)
+            or kind.__module__ in _ABSTRACT
+        )
+        return (
+            is_open
+            or kind in self._types
+            or is_kept(kind)
+            or next(_subclasses(kind), None) is not None
+        )
 
     def encode(self, value: Any) -> bytes:
-        """A returned value as bytes, made to fit. What does not fit is written as it is, and rejected when it is judged.
+        """A returned value as bytes, made to fit. What does not fit is written as it is, and
+        rejected when it is judged.
 
         Raises OutputNotEncodable for what cannot be written, and for a vote that does not fit.
         """
-        if self.annotation is not Any and not (type(value) is self.annotation and self.annotation in _PLAIN):
+        if self.annotation is not Any and not (
+            type(value) is self.annotation and self.annotation in _PLAIN
+        ):
             try:
                 value = self._fitting.fit(value, self.annotation)
             except Misfit as misfit:
                 if self.votes:
-                    raise OutputNotEncodable(f"it does not fit {said(self.annotation)}: {misfit}", field="output") from None
+                    raise OutputNotEncodable(
+                        f"it does not fit {said(self.annotation)}: {misfit}", field="output"
+                    ) from None
                 return self._encode_misfit(value)
         return self._codec.encode(value)
 
@@ -163,23 +238,33 @@ class OutputType:
         return data
 
     def decode(self, data: bytes, *, is_new: bool = False) -> Any:
-        """The value, in the classes that it had. Raises OutputMismatch where it does not fit what the step declares, LogCorrupted.
+        """The value, in the classes that it had. Raises OutputMismatch where it does not fit what
+        the step declares, LogCorrupted.
 
-        Unless it `is_new`, which is to say that it has not been judged yet, only the data classes count of what is declared.
+        Unless it `is_new`, which is to say that it has not been judged yet, only the data classes
+        count of what is declared.
         """
         value = None
         try:
             value = self._codec.decode(data)
             if type(value) is self.annotation and self.annotation in _PLAIN:
                 return value
-            return self._fitting.fit(value, self.annotation) if self._types or (is_new and self.annotation is not Any) else value
+            return (
+                self._fitting.fit(value, self.annotation)
+                if self._types or (is_new and self.annotation is not Any)
+                else value
+            )
         except Misfit as misfit:
             flaws, wanted = _flaws_of(misfit), said(self.annotation)
-            message = f"step {self.step!r}: its output does not fit {wanted}, which it declares: {'; '.join(flaws)}"
-            flaws = _flaws_with_values(misfit, value) if is_new else flaws  # for the verdict; the message may reach a log line
+            message = (
+                f"step {self.step!r}: its output does not fit {wanted}, which it declares: "
+                f"{'; '.join(flaws)}"
+            )
+            # For the verdict; the message may reach a log line.
+            flaws = _flaws_with_values(misfit, value) if is_new else flaws
             raise OutputMismatch(message, step=self.step, type=wanted, flaws=flaws) from None
 
-    # --- classes by their names: see `codec.Classes` -------------------------------------------------------------------------
+    # --- classes by their names: see `codec.Classes` ---
 
     def name_of(self, kind: type) -> str | None:
         """What a class is called in the bytes, by the name that the step's own code has for it."""
@@ -192,7 +277,9 @@ class OutputType:
         return self._names[kind]
 
     def find(self, name: str) -> type | None:
-        """The class of that name: one that the step declares, a subclass of one, or one that the code around the step names."""
+        """The class of that name: one that the step declares, a subclass of one, or one that the
+        code around the step names.
+        """
         if name not in self._kinds:
             self._learn_subclasses()
             outer = name.partition("/")[0]
@@ -215,14 +302,19 @@ class OutputType:
                 self._names[inner] = known_as
 
     def _learn_subclasses(self) -> None:
-        """A step may return a subclass of what it declares. If two have one name, that of their module comes first."""
+        """A step may return a subclass of what it declares. If two have one name, that of their
+        module comes first.
+        """
         found: dict[str, dict[str, type]] = {}
         for part in (*self._types, *filter(_is_users, parts_of(self.annotation))):
             for kind in _subclasses(part):
                 if kind not in self._types:
-                    found.setdefault(kind.__qualname__, {})[kind.__module__] = kind  # one that replaced another comes later
+                    # One that replaced another comes later.
+                    found.setdefault(kind.__qualname__, {})[kind.__module__] = kind
         for name, by_module in found.items():
-            is_only = len(by_module) == 1 and (name not in self._kinds or self._kinds[name] not in self._types)
+            is_only = len(by_module) == 1 and (
+                name not in self._kinds or self._kinds[name] not in self._types
+            )
             for module, kind in by_module.items():
                 known_as = name if is_only else f"{module}:{name}"
                 if self._kinds.get(known_as) is not kind:
@@ -233,16 +325,20 @@ class OutputType:
             return None
         namespace = namespace_of(self._fn)
         names = [name for name, value in namespace.items() if value is kind]
-        within = dict.fromkeys([kind.__name__, kind.__qualname__])  # the second one where it is in another class
+        # The second one where it is in another class.
+        within = dict.fromkeys([kind.__name__, kind.__qualname__])
         for name in (*names, *(f"{beside}.{one}" for one in within for beside in namespace)):
             if self._kinds.get(name, kind) is kind and _class_at(namespace, name) is kind:
                 return name
         lost = f"{kind.__module__}.{kind.__qualname__}"
-        what = "neither its annotation nor a module that it uses has that class, so later steps get plain data; write it behind ->"
+        what = (
+            "neither its annotation nor a module that it uses has that class, so later steps get "
+            "plain data; write it behind ->"
+        )
         _log.warning("step %r returned a %s: %s", self.step, lost, what)
         return None
 
-    # --- types of fields -----------------------------------------------------------------------------------------------------
+    # --- types of fields ---
 
     def _types_of(self, kind: type) -> dict[str, Any]:
         found = self._types.get(kind)
@@ -251,12 +347,18 @@ class OutputType:
 
 def said(annotation: Any) -> str:
     """A type as people write it."""
-    return annotation.__qualname__ if isinstance(annotation, type) else str(annotation).replace("typing.", "")
+    return (
+        annotation.__qualname__
+        if isinstance(annotation, type)
+        else str(annotation).replace("typing.", "")
+    )
 
 
 def said_in_fingerprint(annotation: Any) -> str:
     """Its text must stay what it is: logs that wait hold fingerprints of it."""
-    return getattr(annotation, "__qualname__", str(annotation)) if _names_a_model(annotation) else ""
+    return (
+        getattr(annotation, "__qualname__", str(annotation)) if _names_a_model(annotation) else ""
+    )
 
 
 def _names_a_model(annotation: Any) -> bool:
@@ -268,7 +370,11 @@ def _names_a_model(annotation: Any) -> bool:
 
 
 def _is_users(part: Any) -> bool:
-    return isinstance(part, type) and part is not Any and part.__module__.partition(".")[0] not in sys.stdlib_module_names
+    return (
+        isinstance(part, type)
+        and part is not Any
+        and part.__module__.partition(".")[0] not in sys.stdlib_module_names
+    )
 
 
 def _subclasses(kind: type) -> Iterator[type]:
@@ -280,13 +386,19 @@ def _subclasses(kind: type) -> Iterator[type]:
 
 
 def _class_at(namespace: Mapping[str, Any], path: str) -> type | None:
-    """The class of a name; with a dot, one in a module, or in the module that a function or an object comes from.
-    Nothing is imported."""
+    """The class of a name; with a dot, one in a module, or in the module that a function or an
+    object comes from. Nothing is imported.
+    """
     first, _, second = path.partition(".")
     found = namespace.get(first)
     if second:
-        has_module = found if isinstance(found, (type, types.FunctionType)) else type(found)  # an object may do anything when it is asked
-        module = found if isinstance(found, types.ModuleType) else sys.modules.get(has_module.__module__ or "")
+        # An object may do anything when it is asked.
+        has_module = found if isinstance(found, (type, types.FunctionType)) else type(found)
+        module = (
+            found
+            if isinstance(found, types.ModuleType)
+            else sys.modules.get(has_module.__module__ or "")
+        )
         found = module
         for part in second.split("."):
             found = vars(found).get(part) if isinstance(found, (types.ModuleType, type)) else None
@@ -294,7 +406,9 @@ def _class_at(namespace: Mapping[str, Any], path: str) -> type | None:
 
 
 class _TaskInputs:
-    """What the inputs of tasks are written as. They are encoded before it is known which code will read them, so classes are lost."""
+    """What the inputs of tasks are written as. They are encoded before it is known which code will
+    read them, so classes are lost.
+    """
 
     def __init__(self) -> None:
         self._warned: set[type] = set()
@@ -308,7 +422,12 @@ class _TaskInputs:
         if is_data_class(kind) and kind not in self._warned:
             self._warned.add(kind)
             what = "its value" if issubclass(kind, enum.Enum) else "its data"
-            _log.warning("the inputs of a task hold a %s.%s: its steps get %s, without the class", kind.__module__, kind.__qualname__, what)
+            _log.warning(
+                "the inputs of a task hold a %s.%s: its steps get %s, without the class",
+                kind.__module__,
+                kind.__qualname__,
+                what,
+            )
 
     def find(self, name: str) -> None:
         """Nothing has a name in there."""
@@ -318,20 +437,26 @@ TASK_INPUTS = _TaskInputs()
 
 
 def _flaws_of(misfit: Misfit) -> tuple[str, ...]:
-    return tuple([f"{place.lstrip('.')}: {what}" if place else what for place, what in misfit.flaws])
+    return tuple(
+        [f"{place.lstrip('.')}: {what}" if place else what for place, what in misfit.flaws]
+    )
 
 
 def _flaws_with_values(misfit: Misfit, value: Any) -> tuple[str, ...]:
     flaws = [(place.lstrip("."), what) for place, what in misfit.flaws]
     values = quoted_leaves(value, {place for place, _ in flaws})
     lines = [(place, f"{escaped(place)}: {what}" if place else what) for place, what in flaws]
-    return tuple(evidence_line(line, values[place]) if place in values else line for place, line in lines)
+    return tuple(
+        evidence_line(line, values[place]) if place in values else line for place, line in lines
+    )
 
 
 def output_types(pipeline: Pipeline) -> list[OutputType]:
     """The output of each step of a pipeline's block, found out once for each pipeline."""
     if pipeline.output_types is None:
-        pipeline.output_types = [OutputType(step.fn, step.name, votes=step.vote is not None) for step in pipeline.block]
+        pipeline.output_types = [
+            OutputType(step.fn, step.name, votes=step.vote is not None) for step in pipeline.block
+        ]
     return cast("list[OutputType]", pipeline.output_types)
 
 
@@ -341,7 +466,8 @@ def task_copy(task: TaskRecord) -> Task:
 
 
 class PastType:
-    """What a step of a run that is over returned: in the classes that a step of its name declares now, or else as plain data.
+    """What a step of a run that is over returned: in the classes that a step of its name declares
+    now, or else as plain data.
 
     So a log can be read with any deployed code.
     """
@@ -358,7 +484,9 @@ class PastType:
 
 
 def types_in_log(state: RunState, declared: Iterable[Any]) -> list[Any]:
-    """The types for the outputs of a run; `declared` = those of the pipeline that is here, which may be another one than the run had."""
+    """The types for the outputs of a run; `declared` = those of the pipeline that is here, which
+    may be another one than the run had.
+    """
     known = {one.step: one for one in declared}
     present = [known.get(step.name) for step in state.plan.spec.block]
     return present if state.finished is None else [PastType(one) for one in present]
@@ -372,16 +500,27 @@ class CommittedOutputs(Protocol):
         """The plan of the run."""
 
     def value(self, step: int) -> Any:
-        """The committed output of a step, decoded; an isolated copy. May block while it is read from the store."""
+        """The committed output of a step, decoded; an isolated copy. May block while it is read
+        from the store.
+        """
 
     def decode(self, step: int, data: bytes) -> Any:
         """An output of a step as everyone sees it."""
 
 
 class RunOutputs:
-    """The committed outputs of one run by step. The newest ones, up to `max_bytes`, are kept as bytes; older ones are read back."""
+    """The committed outputs of one run by step. The newest ones, up to `max_bytes`, are kept as
+    bytes; older ones are read back.
+    """
 
-    def __init__(self, state: RunState, types: Sequence[Any], store: RunStore, cipher: Cipher, max_bytes: int | None = None) -> None:
+    def __init__(
+        self,
+        state: RunState,
+        types: Sequence[Any],
+        store: RunStore,
+        cipher: Cipher,
+        max_bytes: int | None = None,
+    ) -> None:
         """`types` = what each step of the pipeline's block declares that it returns (`OutputType`)."""
         self.state = state
         self._types = types
@@ -389,7 +528,8 @@ class RunOutputs:
         self._cipher = cipher
         self._max_bytes = _MAX_CACHED_BYTES if max_bytes is None else max_bytes
         self._bytes = 0
-        self._cache: OrderedDict[int, tuple[int, bytes]] = OrderedDict()  # step -> (log position, encoded output)
+        # Step -> (log position, encoded output).
+        self._cache: OrderedDict[int, tuple[int, bytes]] = OrderedDict()
 
     @property
     def plan(self) -> Plan:
@@ -415,11 +555,15 @@ class RunOutputs:
         return self._types[step % len(self._types)]
 
     def decode(self, step: int, data: bytes) -> Any:
-        """An output of a step as everyone sees it, through the type that the step function declares."""
+        """An output of a step as everyone sees it, through the type that the step function
+        declares.
+        """
         return decode_output(data, self.type_of(step))
 
     def judged(self, step: int, data: bytes) -> Any:
-        """An output as its verifier sees it. Raises OutputMismatch where it does not fit what the step declares."""
+        """An output as its verifier sees it. Raises OutputMismatch where it does not fit what the
+        step declares.
+        """
         return self.type_of(step).decode(data, is_new=True)
 
     @property
@@ -443,7 +587,9 @@ class RunOutputs:
         return self._opened(position, self._store.read_blocking(self.state.run_id, position))
 
     def payload_data(self, payload: Payload, position: int = -1) -> bytes:
-        """The bytes of a payload, from its blob where the record does not hold them; blocks the caller."""
+        """The bytes of a payload, from its blob where the record does not hold them; blocks the
+        caller.
+        """
         if payload.data is not None:
             return payload.data
         for name in self._cipher.blob_names(payload.digest):
@@ -452,7 +598,7 @@ class RunOutputs:
                 return self._cipher.decrypt_blob(self.state.run_id, name, blob)
         raise self._missing(position)
 
-    # --- the same for the event loop, which nothing may block ----------------------------------------------------------------
+    # --- the same for the event loop, which nothing may block ---
 
     def kept(self, step: int) -> bytes | None:
         """The encoded output of a committed step, if memory holds it."""
@@ -477,7 +623,9 @@ class RunOutputs:
             if kept is not None and kept[0] == position:
                 found[step] = kept[1]
             else:
-                found[step] = await self.fetch_payload((await self.fetch_record(position)).output, position)
+                found[step] = await self.fetch_payload(
+                    (await self.fetch_record(position)).output, position
+                )
         return found
 
     async def fetch_record(self, position: int) -> Any:
@@ -496,7 +644,9 @@ class RunOutputs:
         raise self._missing(position)
 
     async def fetch_call(self, position: int) -> CallRecorded:
-        """The inner call of a step at a log position, with the bytes of its output. It waits for an unavailable store."""
+        """The inner call of a step at a log position, with the bytes of its output. It waits for an
+        unavailable store.
+        """
         while True:
             try:
                 return (await self.calls.records([position]))[0]
@@ -520,7 +670,8 @@ class RunOutputs:
     def _missing(self, position: int) -> LogCorrupted:
         run_id = self.state.run_id
         return LogCorrupted(
-            f"run {run_id}: the output committed at position {position} is not in the store any more; audit the log",
+            f"run {run_id}: the output committed at position {position} is not in the store any "
+            "more; audit the log",
             run_id=run_id,
             index=position,
         )
@@ -540,16 +691,20 @@ def _after_reading(name: str) -> Any:
 
 
 class AncestorOutputs(dict[str, Any]):
-    """Step name -> output, of all committed ancestors of a step. Looking one up decodes it, and loads it if it is not `near`.
+    """Step name -> output, of all committed ancestors of a step. Looking one up decodes it, and
+    loads it if it is not `near`.
 
-    It is the step's own dict, and does all that a dict does: operations on more than one output read all of them first. Only libraries in C
-    that bypass a dict's methods (orjson, msgspec) need ``dict(outputs)``.
+    It is the step's own dict, and does all that a dict does: operations on more than one output
+    read all of them first. Only libraries in C that bypass a dict's methods (orjson, msgspec) need
+    ``dict(outputs)``.
     """
 
     __slots__ = ("_is_read", "_near", "_outputs", "_step")
 
     def __new__(cls, outputs: Any = (), *place: Any) -> Any:
-        """Who makes another dict like this one, as `dataclasses.asdict` does of pairs, gets a plain one."""
+        """Who makes another dict like this one, as `dataclasses.asdict` does of pairs, gets a plain
+        one.
+        """
         return dict.__new__(cls) if place else dict(outputs)
 
     def __init__(self, outputs: CommittedOutputs, step: int, near: Mapping[int, bytes]) -> None:
@@ -559,7 +714,8 @@ class AncestorOutputs(dict[str, Any]):
         self._near = near
         self._is_read = False
         if near or outputs.plan.parents(step):
-            dict.__setitem__(self, _UNREAD, None)  # the json module takes a dict for empty by what is really in it
+            # The json module takes a dict for empty by what is really in it.
+            dict.__setitem__(self, _UNREAD, None)
 
     def __getitem__(self, name: str) -> Any:
         if self._is_read or super().__contains__(name):
@@ -614,7 +770,9 @@ class AncestorOutputs(dict[str, Any]):
         return {name: self[name] for name in self}
 
     def history(self) -> History:
-        """Return the committed outputs as verifiers receive them, without any changes that the step has made to this dict."""
+        """Return the committed outputs as verifiers receive them, without any changes that the step
+        has made to this dict.
+        """
         return History(self._outputs, self._step, self._near)
 
     def read(self) -> None:
@@ -626,13 +784,19 @@ class AncestorOutputs(dict[str, Any]):
             self._is_read = True
 
     items, values, __reversed__ = map(_after_reading, ("items", "values", "__reversed__"))
-    __eq__, __ne__, __or__, __ror__, __ior__ = map(_after_reading, ("__eq__", "__ne__", "__or__", "__ror__", "__ior__"))
-    __setitem__, __delitem__, setdefault, update = map(_after_reading, ("__setitem__", "__delitem__", "setdefault", "update"))
+    __eq__, __ne__, __or__, __ror__, __ior__ = map(
+        _after_reading, ("__eq__", "__ne__", "__or__", "__ror__", "__ior__")
+    )
+    __setitem__, __delitem__, setdefault, update = map(
+        _after_reading, ("__setitem__", "__delitem__", "setdefault", "update")
+    )
     pop, popitem, clear = map(_after_reading, ("pop", "popitem", "clear"))
 
 
 class History(Sequence[tuple[str, Any]]):
-    """(step name, output) of the committed ancestors in pipeline order, loaded on access; compares equal to such a list."""
+    """(step name, output) of the committed ancestors in pipeline order, loaded on access; compares
+    equal to such a list.
+    """
 
     __slots__ = ("_ancestors", "_near", "_outputs", "_step")
 
@@ -669,7 +833,9 @@ class History(Sequence[tuple[str, Any]]):
     def _steps(self) -> Sequence[int]:
         if self._ancestors is None:
             plan = self._outputs.plan
-            self._ancestors = range(self._step) if plan.is_chain else sorted(plan.ancestors(self._step))
+            self._ancestors = (
+                range(self._step) if plan.is_chain else sorted(plan.ancestors(self._step))
+            )
         return self._ancestors
 
     def _pair(self, step: int) -> tuple[str, Any]:

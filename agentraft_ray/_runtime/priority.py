@@ -13,7 +13,9 @@ T = TypeVar("T")
 
 
 def enqueue(queue: deque[T], item: T, is_batch: Callable[[T], bool]) -> None:
-    """Add an item at the end of the queue if it belongs to a batch, and otherwise before all that do."""
+    """Add an item at the end of the queue if it belongs to a batch, and otherwise before all that
+    do.
+    """
     if queue and is_batch(queue[-1]) and not is_batch(item):
         bisect.insort(queue, item, key=is_batch)
     else:

@@ -9,7 +9,13 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from agentraft_ray._providers.endpoint import Outcome
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBreakers, provider_policy
+from agentraft_ray.breaker import (
+    BreakerPolicy,
+    BreakerState,
+    Permit,
+    ScopedBreakers,
+    provider_policy,
+)
 from agentraft_ray.limits import ProviderLimits
 
 __all__ = ["ProcessGuard"]
@@ -23,7 +29,9 @@ class _Leave(NamedTuple):
 
 
 class ProcessGuard:
-    """One breaker per endpoint. All event loops of the process share it: providers limit accounts, not loops."""
+    """One breaker per endpoint. All event loops of the process share it: providers limit accounts,
+    not loops.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
@@ -40,7 +48,11 @@ class ProcessGuard:
             if isinstance(answer, Permit):
                 return _Leave(breakers, answer)
             left_s = max(0.0, answer.retry_at_s - now_s)
-            return min(_SOON_S, left_s) if breakers.state(endpoint, now_s) is BreakerState.HALF_OPEN else left_s
+            return (
+                min(_SOON_S, left_s)
+                if breakers.state(endpoint, now_s) is BreakerState.HALF_OPEN
+                else left_s
+            )
 
     def leave(self, leave: object, outcome: Outcome) -> None:
         """See `Guard`."""

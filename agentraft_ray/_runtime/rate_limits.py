@@ -18,7 +18,13 @@ from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.limits import RateLimit
 
-__all__ = ["ProcessPermits", "check_limit_name", "checked_rate_limits", "process_permits", "warn_unused"]
+__all__ = [
+    "ProcessPermits",
+    "check_limit_name",
+    "checked_rate_limits",
+    "process_permits",
+    "warn_unused",
+]
 
 _log = logging.getLogger("agentraft_ray")
 _EXAMPLE = "Write rate_limits={'openai': RateLimit(requests_per_minute=600)}."
@@ -67,12 +73,20 @@ os.register_at_fork(after_in_child=process_permits.reset)
 def checked_rate_limits(limits: Mapping[str, RateLimit] | None) -> dict[str, RateLimit]:
     """Return a copy of the value of ``wrap(rate_limits=)``. Raises InvalidConfig if it is invalid."""
     if limits is not None and not isinstance(limits, Mapping):
-        raise InvalidConfig(f"rate_limits must be a mapping from names to RateLimit, got {type(limits).__name__}. {_EXAMPLE}")
+        raise InvalidConfig(
+            f"rate_limits must be a mapping from names to RateLimit, got {type(limits).__name__}. "
+            f"{_EXAMPLE}"
+        )
     for name, limit in (limits or {}).items():
         if not isinstance(name, str) or not name or name != name.strip() or "://" in name:
-            raise InvalidConfig(f"A key of rate_limits must be a provider, model, host or name of your own, got {name!r}. {_EXAMPLE}")
+            raise InvalidConfig(
+                "A key of rate_limits must be a provider, model, host or name of your own, got "
+                f"{name!r}. {_EXAMPLE}"
+            )
         if not isinstance(limit, RateLimit):
-            raise InvalidConfig(f"rate_limits[{name!r}] must be a RateLimit, got {type(limit).__name__}. {_EXAMPLE}")
+            raise InvalidConfig(
+                f"rate_limits[{name!r}] must be a RateLimit, got {type(limit).__name__}. {_EXAMPLE}"
+            )
         _reject_misspelled_provider(name)
     return dict(limits or {})
 
@@ -80,11 +94,15 @@ def checked_rate_limits(limits: Mapping[str, RateLimit] | None) -> dict[str, Rat
 def _reject_misspelled_provider(name: str) -> None:
     provider = name.partition(":")[0]
     for similar in difflib.get_close_matches(provider.lower(), PROVIDERS, 1, _MIN_SIMILARITY):
-        is_longer_name = provider.startswith(similar) and not provider.removeprefix(similar).isalpha()  # a model of that provider
+        # A model of that provider.
+        is_longer_name = (
+            provider.startswith(similar) and not provider.removeprefix(similar).isalpha()
+        )
         if provider != similar and not is_longer_name:
             raise InvalidConfig(
-                f"A key of rate_limits must not resemble a provider that it does not match, got {name!r}. "
-                f"Write {name.replace(provider, similar, 1)!r}, or choose a more distinct name."
+                "A key of rate_limits must not resemble a provider that it does not match, got "
+                f"{name!r}. Write {name.replace(provider, similar, 1)!r}, or choose a more "
+                "distinct name."
             )
 
 
@@ -96,25 +114,34 @@ def check_limit_name(name: object) -> None:
         NonRetryableError: The pipeline has limits, but none with this name.
     """
     if not isinstance(name, str):
-        raise TypeError(f"rate_limit must be a key of wrap(rate_limits=), got {type(name).__name__}.")
+        raise TypeError(
+            f"rate_limit must be a key of wrap(rate_limits=), got {type(name).__name__}."
+        )
     scope = current_limits.get()
     if scope is None or not scope.limits:
         _warn_undefined(name)
     elif name not in scope.limits:
-        raise NonRetryableError(f"rate_limit must be one of {sorted(scope.limits)}, got {name!r}. Add it to wrap(rate_limits=).")
+        raise NonRetryableError(
+            f"rate_limit must be one of {sorted(scope.limits)}, got {name!r}. Add it to "
+            "wrap(rate_limits=)."
+        )
 
 
 @functools.lru_cache(maxsize=256)
 def _warn_undefined(name: str) -> None:
-    _log.warning("Calls with rate_limit=%r are not limited, because the pipeline was wrapped without rate_limits=.", name)
+    _log.warning(
+        "Calls with rate_limit=%r are not limited, because the pipeline was wrapped without "
+        "rate_limits=.",
+        name,
+    )
 
 
 def warn_unused(pipeline: str, names: Iterable[str]) -> None:
     """Log the limits that have matched nothing during the first successful run of a pipeline."""
     for name in names:
         _log.warning(
-            "The rate limit %r of pipeline %r has not matched any call so far. Its name must be a provider, a model, 'provider:model', "
-            "a host, or the value of ctx.call(rate_limit=).",
+            "The rate limit %r of pipeline %r has not matched any call so far. Its name must be a "
+            "provider, a model, 'provider:model', a host, or the value of ctx.call(rate_limit=).",
             name,
             pipeline,
         )

@@ -28,7 +28,15 @@ from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._codec import as_first_written, decode_output, encode_output
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
-from agentraft_ray.checkpoint.base import Admission, Answer, AnswerKind, AppendEntry, NewRun, RunMeta, RunStore
+from agentraft_ray.checkpoint.base import (
+    Admission,
+    Answer,
+    AnswerKind,
+    AppendEntry,
+    NewRun,
+    RunMeta,
+    RunStore,
+)
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (
     ForeignKey,
@@ -68,30 +76,45 @@ def is_same(task: TaskRecord, other: TaskRecord) -> bool:
     """Whether two tasks mean the same run; their ids do not count."""
     if task.goal != other.goal:
         return False
-    return task.inputs == other.inputs or task.inputs == as_first_written(other.inputs) or as_first_written(task.inputs) == other.inputs
+    return (
+        task.inputs == other.inputs
+        or task.inputs == as_first_written(other.inputs)
+        or as_first_written(task.inputs) == other.inputs
+    )
 
 
 def run_id_of(task: Task, run_id: str | None) -> str:
-    """The id of a run of `task`: `run_id`, else that of the task. Raises InvalidConfig for what is no task."""
+    """The id of a run of `task`: `run_id`, else that of the task. Raises InvalidConfig for what is
+    no task.
+    """
     if not isinstance(task, Task):
-        written = f"Task({task!r:.60})" if isinstance(task, str) else 'Task("the goal", {"name": value})'
+        written = (
+            f"Task({task!r:.60})" if isinstance(task, str) else 'Task("the goal", {"name": value})'
+        )
         raise InvalidConfig(f"a run needs a Task, not {type(task).__name__}; write {written}")
     return run_id or task.id
 
 
 def task_record(task: Task, limits: Limits) -> TaskRecord:
-    """The task as its log holds it. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for values that a log cannot hold."""
+    """The task as its log holds it. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for
+    values that a log cannot hold.
+    """
     if not isinstance(task.goal, str) or not isinstance(task.id, str):
-        raise InvalidConfig(f"a task's goal and id are text, not {task.goal!r:.100} and {task.id!r:.100}")
+        raise InvalidConfig(
+            f"a task's goal and id are text, not {task.goal!r:.100} and {task.id!r:.100}"
+        )
     goal, task_id = _text_of(task, "goal"), _text_of(task, "id")
     try:
         inputs = encode_output(task.inputs, TASK_INPUTS)
     except OutputNotEncodable as error:
         field = error.field.replace("output", "inputs", 1)
-        raise OutputNotEncodable(f"task {task.id!r}: {str(error).replace(error.field, field, 1)}", field=field) from None
+        raise OutputNotEncodable(
+            f"task {task.id!r}: {str(error).replace(error.field, field, 1)}", field=field
+        ) from None
     if len(inputs) > limits.max_payload_bytes:
         raise PayloadTooLarge(
-            f"task {task.id!r}: its inputs are {len(inputs):,} bytes, over {limits.max_payload_bytes:,}; pass a reference to them",
+            f"task {task.id!r}: its inputs are {len(inputs):,} bytes, over "
+            f"{limits.max_payload_bytes:,}; pass a reference to them",
             step="",
             size_bytes=len(inputs),
             limit_bytes=limits.max_payload_bytes,
@@ -104,11 +127,15 @@ def _text_of(task: Task, field: str) -> str:
     try:
         return str.encode(getattr(task, field)).decode()
     except UnicodeEncodeError:
-        raise OutputNotEncodable(f"task {task.id!r}: its {field} holds a lone surrogate, which is no text", field=field) from None
+        raise OutputNotEncodable(
+            f"task {task.id!r}: its {field} holds a lone surrogate, which is no text", field=field
+        ) from None
 
 
 def is_partial(forked_from: tuple[str, int] | None, meta: RunMeta) -> bool:
-    """Whether a run, admitted as `forked_from` says, is a fork that has not been copied to its end. It cannot be resumed before."""
+    """Whether a run, admitted as `forked_from` says, is a fork that has not been copied to its end.
+    It cannot be resumed before.
+    """
     return forked_from is not None and meta.index <= forked_from[1]
 
 
@@ -121,7 +148,9 @@ def payloads_of(record: Record) -> list[Payload]:
 
 
 def blobs_of(record: Record) -> list[bytes]:
-    """Return the digests of the blobs that a record refers to. The blob of a rejected output exists only with `keep_rejected`."""
+    """Return the digests of the blobs that a record refers to. The blob of a rejected output exists
+    only with `keep_rejected`.
+    """
     if isinstance(record, AttemptRejected):
         return [record.certificate.output]
     return [payload.digest for payload in payloads_of(record) if payload.data is None]
@@ -130,8 +159,8 @@ def blobs_of(record: Record) -> list[bytes]:
 def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
     """The append that a machine asks for.
 
-    After a change of keys, a blob may be stored under several names. Then only the head proves it: the blob was written in one append with
-    a record under that head.
+    After a change of keys, a blob may be stored under several names. Then only the head proves it:
+    the blob was written in one append with a record under that head.
     """
     blobs: tuple[tuple[bytes, bytes], ...] = ()
     if ready.blobs:
@@ -147,7 +176,9 @@ def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
         ready.new_head,
         None,
         blobs,
-        tuple([names[0] for names in map(cipher.blob_names, ready.needs) if len(names) == 1]) if ready.needs else (),
+        tuple([names[0] for names in map(cipher.blob_names, ready.needs) if len(names) == 1])
+        if ready.needs
+        else (),
         ready.taken,
         ready.status,  # type: ignore[arg-type]
         ready.outcome,
@@ -163,19 +194,25 @@ class RunLogs:
         self.store = store
         self.cipher = cipher
 
-    async def admit(self, run_id: str, task: TaskRecord, plan: Plan, owner: str = "") -> PendingAdmission:
+    async def admit(
+        self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""
+    ) -> PendingAdmission:
         """Make the run exist, claimed by `owner` if there is one; durable on return.
 
-        Raises RunIdConflict if the id belongs to another task, or to a run of another pipeline that has not finished, RunExpired if only a
-        tombstone is left.
+        Raises RunIdConflict if the id belongs to another task, or to a run of another pipeline that
+        has not finished, RunExpired if only a tombstone is left.
         """
         admission = PendingAdmission(self, run_id, task, plan, owner, current_trace(), tracing())
         [answer] = await self.store.admit_many([admission.new])
         await admission.settle(answer)
         return admission
 
-    def admission(self, run_id: str, task: TaskRecord, plan: Plan, trace: str = "") -> tuple[bytes, bytes, RunState]:
-        """What admits a run: its digest, its first record as it is stored, and the state that it leads to."""
+    def admission(
+        self, run_id: str, task: TaskRecord, plan: Plan, trace: str = ""
+    ) -> tuple[bytes, bytes, RunState]:
+        """What admits a run: its digest, its first record as it is stored, and the state that it
+        leads to.
+        """
         record = RunAdmitted(run_id, task, plan.spec, plan.fingerprint, time.time(), trace=trace)
         stored = self._stored(run_id, 0, record, GENESIS)
         state = RunState(run_id)
@@ -183,20 +220,27 @@ class RunLogs:
         return self.admission_of(state), stored, state
 
     def admission_of(self, state: RunState) -> bytes:
-        """Return the digest by which the store recognizes a run's task. With a key, it cannot be used to check a guess."""
+        """Return the digest by which the store recognizes a run's task. With a key, it cannot be
+        used to check a guess.
+        """
         return self.cipher.blob_name(state.task_digest)
 
     def _stored(self, run_id: str, index: int, record: Record, head: bytes) -> bytes:
         return self.cipher.encrypt(run_id, index, encode_record(record), head)
 
-    async def refuse_another(self, run_id: str, task: TaskRecord, plan: Plan, meta: RunMeta) -> None:
-        """Check that the stored run `meta` is the one that was to be admitted. A finished run is, whatever pipeline it had: its log
-        answers. Raises RunIdConflict, RunExpired, StoreError, LogCorrupted for a log under another key."""
+    async def refuse_another(
+        self, run_id: str, task: TaskRecord, plan: Plan, meta: RunMeta
+    ) -> None:
+        """Check that the stored run `meta` is the one that was to be admitted. A finished run is,
+        whatever pipeline it had: its log answers. Raises RunIdConflict, RunExpired, StoreError,
+        LogCorrupted for a log under another key.
+        """
         is_same_task = meta.admission in self.cipher.blob_names(digest_of_task(task))
         if meta.expired:
             if is_same_task:
                 raise RunExpired(
-                    f"run {run_id!r} has {meta.outcome} and its log has expired; use a new run id to run it again",
+                    f"run {run_id!r} has {meta.outcome} and its log has expired; use a new run id "
+                    "to run it again",
                     run_id=run_id,
                     outcome=meta.outcome,
                 )
@@ -208,44 +252,65 @@ class RunLogs:
         except RunNotFound:
             raise conflict(run_id, None, task, plan) from None
         before = plan_of(stored.plan)
-        if not is_same(stored.task, task) or (meta.status != "finished" and before.fingerprint != plan.fingerprint):
+        if not is_same(stored.task, task) or (
+            meta.status != "finished" and before.fingerprint != plan.fingerprint
+        ):
             raise conflict(run_id, (stored.task, before), task, plan)
 
-    async def claim(self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = "") -> Answer:
-        """Take over the run with the store entry `meta`. The log may be read only after the claim is stored.
+    async def claim(
+        self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = ""
+    ) -> Answer:
+        """Take over the run with the store entry `meta`. The log may be read only after the claim
+        is stored.
 
         `remembered` = the highest epoch that this process knows of.
         """
-        answer = await self.store.append(self.claim_entry(run_id, owner, meta, remembered, trace)[0])
-        if answer.kind is AnswerKind.APPENDED and meta.status == "parked" and meta.token.owner != owner:
-            with contextlib.suppress(StoreError):  # the previous owner may still hold the run; its next sweep would notice too
+        answer = await self.store.append(
+            self.claim_entry(run_id, owner, meta, remembered, trace)[0]
+        )
+        if (
+            answer.kind is AnswerKind.APPENDED
+            and meta.status == "parked"
+            and meta.token.owner != owner
+        ):
+            # The previous owner may still hold the run; its next sweep would notice too.
+            with contextlib.suppress(StoreError):
                 await self.store.notify(meta.token.owner, run_id)
         return answer
 
-    def claim_entry(self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = "") -> tuple[AppendEntry, OwnerClaimed]:
+    def claim_entry(
+        self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = ""
+    ) -> tuple[AppendEntry, OwnerClaimed]:
         """The append that takes over the run with the store entry `meta`, and the record in it."""
         token = OwnerToken(max(meta.token.epoch, remembered) + 1, owner)
         record = OwnerClaimed(token.epoch, token.owner, time.time(), trace)
         stored = self._stored(run_id, meta.index, record, meta.head)
         head = chain(meta.head, stored)
-        return AppendEntry(run_id, token, head, meta.index, meta.head, (stored,), head, claim=meta.token), record
+        return AppendEntry(
+            run_id, token, head, meta.index, meta.head, (stored,), head, claim=meta.token
+        ), record
 
     async def meta(self, run_id: str) -> RunMeta:
         """The run's store entry. Raises RunNotFound."""
         meta = await self.store.meta(run_id)
         if meta is None:
-            raise RunNotFound(f"no run {run_id!r} in this store; `submit` or `run` creates one", run_id=run_id)
+            raise RunNotFound(
+                f"no run {run_id!r} in this store; `submit` or `run` creates one", run_id=run_id
+            )
         return meta
 
     async def admitted(self, run_id: str) -> RunAdmitted:
-        """The record that a run was admitted with. Raises RunNotFound, LogCorrupted; the latter also for a fork whose copy broke off."""
+        """The record that a run was admitted with. Raises RunNotFound, LogCorrupted; the latter
+        also for a fork whose copy broke off.
+        """
         record = await self.first_record(run_id)
         if record.forked_from is not None:
             (origin, _), meta = record.forked_from, await self.meta(run_id)
             if is_partial(record.forked_from, meta) and meta.status != "finished":
                 raise LogCorrupted(
-                    f"run {run_id!r} is a fork of run {origin!r} that was not copied to its end; fork that one again at the same step under"
-                    " this id to complete it, or cancel it",
+                    f"run {run_id!r} is a fork of run {origin!r} that was not copied to its end; "
+                    "fork that one again at the same step under this id to complete it, or cancel "
+                    "it",
                     run_id=run_id,
                     index=meta.index,
                 )
@@ -271,15 +336,22 @@ class RunLogs:
         return plan_of((await self.admitted(run_id)).plan)
 
     async def records(self, run_id: str) -> list[tuple[Record, bytes]]:
-        """All records of a run with their stored bytes. Raises LogCorrupted for what cannot be opened."""
+        """All records of a run with their stored bytes. Raises LogCorrupted for what cannot be
+        opened.
+        """
         return await read_records(self.store, self.cipher, run_id)
 
     async def blob(self, run_id: str, digest: bytes) -> bytes | None:
-        """The content of a blob of a run, under any of its names; None if it is gone. Raises LogCorrupted."""
+        """The content of a blob of a run, under any of its names; None if it is gone. Raises
+        LogCorrupted.
+        """
         return await read_blob(self.store, self.cipher, run_id, digest)
 
-    async def replay(self, run_id: str, before: Callable[[RunState, Record], None] | None = None) -> AsyncIterator[tuple[RunState, Record]]:
-        """The log of a run from its beginning, checked on the way: every record, with the state after it.
+    async def replay(
+        self, run_id: str, before: Callable[[RunState, Record], None] | None = None
+    ) -> AsyncIterator[tuple[RunState, Record]]:
+        """The log of a run from its beginning, checked on the way: every record, with the state
+        after it.
 
         `before` receives every record with the state before it.
 
@@ -301,13 +373,18 @@ class RunLogs:
             raise _expired(run_id, meta)
         if not state.index or (meta.index == state.index and meta.head != state.head):
             raise LogCorrupted(
-                f"run {run_id}: the hash chain over its {state.index} records does not end in the stored head",
+                f"run {run_id}: the hash chain over its {state.index} records does not end in the "
+                "stored head",
                 run_id=run_id,
                 index=state.index,
             )
 
-    async def fold(self, run_id: str, note: Callable[[RunState, Record], None] | None = None) -> RunState:
-        """The state of a run; `note` sees every record and the state that it led to. Raises as `replay` does."""
+    async def fold(
+        self, run_id: str, note: Callable[[RunState, Record], None] | None = None
+    ) -> RunState:
+        """The state of a run; `note` sees every record and the state that it led to. Raises as
+        `replay` does.
+        """
         state = RunState(run_id)
         async for state, record in self.replay(run_id):
             if note is not None:
@@ -315,32 +392,56 @@ class RunLogs:
         return state
 
     def refuse_foreign(self, run_id: str) -> ForeignKey:
-        return ForeignKey(f"a key of run {run_id!r} holds a value of another program; use another run id or store prefix", key=run_id)
+        return ForeignKey(
+            f"a key of run {run_id!r} holds a value of another program; use another run id or "
+            "store prefix",
+            key=run_id,
+        )
 
 
 class PendingAdmission:
     """A new run on its way to the store. Send `new`, and give the answer to `settle`.
 
-    After that, `created` = this admission has made the run. `is_claimed` = `owner` has it too, by the same write: then `state` is the fold
-    of its log, and `trace` has the spans of this epoch. `parent` = the trace context of the caller, `spans` = what `tracing` gave.
+    After that, `created` = this admission has made the run. `is_claimed` = `owner` has it too, by
+    the same write: then `state` is the fold of its log, and `trace` has the spans of this epoch.
+    `parent` = the trace context of the caller, `spans` = what `tracing` gave.
     """
 
     __slots__ = ("_claim", "_logs", "_span", "created", "is_claimed", "new", "state", "trace")
 
-    def __init__(self, logs: RunLogs, run_id: str, task: TaskRecord, plan: Plan, owner: str, parent: str, spans: Tracing | None) -> None:
+    def __init__(
+        self,
+        logs: RunLogs,
+        run_id: str,
+        task: TaskRecord,
+        plan: Plan,
+        owner: str,
+        parent: str,
+        spans: Tracing | None,
+    ) -> None:
         self._logs = logs
         self.created = self.is_claimed = False
         self._span = None if spans is None else spans.admission(plan, run_id, parent)
-        wanted, stored, self.state = logs.admission(run_id, task, plan, parent if self._span is None else self._span.context)
-        self.trace = spans.run(plan, run_id, self.state.trace) if owner and spans is not None else None
+        wanted, stored, self.state = logs.admission(
+            run_id, task, plan, parent if self._span is None else self._span.context
+        )
+        self.trace = (
+            spans.run(plan, run_id, self.state.trace) if owner and spans is not None else None
+        )
         entry, head = None, self.state.head
         if owner:
             unowned = RunMeta(NO_OWNER, 1, head, "open", wanted)
-            entry, self._claim = logs.claim_entry(run_id, owner, unowned, 0, "" if self.trace is None else self.trace.context)
-        self.new = NewRun(run_id, wanted, stored, head, claim=entry, label=encode_label(logs.cipher, self.state))
+            entry, self._claim = logs.claim_entry(
+                run_id, owner, unowned, 0, "" if self.trace is None else self.trace.context
+            )
+        self.new = NewRun(
+            run_id, wanted, stored, head, claim=entry, label=encode_label(logs.cipher, self.state)
+        )
 
     async def settle(self, answer: Admission | StoreError) -> None:
-        """Take the store's answer. Raises it if it is an error, and as `RunLogs.refuse_another` does."""
+        """Take the store's answer. Raises it if it is an error, and as `RunLogs.refuse_another`
+        does.
+        """
         if isinstance(answer, StoreError):
             raise answer
         state, claim = self.state, self.new.claim
@@ -356,11 +457,17 @@ class PendingAdmission:
 
 
 def _expired(run_id: str, meta: RunMeta) -> RunExpired:
-    return RunExpired(f"run {run_id!r} has expired; only its outcome is left: {meta.outcome}", run_id=run_id, outcome=meta.outcome)
+    return RunExpired(
+        f"run {run_id!r} has expired; only its outcome is left: {meta.outcome}",
+        run_id=run_id,
+        outcome=meta.outcome,
+    )
 
 
 class Acknowledged(msgspec.Struct, frozen=True, gc=False):
-    """A log as the store has acknowledged it: its owner, its number of records, and the head hash over them."""
+    """A log as the store has acknowledged it: its owner, its number of records, and the head hash
+    over them.
+    """
 
     token: OwnerToken
     index: int
@@ -372,8 +479,13 @@ class Acknowledged(msgspec.Struct, frozen=True, gc=False):
             return f"the store shows {meta.index} records, {self.index} were acknowledged"
         if meta.index == self.index and meta.head != self.head:
             return self.other
-        if meta.token.epoch < self.token.epoch or (meta.token.epoch == self.token.epoch and meta.token != self.token):
-            return f"epoch {meta.token.epoch} of {meta.token.owner or 'no one'} owns it, {self.token.epoch} of {self.token.owner} had it"
+        if meta.token.epoch < self.token.epoch or (
+            meta.token.epoch == self.token.epoch and meta.token != self.token
+        ):
+            return (
+                f"epoch {meta.token.epoch} of {meta.token.owner or 'no one'} owns it, "
+                f"{self.token.epoch} of {self.token.owner} had it"
+            )
         return ""
 
     @property
@@ -428,17 +540,29 @@ _POLICIES = {
 
 
 def changed_between(stored: Plan, wanted: Plan) -> str:
-    """What makes two plans differ: as pipelines, or, where they are the same one, in their settings."""
+    """What makes two plans differ: as pipelines, or, where they are the same one, in their
+    settings.
+    """
     if stored.fingerprint != wanted.fingerprint:
         stored, wanted = plan_of(essence_of(stored.spec)), plan_of(essence_of(wanted.spec))
     old = {step.name: step for step in stored.spec.block}
     new = {step.name: step for step in wanted.spec.block}
     changes = [f"step {name!r} is gone" for name in old if name not in new]
     changes += [f"step {name!r} is new" for name in new if name not in old]
-    options = {name: _unlike(_by_name(stored, old[name]), _by_name(wanted, new[name]), _OPTIONS) for name in old if name in new}
-    changes += [f"step {name!r} differs ({', '.join(unlike)})" for name, unlike in options.items() if unlike]
+    options = {
+        name: _unlike(_by_name(stored, old[name]), _by_name(wanted, new[name]), _OPTIONS)
+        for name in old
+        if name in new
+    }
+    changes += [
+        f"step {name!r} differs ({', '.join(unlike)})" for name, unlike in options.items() if unlike
+    ]
     before, after = _own_verifiers(stored), _own_verifiers(wanted)
-    changes += [f"step {name!r} has another `verifier`" for name in old if name in new and before[name] != after[name]]
+    changes += [
+        f"step {name!r} has another `verifier`"
+        for name in old
+        if name in new and before[name] != after[name]
+    ]
     policies = _unlike(stored.spec.policies, wanted.spec.policies, _POLICIES)
     if policies:
         changes.append(f"the run's policies differ ({', '.join(policies)})")
@@ -454,19 +578,32 @@ def _own_verifiers(plan: Plan) -> dict[str, str]:
     return {step.name: verifier for step, verifier in zip(plan.spec.block, own, strict=True)}
 
 
-def conflict(run_id: str, stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan) -> RunIdConflict:
-    """The error for a run id that belongs to `stored`, and not to this task and pipeline. None: it is unknown what it belonged to."""
-    changed = "" if stored is None else _listed([*_changes(stored[0], task), *_plan_changes(stored[1], plan)])
+def conflict(
+    run_id: str, stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan
+) -> RunIdConflict:
+    """The error for a run id that belongs to `stored`, and not to this task and pipeline. None: it
+    is unknown what it belonged to.
+    """
+    changed = (
+        ""
+        if stored is None
+        else _listed([*_changes(stored[0], task), *_plan_changes(stored[1], plan)])
+    )
     what = f"with another {_subject(stored, task, plan)}{f' ({changed})' if changed else ''}"
     return RunIdConflict(
-        f"run {run_id!r} was admitted before {what}; use another run id, or resume that run", run_id=run_id, changed=changed
+        f"run {run_id!r} was admitted before {what}; use another run id, or resume that run",
+        run_id=run_id,
+        changed=changed,
     )
 
 
 def _subject(stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan) -> str:
     if stored is None:
         return "task or pipeline"
-    parts = [*["task"] * bool(list(_changes(stored[0], task))), *["pipeline"] * (stored[1].fingerprint != plan.fingerprint)]
+    parts = [
+        *["task"] * bool(list(_changes(stored[0], task))),
+        *["pipeline"] * (stored[1].fingerprint != plan.fingerprint),
+    ]
     return " and ".join(parts) or "task or pipeline"
 
 
@@ -487,7 +624,11 @@ def _changes(stored: TaskRecord, wanted: TaskRecord) -> Iterator[str]:
     yield from (f"input {_short(name)} is gone" for name in old if name not in new)
     yield from (f"input {_short(name)} is new" for name in new if name not in old)
     # By their bytes, as the admission compares them: 1 and 1.0 are equal in Python.
-    yield from (f"input {_short(name)} differs" for name in old if name in new and _bytes(old[name]) != _bytes(new[name]))
+    yield from (
+        f"input {_short(name)} differs"
+        for name in old
+        if name in new and _bytes(old[name]) != _bytes(new[name])
+    )
 
 
 def _bytes(value: Any) -> bytes:
@@ -496,13 +637,19 @@ def _bytes(value: Any) -> bytes:
 
 def _by_name(plan: Plan, step: StepSpec) -> dict[str, Any]:
     """A step with its parents by name: their places change with every step that is put before them."""
-    return msgspec.structs.asdict(step) | {"parents": [plan.spec.block[parent].name for parent in step.parents]}
+    return msgspec.structs.asdict(step) | {
+        "parents": [plan.spec.block[parent].name for parent in step.parents]
+    }
 
 
 def _unlike(old: Any, new: Any, names: dict[str, str]) -> list[str]:
     """What users call the fields in which two values differ."""
-    before, after = (one if isinstance(one, dict) else msgspec.structs.asdict(one) for one in (old, new))
-    return sorted({names.get(field, field) for field in before if before[field] != after[field]} - {""})
+    before, after = (
+        one if isinstance(one, dict) else msgspec.structs.asdict(one) for one in (old, new)
+    )
+    return sorted(
+        {names.get(field, field) for field in before if before[field] != after[field]} - {""}
+    )
 
 
 def _listed(changes: list[str]) -> str:

@@ -1,7 +1,9 @@
-"""The scheduler: advances the runs that this process owns. Answers and time go in; appends, calls and events come out.
+"""The scheduler: advances the runs that this process owns. Answers and time go in; appends, calls
+and events come out.
 
-It hosts the protocol's machines, thousands of them, and never waits: it feeds a machine, judges by rules if that takes no time, passes work
-to an executor, and queues appends, which its host writes in batches.
+It hosts the protocol's machines, thousands of them, and never waits: it feeds a machine, judges by
+rules if that takes no time, passes work to an executor, and queues appends, which its host writes
+in batches.
 """
 
 from __future__ import annotations
@@ -37,7 +39,14 @@ from agentraft_ray._protocol.messages import (
     VerdictReturned,
     Verify,
 )
-from agentraft_ray._protocol.records import RunFinished, RunParked, StepCommitted, Wait, abbreviated, in_words
+from agentraft_ray._protocol.records import (
+    RunFinished,
+    RunParked,
+    StepCommitted,
+    Wait,
+    abbreviated,
+    in_words,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import command_event
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
@@ -62,11 +71,12 @@ _log = logging.getLogger("agentraft_ray")
 class ActiveRun:
     """One run, from a claimed state until it finishes, waits, or has another owner.
 
-    `acknowledged` = the store's answer to its last append.
-    `ready` = what waits for the append that is queued or in flight. `calls` = the open calls as the executor knows them, by number.
-    `recording` = what waits until inner calls of its steps are in the log, by number.
-    `wake_at` = when the timer is due, seconds since the epoch. `announced_waits` = the waits that its observers know.
-    `on_leave` = a function of the executor that releases the run's resources, called with the run id.
+    `acknowledged` = the store's answer to its last append. `ready` = what waits for the append that
+    is queued or in flight. `calls` = the open calls as the executor knows them, by number.
+    `recording` = what waits until inner calls of its steps are in the log, by number. `wake_at` =
+    when the timer is due, seconds since the epoch. `announced_waits` = the waits that its observers
+    know. `on_leave` = a function of the executor that releases the run's resources, called with the
+    run id.
     """
 
     __slots__ = (
@@ -125,7 +135,9 @@ class ActiveRun:
         self.on_leave: Callable[[str], None] | None = None
 
     def appended(self, answer: Answer) -> tuple[Sequence[AnyCommand], int]:
-        """The append is stored. The commands that may now be carried out, and how many steps it committed."""
+        """The append is stored. The commands that may now be carried out, and how many steps it
+        committed.
+        """
         ready = self.ready
         assert ready is not None
         self.ready = None
@@ -138,12 +150,17 @@ class ActiveRun:
                 commits += 1
                 data = record.output.data
                 if data is None:
-                    data = next((blob for digest, blob in ready.blobs if digest == record.output.digest), None)
+                    data = next(
+                        (blob for digest, blob in ready.blobs if digest == record.output.digest),
+                        None,
+                    )
                 if data is not None:
                     self.outputs.keep(record.certificate.step, position, data)
             elif type(record) is RunFinished or type(record) is RunParked:
                 _log_end(self.run_id, record)
-                if (hook := self.hosted.on_first_success) is not None and _is_clean_success(self.state, record):
+                if (hook := self.hosted.on_first_success) is not None and _is_clean_success(
+                    self.state, record
+                ):
                     self.hosted.on_first_success = None
                     hook()
             if self.commits is not None:
@@ -162,7 +179,8 @@ class ActiveRun:
     def leave(self) -> None:
         """This process drives it no more. Steps that still run may record nothing."""
         self.is_gone = True
-        on_leave, self.on_leave = self.on_leave, None  # by the next call, a successor may have the same run id
+        # By the next call, a successor may have the same run id.
+        on_leave, self.on_leave = self.on_leave, None
         if on_leave is not None:
             on_leave(self.run_id)
         for done in (self.recording or {}).values():
@@ -172,7 +190,9 @@ class ActiveRun:
 
 def _is_clean_success(state: RunState, record: RunFinished | RunParked) -> bool:
     """Return True if a run has succeeded under its first owner, who therefore made all its calls."""
-    return isinstance(record, RunFinished) and record.outcome == "succeeded" and state.token.epoch == 1
+    return (
+        isinstance(record, RunFinished) and record.outcome == "succeeded" and state.token.epoch == 1
+    )
 
 
 def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
@@ -188,7 +208,12 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
             extra=about,
         )
     elif record.outcome == "failed" and record.error is not None:
-        _log.warning("run %s failed: %s", run_id, summary(record.error.kind, record.error.fields), extra=about)
+        _log.warning(
+            "run %s failed: %s",
+            run_id,
+            summary(record.error.kind, record.error.fields),
+            extra=about,
+        )
 
 
 R = TypeVar("R", bound=ActiveRun)
@@ -196,7 +221,9 @@ R_contra = TypeVar("R_contra", bound=ActiveRun, contravariant=True)
 
 
 class Executor(Protocol[R_contra]):
-    """Carries out the calls of runs. Each is answered with the protocol's own event, through `Scheduler.answered`."""
+    """Carries out the calls of runs. Each is answered with the protocol's own event, through
+    `Scheduler.answered`.
+    """
 
     def run_step(self, run: R_contra, command: RunStep) -> None:
         """Run a step function."""
@@ -205,7 +232,9 @@ class Executor(Protocol[R_contra]):
         """Call a verifier."""
 
     def cancel(self, run: R_contra, number: int) -> AnyEvent | None:
-        """Stop the work on a call. Return the event that reports its cost, if that is already known."""
+        """Stop the work on a call. Return the event that reports its cost, if that is already
+        known.
+        """
 
     def spent(self, run: R_contra) -> Cost:
         """Return the cost of the run's open calls so far, as far as it is known."""
@@ -241,7 +270,8 @@ class SchedulerHost(Protocol[R_contra]):
 
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
     """Return the verdict of rules that take no time, or None if the executor must call a verifier."""
-    if command.output is None or command.output.data is None or command.previous:  # a large output may be in the store only
+    # A large output may be in the store only.
+    if command.output is None or command.output.data is None or command.previous:
         return None
     hosted, step, data = run.hosted, command.step, command.output.data
     known = hosted.block[step % hosted.width]
@@ -254,14 +284,23 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
         except OutputMismatch as error:
             return hosted.checked(misfit_verdict(error))
         history = History(run.outputs, step, {})
-        request = VerifyInput(run.task, hosted.steps[step], output, history, command.attempt, command.timeout_s, output_bytes=len(data))
+        request = VerifyInput(
+            run.task,
+            hosted.steps[step],
+            output,
+            history,
+            command.attempt,
+            command.timeout_s,
+            output_bytes=len(data),
+        )
         verdict = verifier.verify_now(request)
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
     return None if verdict is None else hosted.checked(verdict)
 
 
-_MAX_INSTANT_BYTES = 4 * 1024  # a larger output costs the scheduler more to verify than to pass to the executor
+# A larger output costs the scheduler more to verify than to pass to the executor.
+_MAX_INSTANT_BYTES = 4 * 1024
 _DRAIN_S = 5.0  # how long a run that is cancelled or drained may take to record that
 _EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
 _TIMERS_PER_RUN = 4
@@ -272,7 +311,12 @@ class Scheduler(Generic[R]):
     """The active runs of one owner. `clock` gives seconds since the epoch."""
 
     def __init__(
-        self, clock: Callable[[], float], cipher: Cipher, executor: Executor[R], host: SchedulerHost[R], drain_s: float | None = None
+        self,
+        clock: Callable[[], float],
+        cipher: Cipher,
+        executor: Executor[R],
+        host: SchedulerHost[R],
+        drain_s: float | None = None,
     ) -> None:
         self.clock = clock
         self.drain_s = _DRAIN_S if drain_s is None else drain_s
@@ -283,7 +327,8 @@ class Scheduler(Generic[R]):
         self.host = host
         self.is_draining = False
         self.commits = 0  # of all runs, since this process started
-        # Calls that the breaker itself will answer, by identity: two runs of one owner number their calls alike.
+        # Calls that the breaker itself will answer, by identity: two runs of one owner number their
+        # calls alike.
         self._asked: dict[int, tuple[Call, R]] = {}
         self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
         self._events: list[tuple[R, AnyEvent]] = []  # for the next round of `advance`
@@ -291,7 +336,7 @@ class Scheduler(Generic[R]):
         self._timers: list[tuple[float, str]] = []
         self._seen_at = 0.0
 
-    # --- runs come and go ----------------------------------------------------------------------------------------------------
+    # --- runs come and go ---
 
     def adopt(self, run: R, commands: Iterable[Command] = ()) -> None:
         """Accept a run that this owner has claimed, and continue it."""
@@ -367,7 +412,7 @@ class Scheduler(Generic[R]):
         if run.trace is not None:
             run.trace.end()
 
-    # --- what comes in -------------------------------------------------------------------------------------------------------
+    # --- what comes in ---
 
     def answered(self, run: R, event: AnyEvent, step: int) -> None:
         """`feed` one answer, and `advance`."""
@@ -375,8 +420,9 @@ class Scheduler(Generic[R]):
         self.advance()
 
     def feed(self, run: R, event: AnyEvent, step: int) -> None:
-        """The executor has answered a call about `step`; `advance` must follow. Answers to cancelled calls count too: the machine books
-        what they cost."""
+        """The executor has answered a call about `step`; `advance` must follow. Answers to
+        cancelled calls count too: the machine books what they cost.
+        """
         if run.is_gone:
             return
         known = run.hosted.block[step % run.hosted.width]
@@ -386,13 +432,17 @@ class Scheduler(Generic[R]):
             elif type(event) is VerdictReturned:
                 event = _noted(run, step, event)
             elif type(event) is StepRaised and event.outage is not None and known.has_returned:
-                event = msgspec.structs.replace(event, outage=msgspec.structs.replace(event.outage, has_answered=True))
+                event = msgspec.structs.replace(
+                    event, outage=msgspec.structs.replace(event.outage, has_answered=True)
+                )
             self._events.append((run, event))
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
 
     def _deliver(self) -> None:
-        """Feed the queued events to their machines. Call this before anything that can end a run, because events carry costs."""
+        """Feed the queued events to their machines. Call this before anything that can end a run,
+        because events carry costs.
+        """
         events, self._events = self._events, []
         now = self.clock()
         for run, event in events:
@@ -405,9 +455,12 @@ class Scheduler(Generic[R]):
             except Exception as error:  # noqa: BLE001 - an error breaks only its own run
                 self._broke(run, error)
 
-    def record(self, run: R, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]) -> None:
-        """Append an inner call of a running step. `done` gets the answer then; None if the step is no longer awaited: it must do nothing
-        else."""
+    def record(
+        self, run: R, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]
+    ) -> None:
+        """Append an inner call of a running step. `done` gets the answer then; None if the step is
+        no longer awaited: it must do nothing else.
+        """
         self._deliver()
         if run.is_gone or not run.machine.waits_for(event.call):
             done.set_result(None)
@@ -436,9 +489,15 @@ class Scheduler(Generic[R]):
         """The appends that wait, at most `max_runs` of them, as they go to the store."""
         taken, self.appends = self.appends[:max_runs], self.appends[max_runs:]
         cipher = self.cipher
-        return [(run, append_entry(run.run_id, run.ready, cipher)) for run in taken if run.ready is not None]
+        return [
+            (run, append_entry(run.run_id, run.ready, cipher))
+            for run in taken
+            if run.ready is not None
+        ]
 
-    def appended(self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]) -> None:
+    def appended(
+        self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]
+    ) -> None:
         """The store has answered; each run alone."""
         now = self.clock()
         for (run, _), answer in zip(taken, answers, strict=True):
@@ -465,9 +524,12 @@ class Scheduler(Generic[R]):
         """Time has passed."""
         self._deliver()
         now = self._seen_time()
-        if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:  # most of them are of runs that are over
+        # Most of them are of runs that are over.
+        if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:
             runs = self.runs
-            self._timers = [one for one in self._timers if one[1] in runs and runs[one[1]].wake_at == one[0]]
+            self._timers = [
+                one for one in self._timers if one[1] in runs and runs[one[1]].wake_at == one[0]
+            ]
             heapq.heapify(self._timers)
         while self._timers and self._timers[0][0] <= now:
             due, run_id = heapq.heappop(self._timers)
@@ -490,13 +552,15 @@ class Scheduler(Generic[R]):
         return now
 
     def _set_back(self, by_s: float) -> None:
-        """The clock was set back: the timers are due as much earlier, or runs would wait until it has caught up."""
+        """The clock was set back: the timers are due as much earlier, or runs would wait until it
+        has caught up.
+        """
         self._timers = [(due - by_s, run_id) for due, run_id in self._timers]
         for run in self.runs.values():
             if run.wake_at is not None:
                 run.wake_at -= by_s
 
-    # --- one run -------------------------------------------------------------------------------------------------------------
+    # --- one run ---
 
     def _command(self, run: R, command: Command, now: float) -> None:
         if run.seen is None:
@@ -510,9 +574,11 @@ class Scheduler(Generic[R]):
         self.advance()
 
     def advance(self) -> None:
-        """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most.
+        """Act on all that is ready in the runs that were fed, up to the next append of each; one is
+        in flight at most.
 
-        All runs go through each stage together, which takes less CPU than advancing one run after another.
+        All runs go through each stage together, which takes less CPU than advancing one run after
+        another.
         """
         while self._due or self._events:
             if self._events:
@@ -554,7 +620,8 @@ class Scheduler(Generic[R]):
             if self._timers[0][0] == wake_at:
                 self.host.on_timer(wake_at)
         parked = run.state.parked
-        if parked is not None and run.is_draining:  # also a run that waited for something else before: its log says for what
+        # Also a run that waited for something else before: its log says for what.
+        if parked is not None and run.is_draining:
             self._leave(run)
             self.host.on_waiting(run)
         elif parked is None:
@@ -564,8 +631,12 @@ class Scheduler(Generic[R]):
             self.host.on_waiting(run)
 
     def _waits_long(self, run: R, wake_at: float | None) -> bool:
-        """Whether observers should get this wait: a breaker's cooldown passes by itself, as most waits for a verifier do."""
-        return wake_at is None or waits_long(run.state, wake_at - self.clock(), run.hosted.compiled.limits)
+        """Whether observers should get this wait: a breaker's cooldown passes by itself, as most
+        waits for a verifier do.
+        """
+        return wake_at is None or waits_long(
+            run.state, wake_at - self.clock(), run.hosted.compiled.limits
+        )
 
     def _leave(self, run: R) -> None:
         run.leave()
@@ -609,17 +680,22 @@ class Scheduler(Generic[R]):
     def _verify(self, run: R, command: Verify) -> None:
         if not run.machine.waits_for(command.call):
             return
-        verdict = None if command.trace else _instant_verdict(run, command)  # a trace is read from the store
+        # A trace is read from the store.
+        verdict = None if command.trace else _instant_verdict(run, command)
         if verdict is None:
             self.executor.verify(run, command)
             return
         if run.trace is not None:
             run.trace.asked(command)
-        self._events.append((run, _noted(run, command.step, VerdictReturned(command.call, verdict))))
+        self._events.append(
+            (run, _noted(run, command.step, VerdictReturned(command.call, verdict)))
+        )
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
-    """Trace and count a verdict. If the verifier is unavailable, the returned event reports whether it has ever worked here."""
+    """Trace and count a verdict. If the verifier is unavailable, the returned event reports whether
+    it has ever worked here.
+    """
     hosted, result = run.hosted, event.result
     if run.trace is not None:
         run.trace.judged(event)

@@ -1,6 +1,8 @@
-"""Runs step functions, in one process and in workers: async ones on the event loop, sync ones in threads. The outcome is an event.
+"""Runs step functions, in one process and in workers: async ones on the event loop, sync ones in
+threads. The outcome is an event.
 
-A pool of tasks runs one job after the other, so that a step that never waits needs no task of its own.
+A pool of tasks runs one job after the other, so that a step that never waits needs no task of its
+own.
 """
 
 from __future__ import annotations
@@ -66,9 +68,11 @@ class StepHost(Protocol):
 
 
 class RunningStep:
-    """One attempt at a step function, with its clock and its bill. `call` is its id at the host; it is in the event.
+    """One attempt at a step function, with its clock and its bill. `call` is its id at the host; it
+    is in the event.
 
-    The clock starts when the function does: waiting for a thread does not count. `replay` is the history for its journal.
+    The clock starts when the function does: waiting for a thread does not count. `replay` is the
+    history for its journal.
     """
 
     __slots__ = (
@@ -114,7 +118,8 @@ class RunningStep:
         self._host = host
         self._compiled = compiled
         self._replay = replay
-        self._stops: tuple[int, float] = (0, 0.0)  # how many calls have stopped the clock, and since when
+        # How many calls have stopped the clock, and since when.
+        self._stops: tuple[int, float] = (0, 0.0)
         self._stopped_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._began = 0.0
@@ -133,9 +138,11 @@ class RunningStep:
         return _Elsewhere, ()
 
     async def run(self) -> StepReturned | StepRaised:
-        """Run to its end. Whatever the function raises is a value here; only cancellation passes through.
+        """Run to its end. Whatever the function raises is a value here; only cancellation passes
+        through.
 
-        The host calls `watch_timeout` when an async function first suspends. For a sync function the timer is set here.
+        The host calls `watch_timeout` when an async function first suspends. For a sync function
+        the timer is set here.
         """
         ctx = self._ctx
         self._loop = asyncio.get_running_loop()
@@ -146,7 +153,10 @@ class RunningStep:
         limits = self._compiled.limit_scope(ctx.run_id, self._runner.permits)
         limited = current_limits.set(limits and replace(limits, wait=self._wait_for_permit))
         try:
-            if self._interceptor is not None and (substitute := self._interceptor.output(ctx)) is not None:
+            if (
+                self._interceptor is not None
+                and (substitute := self._interceptor.output(ctx)) is not None
+            ):
                 return StepReturned(self.call, substitute, self.bill())
             if self.is_async:
                 self._began = time.perf_counter()
@@ -179,9 +189,12 @@ class RunningStep:
         return event
 
     def _release_journal(self) -> None:
-        """Break the reference cycles that would hold the step's inputs until a full garbage collection."""
+        """Break the reference cycles that would hold the step's inputs until a full garbage
+        collection.
+        """
         with _changing:
-            if self._journal is not None and self._journal.execution.is_idle:  # an effect in flight still needs the journal
+            # An effect in flight still needs the journal.
+            if self._journal is not None and self._journal.execution.is_idle:
                 self._ctx.host, self._journal = _OVER, None
 
     def _close(self) -> None:
@@ -198,7 +211,9 @@ class RunningStep:
 
     @property
     def journal(self) -> StepJournal:
-        """The journal of this execution. It is created at the first call, since most steps make none."""
+        """The journal of this execution. It is created at the first call, since most steps make
+        none.
+        """
         with _changing:  # the step may call from several threads
             if self._journal is None:
                 if self._ctx.host is _OVER:  # a copy of the context
@@ -211,11 +226,21 @@ class RunningStep:
         root = Scope()
         if function.votes:  # the samples of a vote share the step's journal
             root = root.child(b"sample %d" % self._ctx.sample)
-            replay = msgspec.structs.replace(replay, entries=tuple(one for one in replay.entries if one.path.startswith(root.path)))
+            replay = msgspec.structs.replace(
+                replay,
+                entries=tuple(one for one in replay.entries if one.path.startswith(root.path)),
+            )
         loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
         outage_timeout_s = compiled.plan.policies.outage_timeout_s
         execution = Execution(
-            loop, self, self._host.recorder(), replay, compiled.limits, outage_timeout_s, compiled.redact, self._interceptor
+            loop,
+            self,
+            self._host.recorder(),
+            replay,
+            compiled.limits,
+            outage_timeout_s,
+            compiled.redact,
+            self._interceptor,
         )
         restriction = "votes" if function.votes else ""
         return StepJournal(execution, root, replay, self._runner.children, restriction)
@@ -253,12 +278,16 @@ class RunningStep:
                 self._stopped_s += time.perf_counter() - since
 
     def watch_timeout(self) -> None:
-        """Stop the step when its time is up. Time spent waiting for an unavailable service or a rate limit does not count."""
+        """Stop the step when its time is up. Time spent waiting for an unavailable service or a
+        rate limit does not count.
+        """
         left_s = self.left_s()
         if self._timer is not None:
             self._timer.cancel()
         if left_s is not None:
-            self._timer = self._loop.call_later(max(left_s, _MIN_TIMER_S) if self._stops[0] else left_s, self._check_timeout)
+            self._timer = self._loop.call_later(
+                max(left_s, _MIN_TIMER_S) if self._stops[0] else left_s, self._check_timeout
+            )
 
     def _check_timeout(self) -> None:
         if (self.left_s() or 0.0) > 0.0:
@@ -276,7 +305,11 @@ class RunningStep:
         if self.timeout_s is None:
             return None
         count, since = self._stops
-        return self.timeout_s + self._stopped_s - ((since if count else time.perf_counter()) - (self._began or time.perf_counter()))
+        return (
+            self.timeout_s
+            + self._stopped_s
+            - ((since if count else time.perf_counter()) - (self._began or time.perf_counter()))
+        )
 
     def expire(self) -> None:
         """End the attempt now, as its timeout would. Tests use this to time out at an exact point."""
@@ -300,7 +333,12 @@ class RunningStep:
     def raised(self, error: BaseException) -> StepRaised:
         """The event for an attempt that ended in `error`."""
         final = is_final(error)
-        return self._raised(FailureCause.NON_RETRYABLE if final else FailureCause.RAISED, described(error), final=final, error=error)
+        return self._raised(
+            FailureCause.NON_RETRYABLE if final else FailureCause.RAISED,
+            described(error),
+            final=final,
+            error=error,
+        )
 
     @property
     def is_suspended(self) -> bool:
@@ -317,7 +355,9 @@ class RunningStep:
             return StepAsked(self.call, self.bill(), pause.children, pause.children_due)
         place = at_work(self._coroutine, self._thread)
         where = f"; it was at {place}" if place else ""
-        return self._raised(FailureCause.TIMED_OUT, f"it did not return within {self.timeout_s} s{where}")
+        return self._raised(
+            FailureCause.TIMED_OUT, f"it did not return within {self.timeout_s} s{where}"
+        )
 
     def called_off(self) -> StepRaised:
         """The event for an attempt that is no longer awaited: it only carries the bill."""
@@ -329,30 +369,64 @@ class RunningStep:
         try:
             data = self._function.output_type.encode(output)
         except OutputNotEncodable as error:
-            return self._raised(FailureCause.NOT_ENCODABLE, plain_text(f"OutputNotEncodable: {error}"))
+            return self._raised(
+                FailureCause.NOT_ENCODABLE, plain_text(f"OutputNotEncodable: {error}")
+            )
         except Exception as error:  # noqa: BLE001 - the boundary to the user's code: their types take part in encoding
             return self._raised(FailureCause.NOT_ENCODABLE, described(error), error=error)
         if len(data) > max_bytes:
-            message = f"PayloadTooLarge: the output is {len(data):,} bytes, over {max_bytes:,}; store it elsewhere and return a reference"
+            message = (
+                f"PayloadTooLarge: the output is {len(data):,} bytes, over {max_bytes:,}; store "
+                "it elsewhere and return a reference"
+            )
             return self._raised(FailureCause.TOO_LARGE, message, final=True)
         return StepReturned(self.call, data, self.bill())
 
-    def _raised(self, cause: FailureCause, message: str, *, final: bool = False, error: BaseException | None = None) -> StepRaised:
+    def _raised(
+        self,
+        cause: FailureCause,
+        message: str,
+        *,
+        final: bool = False,
+        error: BaseException | None = None,
+    ) -> StepRaised:
         """The event; it is also logged in this process, where the author of the step looks first."""
         ctx, traceback = self._ctx, "" if error is None else traceback_of(error)
         execution = None if self._journal is None else self._journal.execution
-        away = None if error is None or final else unavailable_service(error) if execution is None else execution.outage_in(error)
+        away = (
+            None
+            if error is None or final
+            else unavailable_service(error)
+            if execution is None
+            else execution.outage_in(error)
+        )
         about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
         logged = None if error is None else summary_if_quoting(error)
         if away is None:
             logged = logged or (f"{message}\n{traceback}" if traceback else message)
-            _log.warning("run %s: step %r failed, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, logged, extra=about)
+            _log.warning(
+                "run %s: step %r failed, attempt %d: %s",
+                ctx.run_id,
+                ctx.step_name,
+                ctx.attempt,
+                logged,
+                extra=about,
+            )
         else:  # where that was raised is of no interest, and it may come again and again
             logged = logged or message
             _log.warning(
-                "run %s: step %r found a service unavailable, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, logged, extra=about
+                "run %s: step %r found a service unavailable, attempt %d: %s",
+                ctx.run_id,
+                ctx.step_name,
+                ctx.attempt,
+                logged,
+                extra=about,
             )
-        causes = () if execution is None or error is None else execution.causes_of(error, is_outage=away is not None)
+        causes = (
+            ()
+            if execution is None or error is None
+            else execution.causes_of(error, is_outage=away is not None)
+        )
         return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, causes)
 
 
@@ -368,7 +442,10 @@ class _Elsewhere(_NoHost):
 
     @property
     def journal(self) -> StepJournal:
-        raise AgentRaftError("the context of a step was sent to another process, where it can call nothing: do that in the step itself")
+        raise AgentRaftError(
+            "the context of a step was sent to another process, where it can call nothing: do "
+            "that in the step itself"
+        )
 
 
 class _Over(_NoHost):
@@ -385,7 +462,9 @@ _changing = threading.Lock()
 
 
 def ends_us(error: BaseException) -> bool:
-    """Whether an exception from user code is meant for this task or this process, and is not a failure of that code."""
+    """Whether an exception from user code is meant for this task or this process, and is not a
+    failure of that code.
+    """
     if isinstance(error, asyncio.CancelledError):
         task = asyncio.current_task()
         return task is not None and task.cancelling() > 0
@@ -396,7 +475,11 @@ class StepRunner:
     """Runs steps on this event loop and in `threads`; outputs may have `max_bytes`."""
 
     def __init__(
-        self, threads: StepThreads, max_bytes: int, children: ChildDefinitions | None = None, permits: Permits = process_permits
+        self,
+        threads: StepThreads,
+        max_bytes: int,
+        children: ChildDefinitions | None = None,
+        permits: Permits = process_permits,
     ) -> None:
         self.threads = threads
         self.permits = permits
@@ -428,22 +511,27 @@ class StepRunner:
             asked.keys_of,
             prices=dict(compiled.prices),
         )
-        return RunningStep(self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay)
+        return RunningStep(
+            self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay
+        )
 
 
-# --- the tasks that steps and verdicts run in -------------------------------------------------------------------------------------
+# --- the tasks that steps and verdicts run in ---
 
 
 HELD_S_MAX = 0.05
-"""How long a task may keep the event loop; then results can leave, and others have their turn. A batch of some hundred
-instant steps takes a tenth of that, also on a machine that has too much to do."""
+"""How long a task may keep the event loop; then results can leave, and others have their turn. A
+batch of some hundred instant steps takes a tenth of that, also on a machine that has too much to
+do.
+"""
 
 _EMPTY = contextvars.Context()
 _is_batch = operator.attrgetter("is_batch")
 
 
 class Job:
-    """Something to do. It is settled once, by the first of its end, its time-out and its cancellation.
+    """Something to do. It is settled once, by the first of its end, its time-out and its
+    cancellation.
 
     It starts in a copy of `context`, so that no context variable of one job reaches another.
     """
@@ -484,7 +572,9 @@ class JobHost(Protocol):
         """The answer for what awaiting it gave."""
 
     def failed(self, job: Any, error: BaseException) -> Any:
-        """The answer for what it raised instead. A cancellation that this pool did not ask for comes here too."""
+        """The answer for what it raised instead. A cancellation that this pool did not ask for
+        comes here too.
+        """
 
     def name(self, job: Any) -> str:
         """Its name, for people who look for what blocks their event loop."""
@@ -505,8 +595,9 @@ class _Worker:
 class TaskPool:
     """The jobs of one host and the tasks that do them.
 
-    With `slots`, at most so many at a time; the others wait in order. A job that waits for another run, which has its own limits, takes no
-    slot meanwhile (`leave_slot`, `take_slot`). `on_full` is called when a job has to wait for a slot.
+    With `slots`, at most so many at a time; the others wait in order. A job that waits for another
+    run, which has its own limits, takes no slot meanwhile (`leave_slot`, `take_slot`). `on_full` is
+    called when a job has to wait for a slot.
     """
 
     def __init__(self, host: JobHost, slots: int | None = None) -> None:
@@ -537,12 +628,18 @@ class TaskPool:
 
     def go(self) -> None:
         """Make a task take the queued jobs."""
-        if self._queue and self._next is None and (self._slots is None or len(self._workers) - self._elsewhere < self._slots):
+        if (
+            self._queue
+            and self._next is None
+            and (self._slots is None or len(self._workers) - self._elsewhere < self._slots)
+        ):
             worker = self._next = _Worker(self._queue[0].context)
             self._workers.add(worker)
             loop = asyncio.get_running_loop()
             worker.is_watched = True
-            loop.create_task(self._work(worker), context=worker.context.copy()).add_done_callback(_retrieved)
+            loop.create_task(self._work(worker), context=worker.context.copy()).add_done_callback(
+                _retrieved
+            )
             loop.call_soon(self._waits, worker)
             if not self._is_watching:
                 self._is_watching = True
@@ -566,7 +663,9 @@ class TaskPool:
         return queued
 
     def stop(self, job: Job) -> asyncio.Task[None] | None:
-        """End a job that was settled: what is queued never starts, what runs is cancelled. The task that runs it, if one does."""
+        """End a job that was settled: what is queued never starts, what runs is cancelled. The task
+        that runs it, if one does.
+        """
         task = None if job.worker is None else job.worker.task
         if task is not None:
             task.cancel()
@@ -613,7 +712,8 @@ class TaskPool:
                 job.worker = worker.job = None
                 self.done += 1
                 is_clean = not task.cancelling() and contextvars.copy_context() == context
-                if is_clean and self._next is None:  # what the answer adds to the queue is for this task
+                # What the answer adds to the queue is for this task.
+                if is_clean and self._next is None:
                     self._next = worker
                 if not job.is_settled:
                     job.settle(answer)

@@ -53,9 +53,11 @@ class _Call:
 
 
 class StepThreads:
-    """The thread slots of one pipeline on one event loop: at most `max_threads` of its sync steps run at a time.
+    """The thread slots of one pipeline on one event loop: at most `max_threads` of its sync steps
+    run at a time.
 
-    A thread cannot be stopped, so a step that is abandoned at its timeout keeps its slot until its function returns.
+    A thread cannot be stopped, so a step that is abandoned at its timeout keeps its slot until its
+    function returns.
     """
 
     def __init__(self, max_threads: int) -> None:
@@ -80,11 +82,13 @@ class StepThreads:
         return self._active
 
     async def take_room(self) -> None:
-        """Wait for room for one more call. `call` must follow at once; the room is free again when the function has returned."""
+        """Wait for room for one more call. `call` must follow at once; the room is free again when
+        the function has returned.
+        """
         if self._room.locked():
             self._queueing.log(
-                "Sync steps are waiting for a thread: this process runs at most %d at a time for each pipeline. "
-                "Raise Limits(max_step_threads=), or use `async def` steps.",
+                "Sync steps are waiting for a thread: this process runs at most %d at a time for "
+                "each pipeline. Raise Limits(max_step_threads=), or use `async def` steps.",
                 self._max_threads,
             )
         if is_batch():
@@ -104,11 +108,16 @@ class StepThreads:
         task.add_done_callback(self._reclaiming.discard)
 
     async def call(self, fn: Callable[[StepContext], Any], ctx: StepContext) -> Any:
-        """`fn(ctx)` in a thread, in a copy of the caller's context. Cancelling it abandons the function, which runs to its end."""
+        """`fn(ctx)` in a thread, in a copy of the caller's context. Cancelling it abandons the
+        function, which runs to its end.
+        """
         loop = asyncio.get_running_loop()
         call = _Call(ctx.step_name, loop)
         try:
-            user_threads.start(partial(contextvars.copy_context().run, _run_named, fn, ctx), partial(self._on_done, call, loop))
+            user_threads.start(
+                partial(contextvars.copy_context().run, _run_named, fn, ctx),
+                partial(self._on_done, call, loop),
+            )
         except RuntimeError:  # the system has no thread to give
             self._room.release()
             raise
@@ -121,15 +130,22 @@ class StepThreads:
                 self._abandon(call, loop)
 
     def beside(self, fn: Callable[[], T]) -> concurrent.futures.Future[T]:
-        """`fn()` in a thread beside that of a step, which only waits for it and has the room for both."""
+        """`fn()` in a thread beside that of a step, which only waits for it and has the room for
+        both.
+        """
         return user_threads.submit(contextvars.copy_context().run, fn)
 
-    def _on_done(self, call: _Call, loop: asyncio.AbstractEventLoop, output: Any, error: BaseException | None) -> None:
-        """Report the end of a call from its thread. Calls that end together wake the event loop once."""
+    def _on_done(
+        self, call: _Call, loop: asyncio.AbstractEventLoop, output: Any, error: BaseException | None
+    ) -> None:
+        """Report the end of a call from its thread. Calls that end together wake the event loop
+        once.
+        """
         self._ended.append((call, output, error))
         if not self._is_notified:
             self._is_notified = True
-            with contextlib.suppress(RuntimeError):  # the loop has closed: no one awaits an abandoned step
+            # The loop has closed: no one awaits an abandoned step.
+            with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(self._settle)
 
     def _settle(self) -> None:
@@ -151,8 +167,9 @@ class StepThreads:
         if any(call.is_over for call in suspects):
             return
         _log.warning(
-            "all %d threads for sync steps hang in abandoned steps (%s); no sync step starts before one returns. "
-            "Give what they wait for a time-out, or raise Limits(max_step_threads=)",
+            "all %d threads for sync steps hang in abandoned steps (%s); no sync step starts "
+            "before one returns. Give what they wait for a time-out, or raise "
+            "Limits(max_step_threads=)",
             self._max_threads,
             ", ".join(sorted({call.step for call in suspects})),
         )

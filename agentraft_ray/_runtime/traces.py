@@ -1,4 +1,6 @@
-"""Builds the trace of an attempt from the records of its log. `agentraft_ray._protocol.trace` selects those records."""
+"""Builds the trace of an attempt from the records of its log. `agentraft_ray._protocol.trace`
+selects those records.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ _MAX_CACHED_LOG_BYTES = 64 * 1024 * 1024
 
 
 class TracePlace(NamedTuple):
-    """The place of a call in a trace. `record` is the index of its record; see `TracedCall` for the other attributes."""
+    """The place of a call in a trace. `record` is the index of its record; see `TracedCall` for the
+    other attributes.
+    """
 
     record: int
     depth: int
@@ -47,14 +51,20 @@ def build_trace(records: Sequence[CallRecorded]) -> tuple[TracedCall, ...]:
 
 
 def trace_order(records: Sequence[CallRecorded]) -> list[TracePlace]:
-    """Return the calls in the order in which they finished, except that a call precedes the calls inside it."""
+    """Return the calls in the order in which they finished, except that a call precedes the calls
+    inside it.
+    """
     paths = {record.path for record in records}
     first: dict[bytes, int] = {}  # the index of the first record at or inside each path
     effects: set[bytes] = set()
     calls: list[tuple[list[int], TracePlace]] = []
     for index, record in enumerate(records):
         enclosing = [path for path in enclosing_paths(record.path) if path in paths]
-        order = [first.setdefault(path, index) for path in (*enclosing, record.path)] if record.path else [index]
+        order = (
+            [first.setdefault(path, index) for path in (*enclosing, record.path)]
+            if record.path
+            else [index]
+        )
         is_repeat = record.stage == "reused" and record.id in effects
         if record.kind == "effect":
             effects.add(record.id)
@@ -68,7 +78,11 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
     assert details is not None
     result, error = None, details.error or (None if record.error is None else record.error.message)
     if error is None and record.output is not None:
-        result = decode_output(_data(record.output)) if details.view is None else decode_view(_data(details.view), _data(record.output))
+        result = (
+            decode_output(_data(record.output))
+            if details.view is None
+            else decode_view(_data(details.view), _data(record.output))
+        )
     return TracedCall(
         kind=details.kind,
         name=details.name,
@@ -87,7 +101,9 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
 
 def _action(record: CallRecorded, run_id: str, step: str) -> Action:
     call = traced_call(record, 0, is_repeat=False)
-    return Action(**{one.name: getattr(call, one.name) for one in fields(call)}, run_id=run_id, step=step)
+    return Action(
+        **{one.name: getattr(call, one.name) for one in fields(call)}, run_id=run_id, step=step
+    )
 
 
 def _blocked(record: CallRecorded, run_id: str, step: str) -> BlockedAction:
@@ -115,7 +131,9 @@ def _data(payload: Payload) -> bytes:
 
 
 class _OwnActions(NamedTuple):
-    """The actions in the log that ends with `head`, and the child runs that may have more, each with its step."""
+    """The actions in the log that ends with `head`, and the child runs that may have more, each
+    with its step.
+    """
 
     head: bytes
     actions: list[Action]
@@ -123,14 +141,18 @@ class _OwnActions(NamedTuple):
 
 
 class ActionCache:
-    """The actions of recently read child runs, so that a repeated view of their parent reads only the logs that have changed."""
+    """The actions of recently read child runs, so that a repeated view of their parent reads only
+    the logs that have changed.
+    """
 
     def __init__(self) -> None:
         self._runs: OrderedDict[str, tuple[_OwnActions, int]] = OrderedDict()
         self._size_bytes = 0
 
     def get(self, run_id: str, head: bytes) -> _OwnActions | None:
-        """Return the actions of a run, or None unless they were read from the log that ends with `head`."""
+        """Return the actions of a run, or None unless they were read from the log that ends with
+        `head`.
+        """
         found = self._runs.get(run_id)
         return found[0] if found is not None and found[0].head == head else None
 
@@ -143,7 +165,9 @@ class ActionCache:
 
 
 class CallReader:
-    """Reads the call records of one run. Its methods raise LogCorrupted if a record or blob is missing, and StoreError."""
+    """Reads the call records of one run. Its methods raise LogCorrupted if a record or blob is
+    missing, and StoreError.
+    """
 
     def __init__(self, store: RunStore, cipher: Cipher, run_id: str) -> None:
         self._store = store
@@ -155,12 +179,17 @@ class CallReader:
         return build_trace(await self.records(positions))
 
     async def actions(self, state: RunState, cache: ActionCache | None = None) -> list[Action]:
-        """Return the effects and blocked calls of the run and its descendants, in the order in which they started."""
+        """Return the effects and blocked calls of the run and its descendants, in the order in
+        which they started.
+        """
         actions = await self._with_descendants(await self._own_actions(state), cache)
         return sorted(actions, key=lambda action: action.started_at)
 
     async def _own_actions(self, state: RunState) -> _OwnActions:
-        actions: list[Action] = [_blocked(one, self._run_id, state.plan.name(one.step)) for one in await self.records(state.blocked)]
+        actions: list[Action] = [
+            _blocked(one, self._run_id, state.plan.name(one.step))
+            for one in await self.records(state.blocked)
+        ]
         children: dict[str, str] = {}
         for record in await self.records(state.effect_positions):
             if record.details is None:
@@ -184,12 +213,23 @@ class CallReader:
             child = None if meta.expired else await reader._read_own_actions(meta, cache)
             if child is None:
                 error = "Its log has expired."
-                actions.append(Action(kind="child_run", name=run_id, status="unknown", error=error, run_id=self._run_id, step=step))
+                actions.append(
+                    Action(
+                        kind="child_run",
+                        name=run_id,
+                        status="unknown",
+                        error=error,
+                        run_id=self._run_id,
+                        step=step,
+                    )
+                )
             else:
                 actions += await reader._with_descendants(child, cache)
         return actions
 
-    async def _read_own_actions(self, meta: RunMeta, cache: ActionCache | None) -> _OwnActions | None:
+    async def _read_own_actions(
+        self, meta: RunMeta, cache: ActionCache | None
+    ) -> _OwnActions | None:
         if cache is not None and (own := cache.get(self._run_id, meta.head)):
             return own
         records = await read_records(self._store, self._cipher, self._run_id)
@@ -205,12 +245,18 @@ class CallReader:
         records: list[CallRecorded] = []
         while len(records) < len(positions):
             start = positions[len(records)]
-            wanted = [one for one in positions[len(records) : len(records) + _MAX_READ_RECORDS] if one < start + _MAX_READ_RECORDS]
+            wanted = [
+                one
+                for one in positions[len(records) : len(records) + _MAX_READ_RECORDS]
+                if one < start + _MAX_READ_RECORDS
+            ]
             stored = await self._store.read(self._run_id, start, wanted[-1] - start + 1)
             for position in wanted:
                 if position - start >= len(stored):
                     raise self._missing(position)
-                record = decode_record(self._cipher.decrypt(self._run_id, position, stored[position - start]))
+                record = decode_record(
+                    self._cipher.decrypt(self._run_id, position, stored[position - start])
+                )
                 if not isinstance(record, CallRecorded):
                     raise self._missing(position)
                 records.append(await self._with_blobs(record, position))
@@ -221,8 +267,16 @@ class CallReader:
             return record
         details = record.details
         if details is not None:
-            arguments, view = await self._loaded(details.arguments, position), await self._loaded(details.view, position)
-            details = replace(details, arguments=arguments, view=view, actions=await self._loaded(details.actions, position))
+            arguments, view = (
+                await self._loaded(details.arguments, position),
+                await self._loaded(details.view, position),
+            )
+            details = replace(
+                details,
+                arguments=arguments,
+                view=view,
+                actions=await self._loaded(details.actions, position),
+            )
         return replace(record, output=await self._loaded(record.output, position), details=details)
 
     async def _loaded(self, payload: Payload | None, position: int) -> Payload | None:
@@ -234,5 +288,8 @@ class CallReader:
         return replace(payload, data=data)
 
     def _missing(self, position: int) -> LogCorrupted:
-        message = f"run {self._run_id}: the call at position {position} is no longer in the store. Audit the log."
+        message = (
+            f"run {self._run_id}: the call at position {position} is no longer in the store. "
+            "Audit the log."
+        )
         return LogCorrupted(message, run_id=self._run_id, index=position)

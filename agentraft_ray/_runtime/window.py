@@ -6,7 +6,15 @@ import asyncio
 import contextlib
 import queue
 import time
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Sequence,
+)
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -23,7 +31,8 @@ __all__ = ["OnWaiting", "RunWait", "RunWindow", "refused", "undecided"]
 
 _DEFAULT_CONCURRENCY = 1_000
 _MAX_WAITING = 1_000  # runs that wait for a human and are held back until the others have ended
-_POLL_S = 0.2  # the longest time for which the consumer blocks, so that progress is reported and Ctrl-C works
+# The longest time for which the consumer blocks, so that progress is reported and Ctrl-C works.
+_POLL_S = 0.2
 _RECHECK_S = 0.5  # between two checks of the waiting runs
 
 
@@ -45,16 +54,20 @@ OnWaiting = Callable[[RunWait], None]
 
 
 class RunWindow:
-    """Follows runs until each has finished or waits for a human. Iterate once, with `results` or `blocking_results`.
+    """Follows runs until each has finished or waits for a human. Iterate once, with `results` or
+    `blocking_results`.
 
-    A run that waits for a human stays followed, so a decision continues it, but it does not count towards `max_concurrency`. It is returned
-    as a waiting result when nothing else is running, or when a thousand runs wait.
+    A run that waits for a human stays followed, so a decision continues it, but it does not count
+    towards `max_concurrency`. It is returned as a waiting result when nothing else is running, or
+    when a thousand runs wait.
 
     Args:
         follow: Runs a task, or resumes a run by its id; see `ManagerConnection.run`.
         undecided: Returns the ids of the given waiting runs that have not received a decision.
-        max_concurrency: The maximum number of runs in progress. None selects the default, and logs a warning when that is reached.
-        on_change: Called by the consumer whenever it is about to wait, so that it can report progress.
+        max_concurrency: The maximum number of runs in progress. None selects the default, and logs
+            a warning when that is reached.
+        on_change: Called by the consumer whenever it is about to wait, so that it can report
+            progress.
 
     Raises:
         InvalidConfig: `max_concurrency` is less than 1.
@@ -74,8 +87,10 @@ class RunWindow:
         self._limit = max_concurrency or _DEFAULT_CONCURRENCY
         self._at_limit = ThrottledWarning() if max_concurrency is None else None
         self._on_change = on_change
-        self._unreturned = 0  # changed only by the consumer; the attributes below are changed only on the event loop
-        self._ended: queue.SimpleQueue[RunResult | BaseException | None] = queue.SimpleQueue()  # None only wakes the consumer
+        # Changed only by the consumer; the attributes below are changed only on the event loop.
+        self._unreturned = 0
+        # None only wakes the consumer.
+        self._ended: queue.SimpleQueue[RunResult | BaseException | None] = queue.SimpleQueue()
         self._has_changed = asyncio.Event()
         self._tasks: dict[asyncio.Task[RunResult], Task | str] = {}
         self._waiting: dict[asyncio.Task[RunResult], Callable[[], None]] = {}
@@ -92,10 +107,14 @@ class RunWindow:
         """The number of other runs that have not been returned."""
         return self._unreturned - self.waiting
 
-    # --- the consumer --------------------------------------------------------------------------------------------------------
+    # --- the consumer ---
 
-    async def results(self, items: Iterable[Task | str] | AsyncIterable[Task | str]) -> AsyncGenerator[RunResult, None]:
-        """Follow the runs on the running event loop, and yield their results in the order in which they end."""
+    async def results(
+        self, items: Iterable[Task | str] | AsyncIterable[Task | str]
+    ) -> AsyncGenerator[RunResult, None]:
+        """Follow the runs on the running event loop, and yield their results in the order in which
+        they end.
+        """
         may_start = asyncio.Event()
         starter = asyncio.create_task(self._start_all(items, may_start))
         starter.add_done_callback(lambda _: self._put(None))
@@ -114,8 +133,12 @@ class RunWindow:
             starter.cancel()
             await asyncio.gather(starter, *self._cancel(), return_exceptions=True)
 
-    def blocking_results(self, items: Iterable[Task | str], loop: EventLoopThread) -> Generator[RunResult, None, None]:
-        """Like `results`, but follow the runs on `loop`. The items are taken in the calling thread, where they may block."""
+    def blocking_results(
+        self, items: Iterable[Task | str], loop: EventLoopThread
+    ) -> Generator[RunResult, None, None]:
+        """Like `results`, but follow the runs on `loop`. The items are taken in the calling thread,
+        where they may block.
+        """
         source, is_exhausted = iter(items), False
         try:
             while self._unreturned or not is_exhausted:
@@ -124,13 +147,17 @@ class RunWindow:
                         loop.call(partial(self._start, item))
                         self._unreturned += 1
                     is_exhausted = item is None
-                elif (result := self._returned(self._next_ended(loop, is_exhausted=is_exhausted))) is not None:
+                elif (
+                    result := self._returned(self._next_ended(loop, is_exhausted=is_exhausted))
+                ) is not None:
                     yield result
         finally:
             with contextlib.suppress(StoreUnavailable):
                 loop.call(self._cancel)
 
-    async def _start_all(self, items: Iterable[Task | str] | AsyncIterable[Task | str], may_start: asyncio.Event) -> None:
+    async def _start_all(
+        self, items: Iterable[Task | str] | AsyncIterable[Task | str], may_start: asyncio.Event
+    ) -> None:
         async for item in items if isinstance(items, AsyncIterable) else _each(items):
             self._start(item)
             self._unreturned += 1
@@ -148,7 +175,9 @@ class RunWindow:
         except TimeoutError:  # an async source may not have another item for a long time
             self._check_if_due(is_idle=self._ended.empty() and self._has_capacity())
 
-    def _next_ended(self, loop: EventLoopThread, *, is_exhausted: bool) -> RunResult | BaseException | None:
+    def _next_ended(
+        self, loop: EventLoopThread, *, is_exhausted: bool
+    ) -> RunResult | BaseException | None:
         if self._ended.empty():
             if self._waiting or loop.is_closed:
                 loop.call(partial(self._check_if_due, is_idle=is_exhausted))
@@ -167,10 +196,14 @@ class RunWindow:
     def _has_capacity(self) -> bool:
         has_capacity = self._unreturned - len(self._waiting) < self._limit
         if not has_capacity and self._at_limit is not None:
-            self._at_limit.log("map has reached its default limit of %d runs at a time. Set max_concurrency= to change it.", self._limit)
+            self._at_limit.log(
+                "map has reached its default limit of %d runs at a time. Set max_concurrency= to "
+                "change it.",
+                self._limit,
+            )
         return has_capacity
 
-    # --- the event loop ------------------------------------------------------------------------------------------------------
+    # --- the event loop ---
 
     def _start(self, item: Task | str) -> None:
         task = asyncio.create_task(self._run(item))
@@ -196,7 +229,15 @@ class RunWindow:
         item = self._tasks.pop(task)
         self._waiting.pop(task, None)
         if task.cancelled():
-            self._put(refused(item, StoreUnavailable("the cluster was closed before the run had finished. Map the same tasks again.")))
+            self._put(
+                refused(
+                    item,
+                    StoreUnavailable(
+                        "the cluster was closed before the run had finished. Map the same tasks "
+                        "again."
+                    ),
+                )
+            )
         else:
             self._put(task.exception() or task.result())
 
@@ -205,12 +246,16 @@ class RunWindow:
         self._has_changed.set()
 
     def _check_if_due(self, *, is_idle: bool) -> None:
-        is_due = len(self._waiting) >= (max(1, min(len(self._tasks), _MAX_WAITING)) if is_idle else _MAX_WAITING)
+        is_due = len(self._waiting) >= (
+            max(1, min(len(self._tasks), _MAX_WAITING)) if is_idle else _MAX_WAITING
+        )
         if is_due and (self._check is None or self._check.done()):
             self._check = asyncio.create_task(self._return_undecided())
 
     async def _return_undecided(self) -> None:
-        """Stop following the runs that still wait. While decided runs continue, the others are held back up to the limit."""
+        """Stop following the runs that still wait. While decided runs continue, the others are held
+        back up to the limit.
+        """
         waiting = [(task, _run_id(self._tasks[task]), stop) for task, stop in self._waiting.items()]
         run_ids = [run_id for _, run_id, _ in waiting]
         try:
@@ -232,18 +277,29 @@ class RunWindow:
 
 
 def refused(item: Task | str, error: AgentRaftError) -> RunResult:
-    """Return the result of a run in a window that could not start or resume: waiting if the store is unavailable, otherwise failed."""
+    """Return the result of a run in a window that could not start or resume: waiting if the store
+    is unavailable, otherwise failed.
+    """
     result = error_result(_run_id(item), error, 0, time.perf_counter())
-    return result if isinstance(error, StoreUnavailable) else replace(result, status="failed", waiting_for=())
+    return (
+        result
+        if isinstance(error, StoreUnavailable)
+        else replace(result, status="failed", waiting_for=())
+    )
 
 
 async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
     """Return the given waiting runs that still wait and have not received a decision."""
     inboxes = await store.inboxes(run_ids)
     silent = [run_id for run_id in run_ids if not inboxes.get(run_id)]
-    # A command leaves the inbox with the record that follows from it, so the log is read after the inbox.
+    # A command leaves the inbox with the record that follows from it, so the log is read after the
+    # inbox.
     metas = await store.metas(silent)
-    return {run_id for run_id, meta in zip(silent, metas, strict=True) if not isinstance(meta, RunMeta) or meta.status == "parked"}
+    return {
+        run_id
+        for run_id, meta in zip(silent, metas, strict=True)
+        if not isinstance(meta, RunMeta) or meta.status == "parked"
+    }
 
 
 def _run_id(item: Task | str) -> str:

@@ -1,1 +1,3 @@
-"""Trains, measures and exports a classifying verifier: ``agentraft verifier``. Heavy packages are imported on first use."""
+"""Trains, measures and exports a classifying verifier: ``agentraft verifier``. Heavy packages are
+imported on first use.
+"""

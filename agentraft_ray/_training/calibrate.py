@@ -1,4 +1,6 @@
-"""``agentraft verifier calibrate``: measure a verifier on labelled outputs, and set a threshold for each step."""
+"""``agentraft verifier calibrate``: measure a verifier on labelled outputs, and set a threshold for
+each step.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,12 @@ from pathlib import Path
 
 from agentraft_ray._training.cases import logged_cases
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier.calibration import CalibratedVerifier, Calibration, LabelledCase, read_cases
+from agentraft_ray.verifier.calibration import (
+    CalibratedVerifier,
+    Calibration,
+    LabelledCase,
+    read_cases,
+)
 from agentraft_ray.verifier.calibration._measurement import verifier_at
 
 __all__ = ["add_arguments"]
@@ -19,19 +26,44 @@ __all__ = ["add_arguments"]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments to a parser that already has the store's options."""
     add = parser.add_argument
-    add("cases", type=Path, nargs="*", help="files of labelled cases (default: the approved and denied outputs in the store)")
-    add("--verifier", required=True, metavar="MODULE:NAME", help="the verifier, or a function that returns it")
-    add("--max-false-alarm-rate", type=float, metavar="RATE", help="the share of right outputs that may be stopped (default: only measure)")
+    add(
+        "cases",
+        type=Path,
+        nargs="*",
+        help="files of labelled cases (default: the approved and denied outputs in the store)",
+    )
+    add(
+        "--verifier",
+        required=True,
+        metavar="MODULE:NAME",
+        help="the verifier, or a function that returns it",
+    )
+    add(
+        "--max-false-alarm-rate",
+        type=float,
+        metavar="RATE",
+        help="the share of right outputs that may be stopped (default: only measure)",
+    )
     add("--out", type=Path, metavar="FILE", help="write the calibration to this file")
     add("--pipeline", metavar="NAME", help="use only the cases of this pipeline")
-    add("--trust-verifiers", action="store_true", help="also use outputs that no human has labelled; this voids the guarantee")
+    add(
+        "--trust-verifiers",
+        action="store_true",
+        help="also use outputs that no human has labelled; this voids the guarantee",
+    )
     add("--concurrency", type=int, default=8, help="verdicts in flight (default 8)")
-    add("--deadline-s", type=float, default=120.0, help="timeout of one verdict, in seconds (default 120)")
+    add(
+        "--deadline-s",
+        type=float,
+        default=120.0,
+        help="timeout of one verdict, in seconds (default 120)",
+    )
     parser.set_defaults(run_command=_calibrate)
 
 
 def _calibrate(options: argparse.Namespace) -> None:
-    if options.out and (options.out.is_dir() or not os.access(options.out.parent, os.W_OK)):  # before any verdict is paid for
+    # Before any verdict is paid for.
+    if options.out and (options.out.is_dir() or not os.access(options.out.parent, os.W_OK)):
         raise InvalidConfig(f"--out must be a file in a writable directory, got {options.out}.")
     sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
     verifier = verifier_at(options.verifier)
@@ -54,12 +86,22 @@ def _calibrate(options: argparse.Namespace) -> None:
 
 def _cases(options: argparse.Namespace) -> list[LabelledCase]:
     if options.cases and (options.runs or options.store or options.directory):
-        raise InvalidConfig("calibrate reads either files of cases or a store, got both. Remove --runs, --store and --directory.")
-    cases = [case for file in options.cases for case in read_cases(file)] if options.cases else asyncio.run(logged_cases(options))
+        raise InvalidConfig(
+            "calibrate reads either files of cases or a store, got both. Remove --runs, --store "
+            "and --directory."
+        )
+    cases = (
+        [case for file in options.cases for case in read_cases(file)]
+        if options.cases
+        else asyncio.run(logged_cases(options))
+    )
     cases = [case for case in cases if options.pipeline in (None, case.pipeline)]
     trusted = [case for case in cases if options.trust_verifiers or case.is_reviewed]
     if len(trusted) < len(cases):
-        print(f"Left out {len(cases) - len(trusted)} outputs that no human has labelled. --trust-verifiers includes them.")
+        print(
+            f"Left out {len(cases) - len(trusted)} outputs that no human has labelled. "
+            "--trust-verifiers includes them."
+        )
     return trusted
 
 

@@ -27,7 +27,8 @@ class Chat:
     Attributes:
         line: The line number, from 1.
         record: The JSON object of the line, which may have other keys, such as labels.
-        calls: The trace. It has one model call per assistant message, each followed by its tool calls.
+        calls: The trace. It has one model call per assistant message, each followed by its tool
+            calls.
     """
 
     line: int
@@ -46,8 +47,9 @@ class BadLine:
 def read_chats(path: Path, effects: Collection[str] = ()) -> Iterator[Chat | BadLine]:
     """Yield the conversations of a JSONL file, which may be compressed with gzip.
 
-    A line is a list of messages, or an object with ``messages``. An object may also have the system prompt in ``policy``, and ``tools``
-    whose entries are marked with ``"writes": true``. Calls of those tools, and of the tools in `effects`, become effects.
+    A line is a list of messages, or an object with
+    ``messages``. An object may also have the system prompt in ``policy``, and ``tools`` whose entries are marked with ``"writes": true``. Calls of those tools, and of the tools in `effects`,
+    become effects.
 
     Raises:
         InvalidConfig: The compressed data is damaged.
@@ -60,7 +62,9 @@ def read_chats(path: Path, effects: Collection[str] = ()) -> Iterator[Chat | Bad
                 if line.strip():
                     yield _chat(number, line, effects)
         except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-            raise InvalidConfig(f"{path} must be a complete gzip file, got damaged data: {error}.") from None
+            raise InvalidConfig(
+                f"{path} must be a complete gzip file, got damaged data: {error}."
+            ) from None
 
 
 def _chat(number: int, line: bytes, effects: Collection[str]) -> Chat | BadLine:
@@ -72,18 +76,31 @@ def _chat(number: int, line: bytes, effects: Collection[str]) -> Chat | BadLine:
     messages, policy, tools = record.get("messages"), record.get("policy"), record.get("tools")
     if not isinstance(messages, list):
         return BadLine(number, 'a line must be a list of messages or an object with "messages"')
-    writes = {tool.get("name") for tool in tools if isinstance(tool, dict) and tool.get("writes")} if isinstance(tools, list) else set()
+    writes = (
+        {tool.get("name") for tool in tools if isinstance(tool, dict) and tool.get("writes")}
+        if isinstance(tools, list)
+        else set()
+    )
     try:
-        return Chat(number, record, trace_of_chat(messages, {*effects, *writes}, system=policy if isinstance(policy, str) else ""))
+        return Chat(
+            number,
+            record,
+            trace_of_chat(
+                messages, {*effects, *writes}, system=policy if isinstance(policy, str) else ""
+            ),
+        )
     except ValueError as error:
         return BadLine(number, str(error))
 
 
-def trace_of_chat(messages: list[Any], effects: Collection[Any] = (), *, system: str = "") -> tuple[TracedCall, ...]:
+def trace_of_chat(
+    messages: list[Any], effects: Collection[Any] = (), *, system: str = ""
+) -> tuple[TracedCall, ...]:
     """Return the trace of a conversation.
 
-    A tool message with ``"error": true`` or ``"is_error": true`` is a failed call, and a call without a tool message has the status
-    "unknown". Results that are JSON objects or lists are decoded.
+    A tool message with ``"error": true`` or ``"is_error": true`` is a failed call, and a call
+    without a tool message has the status "unknown". Results that are JSON objects or lists are
+    decoded.
 
     Raises:
         ValueError: A message is invalid.
@@ -97,35 +114,70 @@ def trace_of_chat(messages: list[Any], effects: Collection[Any] = (), *, system:
             prompts.append({"role": _PROMPT_ROLES[role], "content": _text(message)})
         elif role == "assistant":
             requests = _requests(message, number)
-            result = {"content": _text(message), "tool_calls": [{"name": call.name, "arguments": call.arguments} for _, call in requests]}
-            calls.append(TracedCall(kind="model", name="assistant", arguments={"messages": prompts}, result=result, is_generated=True))
-            prompts, unanswered = [], [(call_id, len(calls) + index) for index, (call_id, _) in enumerate(requests)]
-            calls += [replace(call, kind="effect") if call.name in effects else call for _, call in requests]
+            result = {
+                "content": _text(message),
+                "tool_calls": [
+                    {"name": call.name, "arguments": call.arguments} for _, call in requests
+                ],
+            }
+            calls.append(
+                TracedCall(
+                    kind="model",
+                    name="assistant",
+                    arguments={"messages": prompts},
+                    result=result,
+                    is_generated=True,
+                )
+            )
+            prompts, unanswered = (
+                [],
+                [(call_id, len(calls) + index) for index, (call_id, _) in enumerate(requests)],
+            )
+            calls += [
+                replace(call, kind="effect") if call.name in effects else call
+                for _, call in requests
+            ]
         elif role in ("tool", "function"):
-            entry = next((entry for entry in unanswered if entry[0] == message.get("tool_call_id")), None)
+            entry = next(
+                (entry for entry in unanswered if entry[0] == message.get("tool_call_id")), None
+            )
             if entry is None:
-                raise ValueError(f"message {number} must answer a tool call of the preceding assistant message")
+                raise ValueError(
+                    f"message {number} must answer a tool call of the preceding assistant message"
+                )
             unanswered.remove(entry)
             calls[entry[1]] = _answered(calls[entry[1]], message)
         else:
-            raise ValueError(f"message {number} must have the role system, developer, user, assistant or tool, got {role!r:.40}")
+            raise ValueError(
+                f"message {number} must have the role system, developer, user, assistant or tool, "
+                f"got {role!r:.40}"
+            )
     return tuple(calls)
 
 
 def _requests(message: Mapping[str, Any], number: int) -> list[tuple[Any, TracedCall]]:
-    requests = message.get("tool_calls") or ([{"function": message["function_call"]}] if message.get("function_call") else [])
+    requests = message.get("tool_calls") or (
+        [{"function": message["function_call"]}] if message.get("function_call") else []
+    )
     found = []
     for entry in requests if isinstance(requests, list) else [None]:
         request = entry if isinstance(entry, dict) else {}
         function = request.get("function")
         if not isinstance(function, dict) or not isinstance(function.get("name"), str):
-            raise ValueError(f'the tool calls of message {number} must each have a "function" with a "name"')  # noqa: TRY004
+            raise ValueError(  # noqa: TRY004
+                f'the tool calls of message {number} must each have a "function" with a "name"'
+            )
         arguments = structured(function.get("arguments") or {})
         call = TracedCall(kind="tool", name=function["name"], status="unknown")
         if isinstance(arguments, dict):
             found.append((request.get("id"), replace(call, arguments=arguments)))
         else:  # models do produce these, and no framework runs the tool then
-            found.append((request.get("id"), replace(call, status="cancelled", error="the arguments are not a JSON object")))
+            found.append(
+                (
+                    request.get("id"),
+                    replace(call, status="cancelled", error="the arguments are not a JSON object"),
+                )
+            )
     return found
 
 
@@ -139,6 +191,10 @@ def _answered(call: TracedCall, message: Mapping[str, Any]) -> TracedCall:
 
 def _text(message: Mapping[str, Any]) -> str:
     content = message.get("content")
-    if isinstance(content, list) and all(isinstance(part, dict) and "type" in part for part in content) and content:
+    if (
+        isinstance(content, list)
+        and all(isinstance(part, dict) and "type" in part for part in content)
+        and content
+    ):
         return "\n".join(str(part["text"]) for part in content if "text" in part)
     return content if isinstance(content, str) else "" if content is None else json.dumps(content)

@@ -1,4 +1,6 @@
-"""Reads labelled outputs, splits them by source document, and converts them to labelled (evidence, sentence) pairs."""
+"""Reads labelled outputs, splits them by source document, and converts them to labelled (evidence,
+sentence) pairs.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,17 @@ from agentraft_ray.verifier._evidence import Evidence, sentences, terms
 from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.grounding import given_to
 
-__all__ = ["Example", "LabelledOutput", "Pair", "Schedule", "corrupted", "examples_of", "read_outputs", "schedule", "split"]
+__all__ = [
+    "Example",
+    "LabelledOutput",
+    "Pair",
+    "Schedule",
+    "corrupted",
+    "examples_of",
+    "read_outputs",
+    "schedule",
+    "split",
+]
 
 _SUPPORTED_PER_UNSUPPORTED = 2  # in each epoch
 _SYNTHETIC_PER_UNSUPPORTED = 0.2
@@ -34,7 +46,9 @@ _AUXILIARY = re.compile(r"\b(?:is|are|was|were|will|must|should)\b(?! not\b)(?= 
 
 
 class LabelledOutput(NamedTuple):
-    """A labelled case with the character offsets (start, end) of its unsupported parts, if those are known."""
+    """A labelled case with the character offsets (start, end) of its unsupported parts, if those
+    are known.
+    """
 
     case: LabelledCase
     spans: tuple[tuple[int, int], ...] = ()
@@ -42,10 +56,13 @@ class LabelledOutput(NamedTuple):
     @property
     def document(self) -> str:
         """The source document: the case's group, or else a digest of its sources without the goals."""
-        if self.case.group and not self.case.pipeline:  # the group of a logged case distinguishes questions about one document
+        # The group of a logged case distinguishes questions about one document.
+        if self.case.group and not self.case.pipeline:
             return self.case.group
         goal, step_goal, *sources = given_to(self.case.request)
-        text = json.dumps(sources if any(sources) else [goal, step_goal], sort_keys=True, default=str)
+        text = json.dumps(
+            sources if any(sources) else [goal, step_goal], sort_keys=True, default=str
+        )
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
@@ -86,7 +103,9 @@ def read_outputs(path: Path) -> list[LabelledOutput]:
     try:
         lines = (gzip.decompress(data) if data.startswith(b"\x1f\x8b") else data).splitlines()
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-        raise InvalidConfig(f"{path} must be a complete gzip file, got damaged data: {error}.") from None
+        raise InvalidConfig(
+            f"{path} must be a complete gzip file, got damaged data: {error}."
+        ) from None
     outputs = []
     for number, line in enumerate(lines, 1):
         try:
@@ -100,40 +119,70 @@ def read_outputs(path: Path) -> list[LabelledOutput]:
 def _output(row: Any) -> LabelledOutput:
     if not isinstance(row, dict) or "output" not in row or ("label" in row) == ("wrong" in row):
         raise ValueError('a line must be an object with "output" and either "label" or "wrong".')
-    fields = {key: value for key, value in row.items() if key not in (*_METADATA, "sources", "spans", "wrong")}
+    fields = {
+        key: value
+        for key, value in row.items()
+        if key not in (*_METADATA, "sources", "spans", "wrong")
+    }
     if "wrong" in row:
         if not isinstance(row["wrong"], bool):
             raise TypeError(f'"wrong" must be true or false, got {row["wrong"]!r:.40}.')
         fields["label"] = "unsupported" if row["wrong"] else "supported"
     label = str(fields["label"])
     if label not in (*_LABELS, *ErrorType):
-        raise ValueError(f'"label" must be one of {", ".join([*_LABELS, *ErrorType])}, got {fields["label"]!r:.40}.')
+        raise ValueError(
+            f'"label" must be one of {", ".join([*_LABELS, *ErrorType])}, got '
+            f"{fields['label']!r:.40}."
+        )
     fields["label"] = _LABELS.get(label, label)
     if "sources" in row:
         if "inputs" in row or not row["sources"]:
-            raise ValueError('"sources" must be a non-empty text, list or object, and cannot be combined with "inputs".')
-        fields["inputs"] = row["sources"] if isinstance(row["sources"], dict) else {"sources": row["sources"]}
+            raise ValueError(
+                '"sources" must be a non-empty text, list or object, and cannot be combined with '
+                '"inputs".'
+            )
+        fields["inputs"] = (
+            row["sources"] if isinstance(row["sources"], dict) else {"sources": row["sources"]}
+        )
     case = LabelledCase.from_dict(fields)
     if not any(given_to(case.request)):
-        raise ValueError('an output must have sources to be compared with, got none. Add "sources".')
+        raise ValueError(
+            'an output must have sources to be compared with, got none. Add "sources".'
+        )
     return LabelledOutput(case, _spans(row.get("spans") or [], case))
 
 
 def _spans(spans: Any, case: LabelledCase) -> tuple[tuple[int, int], ...]:
     output = case.request.output
     if spans and (case.is_right or not isinstance(output, str)):
-        raise ValueError('"spans" must mark parts of a wrong output that is a text. Remove them or correct the label.')
+        raise ValueError(
+            '"spans" must mark parts of a wrong output that is a text. Remove them or correct the '
+            "label."
+        )
     for span in spans if isinstance(spans, list) else [spans]:
-        is_pair = isinstance(span, list) and len(span) >= 2 and all(type(offset) is int for offset in span[:2])
+        is_pair = (
+            isinstance(span, list)
+            and len(span) >= 2
+            and all(type(offset) is int for offset in span[:2])
+        )
         if not is_pair or not 0 <= span[0] < span[1] <= len(output):
-            raise ValueError(f"a span must be [start, end] with 0 <= start < end <= {len(output)} (characters), got {span!r:.40}.")
+            raise ValueError(
+                f"a span must be [start, end] with 0 <= start < end <= {len(output)} "
+                f"(characters), got {span!r:.40}."
+            )
     return tuple((span[0], span[1]) for span in spans)
 
 
-def split(outputs: Sequence[LabelledOutput], holdout: float) -> tuple[list[LabelledOutput], list[LabelledOutput]]:
-    """Return the outputs to train on and those of the `holdout` share of the documents. The order of the input has no influence."""
+def split(
+    outputs: Sequence[LabelledOutput], holdout: float
+) -> tuple[list[LabelledOutput], list[LabelledOutput]]:
+    """Return the outputs to train on and those of the `holdout` share of the documents. The order
+    of the input has no influence.
+    """
     documents = [output.document for output in outputs]
-    ordered = sorted(set(documents), key=lambda document: hashlib.sha256(f"holdout {document}".encode()).digest())
+    ordered = sorted(
+        set(documents), key=lambda document: hashlib.sha256(f"holdout {document}".encode()).digest()
+    )
     held_out = set(ordered[: math.ceil(len(ordered) * holdout)])
     parts: tuple[list[LabelledOutput], list[LabelledOutput]] = ([], [])
     for output, document in zip(outputs, documents, strict=True):
@@ -146,7 +195,10 @@ def examples_of(output: LabelledOutput) -> list[Example]:
     request = output.case.request
     evidence, found = Evidence.of(request), sentences(request.output)
     pairs = [Pair(evidence.select(sentence.text), sentence.text) for sentence in found]
-    marked = [any(start < sentence.end and sentence.start < end for start, end in output.spans) for sentence in found]
+    marked = [
+        any(start < sentence.end and sentence.start < end for start, end in output.spans)
+        for sentence in found
+    ]
     if output.case.is_right or any(marked):
         return [Example((pair,), is_marked) for pair, is_marked in zip(pairs, marked, strict=True)]
     candidates = sorted(pairs, key=_count_new_words, reverse=True)[:_MAX_CANDIDATES]
@@ -158,32 +210,44 @@ def _count_new_words(pair: Pair) -> int:
 
 
 def schedule(examples: Iterable[Example], epochs: int, rng: random.Random) -> Schedule:
-    """Return, for each epoch, all unsupported examples, a new sample of the supported ones, and corrupted copies of some of those.
+    """Return, for each epoch, all unsupported examples, a new sample of the supported ones, and
+    corrupted copies of some of those.
 
-    Most sentences are supported and easy, so the sample saves most of the time. The copies add changed numbers and negations, which are
-    rare in real outputs.
+    Most sentences are supported and easy, so the sample saves most of the time. The copies add
+    changed numbers and negations, which are rare in real outputs.
     """
     supported: list[Example] = []
     unsupported: list[Example] = []
     for example in dict.fromkeys(examples):
         (unsupported if example.is_unsupported else supported).append(example)
     rng.shuffle(supported)
-    count = min(len(supported), _SUPPORTED_PER_UNSUPPORTED * sum(len(example.pairs) for example in unsupported))
+    count = min(
+        len(supported),
+        _SUPPORTED_PER_UNSUPPORTED * sum(len(example.pairs) for example in unsupported),
+    )
     sampled = list(itertools.islice(itertools.cycle(supported), count * epochs))
-    copies = (Example((copy,), True) for example in sampled if (copy := corrupted(example.pairs[0], rng)))
-    synthetic = itertools.islice(copies, round(_SYNTHETIC_PER_UNSUPPORTED * len(unsupported) * epochs))
+    copies = (
+        Example((copy,), True) for example in sampled if (copy := corrupted(example.pairs[0], rng))
+    )
+    synthetic = itertools.islice(
+        copies, round(_SYNTHETIC_PER_UNSUPPORTED * len(unsupported) * epochs)
+    )
     return Schedule([*unsupported * epochs, *sampled, *synthetic], math.log(len(supported) / count))
 
 
 def corrupted(pair: Pair, rng: random.Random) -> Pair | None:
-    """Return the pair with one number replaced or one English verb negated, or None if the evidence would not reveal the change."""
+    """Return the pair with one number replaced or one English verb negated, or None if the evidence
+    would not reveal the change.
+    """
     if pair.sentence.endswith(":") or _count_new_words(pair) > len(terms(pair.sentence)) / 3:
         return None
     edits = list(_edits(pair, rng))
     if not edits:
         return None
     match, replacement = rng.choice(edits)
-    return Pair(pair.evidence, pair.sentence[: match.start()] + replacement + pair.sentence[match.end() :])
+    return Pair(
+        pair.evidence, pair.sentence[: match.start()] + replacement + pair.sentence[match.end() :]
+    )
 
 
 def _edits(pair: Pair, rng: random.Random) -> Iterator[tuple[re.Match[str], str]]:
@@ -191,7 +255,19 @@ def _edits(pair: Pair, rng: random.Random) -> Iterator[tuple[re.Match[str], str]
     for match in _NUMBER.finditer(pair.sentence):
         if match[0] in known:
             changed = rng.choice("123456789".replace(match[0][0], "")) + match[0][1:]
-            yield match, rng.choice([changed, *(other for other in known if other != match[0] and len(other) == len(match[0]))])
+            yield (
+                match,
+                rng.choice(
+                    [
+                        changed,
+                        *(
+                            other
+                            for other in known
+                            if other != match[0] and len(other) == len(match[0])
+                        ),
+                    ]
+                ),
+            )
     if negation := _NEGATION.search(pair.sentence):
         yield negation, ""
     elif auxiliary := _AUXILIARY.search(pair.sentence):

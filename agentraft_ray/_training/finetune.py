@@ -22,7 +22,9 @@ _INITIAL_LOGIT_SCALE = 0.5  # NLI models are overconfident on real outputs
 
 
 class Settings(NamedTuple):
-    """Hyperparameters. `layers` is the number of encoder layers that are trained, counted from the last."""
+    """Hyperparameters. `layers` is the number of encoder layers that are trained, counted from the
+    last.
+    """
 
     model: str = "cross-encoder/nli-MiniLM2-L6-H768"
     epochs: int = 2
@@ -33,7 +35,8 @@ class Settings(NamedTuple):
 
 
 def finetune(schedule: Schedule, out: Path, settings: Settings) -> None:
-    """Train on all GPUs of this machine, or else on its CPU, and write the model and its tokenizer to `out`.
+    """Train on all GPUs of this machine, or else on its CPU, and write the model and its tokenizer
+    to `out`.
 
     Raises:
         InvalidConfig: The base model cannot be loaded.
@@ -61,17 +64,37 @@ def _train(schedule: Schedule, out: Path, settings: Settings) -> None:
 
     def collate(batches: list[list[Example]]) -> dict[str, Any]:
         (batch,) = batches
-        evidence, sentences = zip(*(pair for example in batch for pair in example.pairs), strict=True)
+        evidence, sentences = zip(
+            *(pair for example in batch for pair in example.pairs), strict=True
+        )
         limit = min(_MAX_TOKENS, tokenizer.model_max_length)
-        tokens = tokenizer(list(evidence), list(sentences), truncation=True, max_length=limit, padding=True, return_tensors="pt")
-        return {**tokens, "labels": torch.tensor([[len(example.pairs), example.is_unsupported] for example in batch])}
+        tokens = tokenizer(
+            list(evidence),
+            list(sentences),
+            truncation=True,
+            max_length=limit,
+            padding=True,
+            return_tensors="pt",
+        )
+        return {
+            **tokens,
+            "labels": torch.tensor(
+                [[len(example.pairs), example.is_unsupported] for example in batch]
+            ),
+        }
 
     trainer = transformers.Trainer(
         model=model,
         args=_arguments(out, settings),
-        train_dataset=_batches(schedule.examples, settings.batch_size, random.Random(settings.seed)),  # noqa: S311
+        train_dataset=_batches(
+            schedule.examples,
+            settings.batch_size,
+            random.Random(settings.seed),  # noqa: S311
+        ),
         data_collator=collate,
-        compute_loss_func=lambda outputs, labels, **_: _loss(outputs.logits, labels, schedule.log_odds_shift),
+        compute_loss_func=lambda outputs, labels, **_: _loss(
+            outputs.logits, labels, schedule.log_odds_shift
+        ),
     )
     trainer.train()
     if trainer.is_world_process_zero():
@@ -103,45 +126,68 @@ def _arguments(out: Path, settings: Settings) -> Any:
 def _batches(examples: Sequence[Example], size: int, rng: random.Random) -> list[list[Example]]:
     """Return random batches of examples of similar length, which need little padding."""
     shuffled, step = rng.sample(examples, len(examples)), size * _BATCHES_SORTED_TOGETHER
-    chunks = (sorted(shuffled[at : at + step], key=lambda example: len("".join(example.pairs[0]))) for at in range(0, len(shuffled), step))
+    chunks = (
+        sorted(shuffled[at : at + step], key=lambda example: len("".join(example.pairs[0])))
+        for at in range(0, len(shuffled), step)
+    )
     return [chunk[at : at + size] for chunk in chunks for at in range(0, len(chunk), size)]
 
 
 def _loss(logits: torch.Tensor, labels: torch.Tensor, shift: float) -> torch.Tensor:
-    """Return the cross-entropy of a batch. Each row of `labels` holds an example's number of pairs and its label.
+    """Return the cross-entropy of a batch. Each row of `labels` holds an example's number of pairs
+    and its label.
 
-    The odds of an example are the sum of the odds of its pairs, so one unsupported sentence explains a wrong output. Adding `shift`
-    here makes the saved model predict probabilities for the original data instead of the sample.
+    The odds of an example are the sum of the odds of its pairs, so one unsupported sentence
+    explains a wrong output. Adding `shift` here makes the saved model predict probabilities for the
+    original data instead of the sample.
     """
     import torch  # noqa: PLC0415 - an extra
 
     log_odds = (logits[:, 1] - logits[:, 0]).float()
     pooled = torch.stack([part.logsumexp(0) for part in log_odds.split(labels[:, 0].tolist())])
-    return torch.nn.functional.binary_cross_entropy_with_logits(pooled + shift, labels[:, 1].float())
+    return torch.nn.functional.binary_cross_entropy_with_logits(
+        pooled + shift, labels[:, 1].float()
+    )
 
 
 def _load(name: str) -> tuple[Any, Any]:
-    """Return the tokenizer and a classifier with our two labels. The head of an NLI model is converted, and others are replaced."""
+    """Return the tokenizer and a classifier with our two labels. The head of an NLI model is
+    converted, and others are replaced.
+    """
     import torch  # noqa: PLC0415 - an extra
     import transformers  # noqa: PLC0415
 
     classifier = transformers.AutoModelForSequenceClassification
-    labels = {"id2label": dict(enumerate(_LABELS)), "label2id": {label: at for at, label in enumerate(_LABELS)}}
+    labels = {
+        "id2label": dict(enumerate(_LABELS)),
+        "label2id": {label: at for at, label in enumerate(_LABELS)},
+    }
     try:
         # vLLM passes no token types to a model with two labels.
-        tokenizer = transformers.AutoTokenizer.from_pretrained(name, model_input_names=["input_ids", "attention_mask"])
-        known = [label.lower() for _, label in sorted(transformers.AutoConfig.from_pretrained(name).id2label.items())]
+        tokenizer = transformers.AutoTokenizer.from_pretrained(
+            name, model_input_names=["input_ids", "attention_mask"]
+        )
+        known = [
+            label.lower()
+            for _, label in sorted(transformers.AutoConfig.from_pretrained(name).id2label.items())
+        ]
         if "entailment" in known:
             model = classifier.from_pretrained(name, dtype=torch.float32)
             _convert_head(model, known.index("entailment"))
             model.config.update(labels)
         else:
-            model = classifier.from_pretrained(name, dtype=torch.float32, ignore_mismatched_sizes=True, **labels)
+            model = classifier.from_pretrained(
+                name, dtype=torch.float32, ignore_mismatched_sizes=True, **labels
+            )
     except (OSError, ValueError) as error:
         reason = str(error).partition("\n")[0]
-        raise InvalidConfig(f"--model must be a folder or a Hugging Face id of an encoder, got {name!r}: {reason}") from error
+        raise InvalidConfig(
+            f"--model must be a folder or a Hugging Face id of an encoder, got {name!r}: {reason}"
+        ) from error
     if tokenizer.pad_token is None:
-        raise InvalidConfig(f"--model must be an encoder whose tokenizer has a padding token, got {name!r}.")
+        raise InvalidConfig(
+            f"--model must be an encoder whose tokenizer has a padding token, got {name!r}."
+        )
     for module in model.modules():
         if isinstance(module, torch.nn.Dropout):
             module.p = 0.0  # dropout is slow on a CPU, and a short run needs none
@@ -164,7 +210,9 @@ def _freeze(model: Any, trained_layers: int) -> None:
     """Freeze the embeddings and all layers but the last `trained_layers`."""
     import torch  # noqa: PLC0415 - an extra
 
-    layers = max((module for module in model.modules() if isinstance(module, torch.nn.ModuleList)), key=len)
+    layers = max(
+        (module for module in model.modules() if isinstance(module, torch.nn.ModuleList)), key=len
+    )
     layers[:-trained_layers].requires_grad_(False)
     for name, parameter in model.base_model.named_parameters():
         if "embeddings" in name:

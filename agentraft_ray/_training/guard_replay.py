@@ -1,4 +1,6 @@
-"""``agentraft verifier replay --chats``: reports what the rules of a guard would have blocked in recorded conversations."""
+"""``agentraft verifier replay --chats``: reports what the rules of a guard would have blocked in
+recorded conversations.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,13 @@ from agentraft_ray.verifier._untrusted_text import coded, written_out
 __all__ = ["ReplayedCheck", "Report", "checks_of", "replay_chats", "replay_guard"]
 
 OUTCOMES = ("passed", "blocked", "error", "abstained", "not_evaluable")
-_OUTCOME_OF = {"pass": "passed", "block": "blocked", "error": "error", "abstain": "abstained", "unavailable": "not_evaluable"}
+_OUTCOME_OF = {
+    "pass": "passed",
+    "block": "blocked",
+    "error": "error",
+    "abstain": "abstained",
+    "unavailable": "not_evaluable",
+}
 _MAX_SHOWN_CHARS = 300
 
 
@@ -43,9 +51,11 @@ class ReplayedCheck:
         tool: The name of the tool.
         arguments: The arguments of the call.
         rule: The name of the rule.
-        outcome: One of `OUTCOMES`. A rule with the outcome "error" raised an exception, which blocks the call in a run.
+        outcome: One of `OUTCOMES`. A rule with the outcome "error" raised an exception, which
+            blocks the call in a run.
         reason: The hint of the rule, or the reason why it could not be evaluated.
-        is_stale: Whether an effect took place after a result that the rule read, so that a live read might differ.
+        is_stale: Whether an effect took place after a result that the rule read, so that a live
+            read might differ.
     """
 
     line: int
@@ -61,7 +71,9 @@ class ReplayedCheck:
 
 @dataclass(slots=True)
 class Report:
-    """The result of a replay. `rules` counts the outcomes by tool and rule, and `findings` has the checks that did not pass."""
+    """The result of a replay. `rules` counts the outcomes by tool and rule, and `findings` has the
+    checks that did not pass.
+    """
 
     conversations: int = 0
     guarded_calls: int = 0
@@ -72,7 +84,9 @@ class Report:
 
 
 class _RecordedReads:
-    """Answers the reads of one rule from the calls before the proposed one. Later results already show the effect of that call."""
+    """Answers the reads of one rule from the calls before the proposed one. Later results already
+    show the effect of that call.
+    """
 
     def __init__(self, calls: Sequence[TracedCall]) -> None:
         self._calls = calls
@@ -87,12 +101,16 @@ class _RecordedReads:
             self.problem = str(error)
             raise
         if call.status == "failed":
-            self.problem = f"the recorded call of {read.name} failed: {call.error}"  # the type of its exception is unknown
+            # The type of its exception is unknown.
+            self.problem = f"the recorded call of {read.name} failed: {call.error}"
             raise LookupError(self.problem)
         return value
 
     def _latest(self, read: Read) -> TracedCall:
-        wanted, defaults = plain(read.arguments), plain(dict(describe_tool(read.function).defaults) if read.name != "<lambda>" else {})
+        wanted, defaults = (
+            plain(read.arguments),
+            plain(dict(describe_tool(read.function).defaults) if read.name != "<lambda>" else {}),
+        )
         has_changed = False
         for call in reversed(self._calls):
             is_answered = call.kind != "model" and call.status in ("succeeded", "failed")
@@ -104,7 +122,9 @@ class _RecordedReads:
 
 
 def _as_returned(result: Any, read: Read) -> Any:
-    """Convert a recorded result to the return type of the function. Raises ValueError if it does not fit."""
+    """Convert a recorded result to the return type of the function. Raises ValueError if it does
+    not fit.
+    """
     import pydantic  # noqa: PLC0415 - slow to import
 
     try:
@@ -118,7 +138,10 @@ def _as_returned(result: Any, read: Read) -> Any:
     try:
         return pydantic.TypeAdapter(annotation).validate_python(result)
     except (pydantic.ValidationError, pydantic.PydanticUserError):
-        raise ValueError(f"the recorded result of {read.name} cannot be converted to its return type {annotation}") from None
+        raise ValueError(
+            f"the recorded result of {read.name} cannot be converted to its return type "
+            f"{annotation}"
+        ) from None
 
 
 def _decoded(text: str) -> Any:
@@ -129,19 +152,39 @@ def _decoded(text: str) -> Any:
 
 
 async def checks_of(guard: Guard, chat: Chat) -> AsyncIterator[ReplayedCheck]:
-    """Yield the outcome of each rule on each call of a conversation. No tool is called, but verifiers that are rules are."""
-    goal = next((text for call in chat.calls for role, text in messages_of(call) if role == "user"), "")
+    """Yield the outcome of each rule on each call of a conversation. No tool is called, but
+    verifiers that are rules are.
+    """
+    goal = next(
+        (text for call in chat.calls for role, text in messages_of(call) if role == "user"), ""
+    )
     task = Task(goal, id=f"line-{chat.line}")
     positions = [position for position, call in enumerate(chat.calls) if call.kind != "model"]
     for number, position in enumerate(positions):
         call, earlier = chat.calls[position], chat.calls[:position]
-        for rule in guard.rule_names(call.name) if call.kind == "effect" and call.status != "cancelled" else ():
+        for rule in (
+            guard.rule_names(call.name)
+            if call.kind == "effect" and call.status != "cancelled"
+            else ()
+        ):
             reads = _RecordedReads(earlier)
             proposed = TracedCall(kind="effect", name=call.name, arguments=call.arguments)
             (verdict,) = await guard.check(GuardTrace(proposed, earlier, task, reads), only=rule)
-            outcome, reason = ("not_evaluable", reads.problem) if reads.problem else (_OUTCOME_OF[verdict.outcome], verdict.hint)
+            outcome, reason = (
+                ("not_evaluable", reads.problem)
+                if reads.problem
+                else (_OUTCOME_OF[verdict.outcome], verdict.hint)
+            )
             yield ReplayedCheck(
-                chat.line, chat.record.get("id"), number, call.name, dict(call.arguments), rule, outcome, reason, reads.is_stale
+                chat.line,
+                chat.record.get("id"),
+                number,
+                call.name,
+                dict(call.arguments),
+                rule,
+                outcome,
+                reason,
+                reads.is_stale,
             )
 
 
@@ -160,9 +203,14 @@ async def replay_guard(guard: Guard, path: Path) -> Report:
             counts[check.tool, check.rule][check.outcome] += 1
         report.conversations += 1
         report.guarded_calls += len({check.call for check in checks})
-        report.blocked_calls += len({check.call for check in checks if check.outcome in ("blocked", "error")})
+        report.blocked_calls += len(
+            {check.call for check in checks if check.outcome in ("blocked", "error")}
+        )
         report.findings += [check for check in checks if check.outcome != "passed"]
-    report.rules = [{"tool": tool, "rule": rule, **{name: count[name] for name in OUTCOMES}} for (tool, rule), count in counts.items()]
+    report.rules = [
+        {"tool": tool, "rule": rule, **{name: count[name] for name in OUTCOMES}}
+        for (tool, rule), count in counts.items()
+    ]
     return report
 
 
@@ -182,7 +230,10 @@ def _guard_at(path: str) -> Guard:
         try:
             found = found()
         except TypeError as error:
-            raise InvalidConfig(f"--guard must name a Guard or a function without parameters, got {path}: {brief(error)}.") from error
+            raise InvalidConfig(
+                f"--guard must name a Guard or a function without parameters, got {path}: "
+                f"{brief(error)}."
+            ) from error
     if not isinstance(found, Guard):
         raise InvalidConfig(f"--guard must name a Guard, got {type(found).__name__} at {path}.")
     return found
@@ -192,16 +243,36 @@ def _lines(report: Report) -> list[str]:
     lines = []
     for check in report.findings:
         where = f"line {check.line}" + (f" ({check.id})" if check.id is not None else "")
-        outcome = check.outcome.replace("_", " ") + " (read a result from before another effect)" * check.is_stale
+        outcome = (
+            check.outcome.replace("_", " ")
+            + " (read a result from before another effect)" * check.is_stale
+        )
         lines += [_shown(f"{where}, call {check.call}: {check.rule}: {outcome}")]
-        lines += [f"    {_shown(text)}" for text in (f"{check.tool} {json.dumps(check.arguments, ensure_ascii=False)}", check.reason)]
-    rows = [["tool", "rule", *(name.replace("_", " ") for name in OUTCOMES)], *([*map(str, rule.values())] for rule in report.rules)]
+        lines += [
+            f"    {_shown(text)}"
+            for text in (
+                f"{check.tool} {json.dumps(check.arguments, ensure_ascii=False)}",
+                check.reason,
+            )
+        ]
+    rows = [
+        ["tool", "rule", *(name.replace("_", " ") for name in OUTCOMES)],
+        *([*map(str, rule.values())] for rule in report.rules),
+    ]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines += [""] * bool(lines)
     for row in rows:
-        lines.append("  ".join(cell.ljust(widths[at]) if at < 2 else cell.rjust(widths[at]) for at, cell in enumerate(row)))
+        lines.append(
+            "  ".join(
+                cell.ljust(widths[at]) if at < 2 else cell.rjust(widths[at])
+                for at, cell in enumerate(row)
+            )
+        )
     skipped = f"; {len(report.bad_lines)} invalid lines were skipped" * bool(report.bad_lines)
-    total = f"{report.blocked_calls} of {report.guarded_calls} guarded calls in {report.conversations} conversations"
+    total = (
+        f"{report.blocked_calls} of {report.guarded_calls} guarded calls in "
+        f"{report.conversations} conversations"
+    )
     return [*lines, f"\n{total} would have been blocked{skipped}"]
 
 

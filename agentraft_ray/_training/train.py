@@ -1,4 +1,6 @@
-"""``agentraft verifier train``: fine-tunes the model stage of `FaithfulnessVerifier` and measures it on held-out documents."""
+"""``agentraft verifier train``: fine-tunes the model stage of `FaithfulnessVerifier` and measures
+it on held-out documents.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from agentraft_ray._training.dataset import LabelledOutput, examples_of, read_outputs, schedule, split
+from agentraft_ray._training.dataset import (
+    LabelledOutput,
+    examples_of,
+    read_outputs,
+    schedule,
+    split,
+)
 from agentraft_ray._training.finetune import Settings, finetune
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.extras import require_extra
@@ -32,30 +40,86 @@ _RELEVANT_LABELS = {ErrorType.NONE, ErrorType.HALLUCINATION, ErrorType.CONTRADIC
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Define the arguments of the command."""
     default = Settings()
-    parser.add_argument("files", type=Path, nargs="+", help="labelled outputs (JSONL, or .gz): your own, or those that `logs` writes")
+    parser.add_argument(
+        "files",
+        type=Path,
+        nargs="+",
+        help="labelled outputs (JSONL, or .gz): your own, or those that `logs` writes",
+    )
     parser.add_argument("--out", type=Path, required=True, help="the folder to create")
-    parser.add_argument("--model", default=default.model, help="the base encoder: a folder or a Hugging Face id (default %(default)s)")
-    parser.add_argument("--holdout", type=float, default=0.2, help="share of the documents to measure on (default %(default)s)")
-    parser.add_argument("--save-holdout", type=Path, metavar="FILE", help="write the held-out outputs here, for `calibrate`")
-    parser.add_argument("--epochs", type=int, default=default.epochs, help="passes over the wrong outputs (default %(default)s)")
-    parser.add_argument("--layers", type=int, default=default.layers, help="train only this many top layers (default %(default)s)")
-    parser.add_argument("--learning-rate", type=float, default=default.learning_rate, help="peak value (default %(default)s)")
-    parser.add_argument("--batch-size", type=int, default=default.batch_size, help="examples per step and GPU (default %(default)s)")
-    parser.add_argument("--seed", type=int, default=default.seed, help="for sampling and initialization (default %(default)s)")
-    parser.add_argument("--trust-verifiers", action="store_true", help="also use labels that come from a verifier instead of a human")
+    parser.add_argument(
+        "--model",
+        default=default.model,
+        help="the base encoder: a folder or a Hugging Face id (default %(default)s)",
+    )
+    parser.add_argument(
+        "--holdout",
+        type=float,
+        default=0.2,
+        help="share of the documents to measure on (default %(default)s)",
+    )
+    parser.add_argument(
+        "--save-holdout",
+        type=Path,
+        metavar="FILE",
+        help="write the held-out outputs here, for `calibrate`",
+    )
+    parser.add_argument(
+        "--epochs",
+        type=int,
+        default=default.epochs,
+        help="passes over the wrong outputs (default %(default)s)",
+    )
+    parser.add_argument(
+        "--layers",
+        type=int,
+        default=default.layers,
+        help="train only this many top layers (default %(default)s)",
+    )
+    parser.add_argument(
+        "--learning-rate",
+        type=float,
+        default=default.learning_rate,
+        help="peak value (default %(default)s)",
+    )
+    parser.add_argument(
+        "--batch-size",
+        type=int,
+        default=default.batch_size,
+        help="examples per step and GPU (default %(default)s)",
+    )
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=default.seed,
+        help="for sampling and initialization (default %(default)s)",
+    )
+    parser.add_argument(
+        "--trust-verifiers",
+        action="store_true",
+        help="also use labels that come from a verifier instead of a human",
+    )
     parser.set_defaults(run_command=_train)
 
 
 def training_documents(model: Path) -> set[str]:
-    """Return the documents that a model was trained on. The set is empty if this command did not create the model."""
+    """Return the documents that a model was trained on. The set is empty if this command did not
+    create the model.
+    """
     record = model / _RECORD
-    return set(json.loads(record.read_text(encoding="utf-8"))["trained_on"]) if record.is_file() else set()
+    return (
+        set(json.loads(record.read_text(encoding="utf-8"))["trained_on"])
+        if record.is_file()
+        else set()
+    )
 
 
 def _train(options: argparse.Namespace) -> None:
     _check_options(options)
     settings = Settings(*(getattr(options, name) for name in Settings._fields))
-    outputs = _usable([output for path in options.files for output in read_outputs(path)], options.trust_verifiers)
+    outputs = _usable(
+        [output for path in options.files for output in read_outputs(path)], options.trust_verifiers
+    )
     training, held_out = split(outputs, options.holdout)
     _check_labels("Training", training, _MIN_TRAINING_OUTPUTS)
     _check_labels("Held-out", held_out, 1)
@@ -65,51 +129,92 @@ def _train(options: argparse.Namespace) -> None:
         write_cases(options.save_holdout, cases)
     examples = [example for output in training for example in examples_of(output)]
     plan = schedule(examples, settings.epochs, random.Random(settings.seed))  # noqa: S311
-    print(f"Fine-tuning {settings.model} on {sum(len(example.pairs) for example in plan.examples)} sentences in total.", flush=True)
+    print(
+        f"Fine-tuning {settings.model} on {sum(len(example.pairs) for example in plan.examples)} "
+        "sentences in total.",
+        flush=True,
+    )
     finetune(plan, options.out, settings)
-    record = {"settings": settings._asdict(), "trained_on": sorted({output.document for output in training})}
+    record = {
+        "settings": settings._asdict(),
+        "trained_on": sorted({output.document for output in training}),
+    }
     (options.out / _RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
     print(f"Saved. Use it with FaithfulnessVerifier(model={str(options.out)!r}).", flush=True)
     print(f"Verifying {len(cases)} held-out outputs. Parentheses hold 95% intervals.", flush=True)
     without = _measure("without a model", FaithfulnessVerifier(), cases)
     if _measure("with the model", FaithfulnessVerifier(options.out), cases) <= without:
-        print("The model does not improve the AUROC. Label more outputs, add spans, or use FaithfulnessVerifier() without it.")
+        print(
+            "The model does not improve the AUROC. Label more outputs, add spans, or use "
+            "FaithfulnessVerifier() without it."
+        )
 
 
 def _measure(title: str, verifier: FaithfulnessVerifier, cases: Sequence[LabelledCase]) -> float:
     """Print the quality of a verifier at its default threshold, and return its AUROC."""
     verdicts = asyncio.run(verdicts_about(verifier, cases, max_concurrency=1))
     if faults := [verdict for verdict in verdicts if verdict.kind is VerdictKind.FAULT]:
-        raise VerifierUnavailable(f"The verifier failed on {len(faults)} held-out outputs. First failure: {faults[0].reasoning}")
-    right, wrong = ([one for one in zip(cases, verdicts, strict=True) if one[0].is_right is is_right] for is_right in (True, False))
-    area = auroc([score_of(verdict) for _, verdict in right], [score_of(verdict) for _, verdict in wrong])
+        raise VerifierUnavailable(
+            f"The verifier failed on {len(faults)} held-out outputs. First failure: "
+            f"{faults[0].reasoning}"
+        )
+    right, wrong = (
+        [one for one in zip(cases, verdicts, strict=True) if one[0].is_right is is_right]
+        for is_right in (True, False)
+    )
+    area = auroc(
+        [score_of(verdict) for _, verdict in right], [score_of(verdict) for _, verdict in wrong]
+    )
     print(f"{title}: AUROC {area:.2f}")
     for label, judged in (("recall", wrong), ("false alarms", right)):
         stopped = sum(not verdict.passed for _, verdict in judged)
-        print(f"  {label:14}{Proportion(stopped, len(judged), len({case.group for case, _ in judged}))}", flush=True)
+        print(
+            "  "
+            f"{label:14}{Proportion(stopped, len(judged), len({case.group for case, _ in judged}))}",
+            flush=True,
+        )
     return area
 
 
 def _check_options(options: argparse.Namespace) -> None:
     for name in ("epochs", "layers", "learning_rate", "batch_size"):
         if not 0 < getattr(options, name) < math.inf:
-            raise InvalidConfig(f"--{name.replace('_', '-')} must be positive, got {getattr(options, name)}.")
+            raise InvalidConfig(
+                f"--{name.replace('_', '-')} must be positive, got {getattr(options, name)}."
+            )
     if not 0 < options.holdout < 1:
         raise InvalidConfig(f"--holdout must be between 0 and 1, got {options.holdout}.")
     if options.out.exists() and (not options.out.is_dir() or any(options.out.iterdir())):
-        raise InvalidConfig(f"--out must be a new or empty folder, got {options.out}. Remove it or choose another name.")
-    if not os.access(next(folder for folder in (options.out, *options.out.resolve().parents) if folder.exists()), os.W_OK):
+        raise InvalidConfig(
+            f"--out must be a new or empty folder, got {options.out}. Remove it or choose another "
+            "name."
+        )
+    if not os.access(
+        next(folder for folder in (options.out, *options.out.resolve().parents) if folder.exists()),
+        os.W_OK,
+    ):
         raise InvalidConfig(f"--out must be in a writable folder, got {options.out}.")
-    if options.save_holdout and options.save_holdout.resolve() in [path.resolve() for path in options.files]:
-        raise InvalidConfig(f"--save-holdout must not be an input file, got {options.save_holdout}.")
+    if options.save_holdout and options.save_holdout.resolve() in [
+        path.resolve() for path in options.files
+    ]:
+        raise InvalidConfig(
+            f"--save-holdout must not be an input file, got {options.save_holdout}."
+        )
 
 
 def _usable(outputs: Sequence[LabelledOutput], trust_verifiers: bool) -> list[LabelledOutput]:
     trusted = [output for output in outputs if trust_verifiers or output.case.is_reviewed]
     if skipped := len(outputs) - len(trusted):
-        print(f"Skipped {skipped} outputs that only a verifier has labelled. --trust-verifiers includes them.")
+        print(
+            f"Skipped {skipped} outputs that only a verifier has labelled. --trust-verifiers "
+            "includes them."
+        )
     # A denial has no class of error.
-    relevant = [output for output in trusted if output.case.expected in _RELEVANT_LABELS or output.case.origin == "log:denied"]
+    relevant = [
+        output
+        for output in trusted
+        if output.case.expected in _RELEVANT_LABELS or output.case.origin == "log:denied"
+    ]
     if skipped := len(trusted) - len(relevant):
         print(f"Skipped {skipped} outputs whose error is neither HALLUCINATION nor CONTRADICTION.")
     return relevant
@@ -117,9 +222,13 @@ def _usable(outputs: Sequence[LabelledOutput], trust_verifiers: bool) -> list[La
 
 def _check_labels(part: str, outputs: Sequence[LabelledOutput], minimum: int) -> None:
     right = sum(output.case.is_right for output in outputs)
-    counts = f"{right} right and {len(outputs) - right} wrong outputs of {len({output.document for output in outputs})} documents"
+    counts = (
+        f"{right} right and {len(outputs) - right} wrong outputs of "
+        f"{len({output.document for output in outputs})} documents"
+    )
     if min(right, len(outputs) - right) < minimum:
         raise InvalidConfig(
-            f"{part} data must have at least {minimum} right and {minimum} wrong outputs, got {counts}. Label outputs of more documents."
+            f"{part} data must have at least {minimum} right and {minimum} wrong outputs, got "
+            f"{counts}. Label outputs of more documents."
         )
     print(f"{part} data: {counts}.")

@@ -1,1 +1,3 @@
-"""Values of users' types: how instances are taken apart, what annotations mean, and whether a value fits one. Nothing is stored here."""
+"""Values of users' types: how instances are taken apart, what annotations mean, and whether a value
+fits one. Nothing is stored here.
+"""

@@ -48,20 +48,25 @@ def namespace_of(fn: Any) -> dict[str, Any]:
 
 
 def return_type(fn: Any) -> tuple[Any, str]:
-    """What a function declares that it returns, Any where it says nothing; and why that cannot be read, "" where it can."""
+    """What a function declares that it returns, Any where it says nothing; and why that cannot be
+    read, "" where it can.
+    """
     try:
         raw = getattr(fn, "__annotations__", {}).get("return", Any)
     except NameError as error:  # from Python 3.14 on annotations are read when they are asked for
         return _UNKNOWN, str(error)
     found, flaw = _resolved(raw, namespace_of(fn), getattr(fn, "__module__", None))
     origin = typing.get_origin(found)
-    if isinstance(origin, type) and issubclass(origin, abc.Awaitable):  # it is awaited before it is returned
+    # It is awaited before it is returned.
+    if isinstance(origin, type) and issubclass(origin, abc.Awaitable):
         found = (Any, *typing.get_args(found))[-1]
     return found, flaw
 
 
 def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """The types of the fields of a class by name, and which of them cannot be read (Any takes their place). `namespace` = further names."""
+    """The types of the fields of a class by name, and which of them cannot be read (Any takes their
+    place). `namespace` = further names.
+    """
     if hasattr(kind, "__pydantic_fields__"):
         return {name: field.annotation for name, field in kind.__pydantic_fields__.items()}, []
     family = family_of(kind)
@@ -70,10 +75,18 @@ def field_types(kind: Any, namespace: Mapping[str, Any]) -> tuple[dict[str, Any]
         raw = vars(base).get("__annotations__")
         if raw:
             module = sys.modules.get(base.__module__)
-            names = {**namespace, **(vars(module) if module is not None else {}), base.__name__: base}
+            names = {
+                **namespace,
+                **(vars(module) if module is not None else {}),
+                base.__name__: base,
+            }
             found |= {name: _resolved(one, names, base.__module__) for name, one in raw.items()}
-    fields = {name: one for name, one in found.items() if family is None or name in family.names(kind)}
-    return {name: one for name, (one, _) in fields.items()}, [f"{name}: {flaw}" for name, (_, flaw) in fields.items() if flaw]
+    fields = {
+        name: one for name, one in found.items() if family is None or name in family.names(kind)
+    }
+    return {name: one for name, (one, _) in fields.items()}, [
+        f"{name}: {flaw}" for name, (_, flaw) in fields.items() if flaw
+    ]
 
 
 def _resolved(raw: Any, namespace: dict[str, Any], module: str | None) -> tuple[Any, str]:
@@ -99,7 +112,9 @@ def _resolved(raw: Any, namespace: dict[str, Any], module: str | None) -> tuple[
 
 @functools.lru_cache(maxsize=256)
 def _imported_for_checkers(module: str | None) -> dict[str, Callable[[], Any]]:
-    """name -> what imports it, of the imports under ``if TYPE_CHECKING:`` in the source of a module."""
+    """Name -> what imports it, of the imports under ``if TYPE_CHECKING:`` in the source of a
+    module.
+    """
     source = sys.modules.get(module or "")
     try:
         tree = _parsed(inspect.getsource(source)) if source is not None else ast.Module([], [])
@@ -113,14 +128,26 @@ def _imported_for_checkers(module: str | None) -> dict[str, Callable[[], Any]]:
         for line in block.body:
             if isinstance(line, ast.ImportFrom):
                 where = "." * line.level + (line.module or "")
-                found |= {one.asname or one.name: functools.partial(_import_from, where, package, one.name) for one in line.names}
+                found |= {
+                    one.asname or one.name: functools.partial(
+                        _import_from, where, package, one.name
+                    )
+                    for one in line.names
+                }
             elif isinstance(line, ast.Import):
-                found |= {one.asname or one.name.partition(".")[0]: functools.partial(_import, one.name, one.asname) for one in line.names}
+                found |= {
+                    one.asname or one.name.partition(".")[0]: functools.partial(
+                        _import, one.name, one.asname
+                    )
+                    for one in line.names
+                }
     return found
 
 
 def _parsed(source: str) -> ast.Module:
-    """Threads that parse at the same time disturb each other in Python 3.11.7: a SystemError, and the same text is right the next time."""
+    """Threads that parse at the same time disturb each other in Python 3.11.7: a SystemError, and
+    the same text is right the next time.
+    """
     for _ in range(_PARSE_TRIES - 1):
         with contextlib.suppress(SystemError):
             return ast.parse(source)
@@ -129,7 +156,11 @@ def _parsed(source: str) -> ast.Module:
 
 def _import_from(module: str, package: str | None, name: str) -> Any:
     found = importlib.import_module(module, package)
-    return getattr(found, name) if hasattr(found, name) else importlib.import_module(f"{found.__name__}.{name}")
+    return (
+        getattr(found, name)
+        if hasattr(found, name)
+        else importlib.import_module(f"{found.__name__}.{name}")
+    )
 
 
 def _import(module: str, known_as: str | None) -> Any:
@@ -162,12 +193,16 @@ def bare(annotation: Any) -> Any:
 
 
 def is_typed_dict(kind: Any) -> bool:
-    """Whether a class is a `TypedDict`, of `typing` or of `typing_extensions`, which pydantic asks for."""
+    """Whether a class is a `TypedDict`, of `typing` or of `typing_extensions`, which pydantic asks
+    for.
+    """
     return isinstance(kind, type) and issubclass(kind, dict) and hasattr(kind, "__required_keys__")
 
 
 def required_keys(kind: Any, types_of: Mapping[str, Any]) -> frozenset[str]:
-    """The keys that a `TypedDict` must have. Its own list is wrong if annotations are texts: every key with ``NotRequired`` is in it."""
+    """The keys that a `TypedDict` must have. Its own list is wrong if annotations are texts: every
+    key with ``NotRequired`` is in it.
+    """
     said = {name: _qualifier(annotation) for name, annotation in types_of.items()}
     required = {name for name in kind.__required_keys__ if said.get(name) is not typing.NotRequired}
     return frozenset(required | {name for name, one in said.items() if one is typing.Required})
@@ -180,14 +215,22 @@ def _qualifier(annotation: Any) -> Any:
     return origin
 
 
-def classes_within(annotation: Any, namespace: Mapping[str, Any]) -> tuple[dict[type, dict[str, Any]], list[str]]:
-    """The types of the fields of all data classes that a type leads to, and what of them cannot be read."""
+def classes_within(
+    annotation: Any, namespace: Mapping[str, Any]
+) -> tuple[dict[type, dict[str, Any]], list[str]]:
+    """The types of the fields of all data classes that a type leads to, and what of them cannot be
+    read.
+    """
     found: dict[type, dict[str, Any]] = {}
     flaws: list[str] = []
     left = [annotation]
     while left:
         for part in parts_of(left.pop(0)):
-            if isinstance(part, type) and part not in found and (is_data_class(part) or is_typed_dict(part)):
+            if (
+                isinstance(part, type)
+                and part not in found
+                and (is_data_class(part) or is_typed_dict(part))
+            ):
                 found[part], unread = field_types(part, namespace)
                 flaws += [f"{part.__qualname__}.{one}" for one in unread]
                 left += found[part].values()
@@ -195,11 +238,17 @@ def classes_within(annotation: Any, namespace: Mapping[str, Any]) -> tuple[dict[
 
 
 def with_types(owner: Any) -> dict[str, Any]:
-    """The annotations of a class or a function with its types in place of their names, as far as these can be read here."""
+    """The annotations of a class or a function with its types in place of their names, as far as
+    these can be read here.
+    """
     module = sys.modules.get(owner.__module__)
     names = {**(vars(module) if module is not None else {}), **namespace_of(owner)}
     found = {}
     for name, raw in owner.__annotations__.items():
-        read, flaw = _resolved(raw, names, owner.__module__) if isinstance(raw, (str, typing.ForwardRef)) else (raw, "")
+        read, flaw = (
+            _resolved(raw, names, owner.__module__)
+            if isinstance(raw, (str, typing.ForwardRef))
+            else (raw, "")
+        )
         found[name] = raw if flaw else read
     return found

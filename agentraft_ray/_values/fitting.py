@@ -1,8 +1,11 @@
-"""Whether a value fits a type, at any depth, and the conversion of its data. What fits already comes back untouched.
+"""Whether a value fits a type, at any depth, and the conversion of its data. What fits already
+comes back untouched.
 
-"The data of one" is what JSON has for it: a dict for a class, a text for a date, a list for a tuple. Numbers are never made of texts.
+"The data of one" is what JSON has for it: a dict for a class, a text for a date, a list for a
+tuple. Numbers are never made of texts.
 
-Each annotation and class is compiled once into a function. The path to an item is formatted only if the item is invalid.
+Each annotation and class is compiled once into a function. The path to an item is formatted only if
+the item is invalid.
 """
 
 from __future__ import annotations
@@ -74,9 +77,14 @@ def flaw_of(value: Any, bounds: Mapping[str, Any]) -> str:
         "lt": lambda bound: value < bound or f"must be less than {bound}",
         "le": lambda bound: value <= bound or f"must be at most {bound}",
         "multiple_of": lambda bound: is_multiple(value, bound) or f"must be a multiple of {bound}",
-        "min_length": lambda bound: len(value) >= bound or f"must have a length of at least {bound}",
+        "min_length": lambda bound: (
+            len(value) >= bound or f"must have a length of at least {bound}"
+        ),
         "max_length": lambda bound: len(value) <= bound or f"must have a length of at most {bound}",
-        "pattern": lambda bound: re.search(bound, value) is not None or f"must match {getattr(bound, 'pattern', bound)!r}",
+        "pattern": lambda bound: (
+            re.search(bound, value) is not None
+            or f"must match {getattr(bound, 'pattern', bound)!r}"
+        ),
     }
     for name, bound in bounds.items():
         try:
@@ -91,7 +99,8 @@ def flaw_of(value: Any, bounds: Mapping[str, Any]) -> str:
 Fit = Callable[[Any], Any]
 """From a value to the same, or to what was made of it. Raises Misfit."""
 
-_OF_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, uuid.UUID, decimal.Decimal)  # what msgspec reads as RFC 3339 and others say
+# What msgspec reads as RFC 3339 and others say.
+_OF_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, uuid.UUID, decimal.Decimal)
 _OF_ANY_TEXT = (pathlib.PurePath, ipaddress._IPAddressBase)
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _NUMBERS: dict[type, tuple[type, ...]] = {float: (float, int), complex: (complex, float, int)}
@@ -100,21 +109,29 @@ _NUMBERS: dict[type, tuple[type, ...]] = {float: (float, int), complex: (complex
 class Fitting:
     """Fits values to types. `types_of` returns the types of a class's fields.
 
-    With `only_json`, nothing is converted: values are JSON's, with the JSON names of fields, and come back unchanged or not at all.
+    With `only_json`, nothing is converted: values are JSON's, with the JSON names of fields, and
+    come back unchanged or not at all.
     """
 
-    def __init__(self, types_of: Callable[[type], Mapping[str, Any]], *, only_json: bool = False) -> None:
+    def __init__(
+        self, types_of: Callable[[type], Mapping[str, Any]], *, only_json: bool = False
+    ) -> None:
         self._types_of = types_of
         self._only_json = only_json
         self._fits: dict[tuple[Any, str, bool], Fit] = {}
 
     def fit(self, value: Any, annotation: Any) -> Any:
-        """`value` as it is, or as `annotation` has it where it is the data of one. Raises Misfit that says what is wrong where."""
+        """`value` as it is, or as `annotation` has it where it is the data of one. Raises Misfit
+        that says what is wrong where.
+        """
         return self._fit_of(annotation, self._only_json)(value)
 
     def _fit_of(self, annotation: Any, is_data: bool = False) -> Fit:
-        """`is_data`: the value comes out of a dict that a class is made of, where True is no number."""
-        key = (annotation, "" if type(annotation) is type else repr(annotation), is_data)  # `A | B == B | A`, but the order matters
+        """`is_data`: the value comes out of a dict that a class is made of, where True is no
+        number.
+        """
+        # `A | B == B | A`, but the order matters.
+        key = (annotation, "" if type(annotation) is type else repr(annotation), is_data)
         try:
             known = self._fits.get(key)
         except TypeError:  # what is said about it has no hash
@@ -137,7 +154,11 @@ class Fitting:
             return self._union(inside, is_data)
         if kind is typing.Literal:
             return _literal(inside)
-        if not isinstance(kind, type) or kind in {Any, object} or getattr(kind, "_is_protocol", False):
+        if (
+            not isinstance(kind, type)
+            or kind in {Any, object}
+            or getattr(kind, "_is_protocol", False)
+        ):
             return _anything  # Any, type variables, protocols
         if is_typed_dict(kind):
             return self._typed_dict(kind, dict(zip(_parameters(kind), inside, strict=False)))
@@ -152,7 +173,9 @@ class Fitting:
         return _anything if is_schema_of_others(kind) and not is_url(kind) else _leaf(kind, is_data)
 
     def _union(self, options: Sequence[Any], is_data: bool) -> Fit:
-        """The first option that the value fits as it is; else the one that can be made of it, where a dict has the fewest other keys."""
+        """The first option that the value fits as it is; else the one that can be made of it, where
+        a dict has the fewest other keys.
+        """
         fits = [(self._keys_of(option), self._fit_of(option, is_data)) for option in options]
         expected = " | ".join(map(_named, options))
         accepted = frozenset[type]().union(*(_accepted(one) for _, one in fits))
@@ -162,7 +185,11 @@ class Fitting:
                 return value
             made: list[Any] = []
             flaws: list[Misfit] = []
-            for _, one in sorted(fits, key=lambda pair: len(value.keys() - pair[0])) if type(value) is dict else fits:
+            for _, one in (
+                sorted(fits, key=lambda pair: len(value.keys() - pair[0]))
+                if type(value) is dict
+                else fits
+            ):
                 try:
                     found = one(value)
                 except Misfit as misfit:
@@ -185,21 +212,33 @@ class Fitting:
             return frozenset(kind.__annotations__) if is_typed_dict(kind) else frozenset()
         return frozenset(family.names(kind)) | family.keys(kind).keys()
 
-    # --- containers ----------------------------------------------------------------------------------------------------------
+    # --- containers ---
 
     def _collection(self, kind: type, inner: Fit) -> Fit:
         accepted = _accepted(inner)
-        built = kind if kind in _SEQUENCES else next((one for one in _SEQUENCES if issubclass(one, kind)), list)
+        built = (
+            kind
+            if kind in _SEQUENCES
+            else next((one for one in _SEQUENCES if issubclass(one, kind)), list)
+        )
 
         def fit(value: Any) -> Any:
             if not isinstance(value, kind) or isinstance(value, (str, bytes)):
                 if not isinstance(value, (list, tuple)) or built not in _SEQUENCES:
                     raise _unexpected(_named(kind), value)
                 return _collected(built, _each(value, inner), kind)
-            if inner is _anything or not isinstance(value, _SEQUENCES) or accepted.issuperset(map(type, value)):
+            if (
+                inner is _anything
+                or not isinstance(value, _SEQUENCES)
+                or accepted.issuperset(map(type, value))
+            ):
                 return value
             items = _each(value, inner)
-            return value if all(map(_same, items, value)) else _collected(_factory_like(value), items, kind)
+            return (
+                value
+                if all(map(_same, items, value))
+                else _collected(_factory_like(value), items, kind)
+            )
 
         return fit
 
@@ -212,14 +251,22 @@ class Fitting:
             if len(value) != len(fits):
                 raise Misfit(("", f"expected {len(fits)} items, got {len(value)}"))
             items = _fitted(zip(itertools.count(), fits, value, strict=False), _position)
-            return value if isinstance(value, tuple) and all(map(_same, items, value)) else tuple(items)
+            return (
+                value
+                if isinstance(value, tuple) and all(map(_same, items, value))
+                else tuple(items)
+            )
 
         return fit
 
     def _mapping(self, kind: type, inside: Sequence[Any], is_data: bool) -> Fit:
         if kind is collections.Counter:
             inside = (*inside, int) if inside else ()
-        key_fit, item_fit = (self._fit_of(one, is_data) for one in inside) if len(inside) == 2 else (_anything, _anything)
+        key_fit, item_fit = (
+            (self._fit_of(one, is_data) for one in inside)
+            if len(inside) == 2
+            else (_anything, _anything)
+        )
         if inside and inside[0] is int:
             key_fit = _accepting({int}, _whole_number)
 
@@ -231,7 +278,9 @@ class Fitting:
             if _accepts_all(key_fit, value) and _accepts_all(item_fit, value.values()):
                 return value
             keys = _fitted(((key, key_fit, key) for key in value), "[key {!r:.50}]".format)
-            items = _fitted(zip(value, itertools.repeat(item_fit), value.values(), strict=False), _entry)
+            items = _fitted(
+                zip(value, itertools.repeat(item_fit), value.values(), strict=False), _entry
+            )
             if all(map(_same, keys, value)) and all(map(_same, items, value.values())):
                 return value
             made = dict(zip(keys, items, strict=True))
@@ -241,7 +290,7 @@ class Fitting:
 
         return fit
 
-    # --- classes -------------------------------------------------------------------------------------------------------------
+    # --- classes ---
 
     def _typed_dict(self, kind: Any, parameters: dict[Any, Any]) -> Fit:
         fits: dict[str, Fit] = {}
@@ -251,24 +300,42 @@ class Fitting:
             if not fits:  # not before, as classes may contain themselves
                 types_of_keys = self._types_of(kind)
                 required[:] = sorted(required_keys(kind, types_of_keys))
-                fits.update({name: self._fit_of(_with(hint, parameters), True) for name, hint in types_of_keys.items()})
+                fits.update(
+                    {
+                        name: self._fit_of(_with(hint, parameters), True)
+                        for name, hint in types_of_keys.items()
+                    }
+                )
             if not isinstance(value, dict):
                 raise _unexpected(kind.__name__, value)
             missing = [(f".{name}", IS_MISSING) for name in required if name not in value]
-            items = _fitted(((key, fits.get(key, _anything), item) for key, item in value.items()), _attribute, missing)
-            return value if all(map(_same, items, value.values())) else dict(zip(value, items, strict=True))
+            items = _fitted(
+                ((key, fits.get(key, _anything), item) for key, item in value.items()),
+                _attribute,
+                missing,
+            )
+            return (
+                value
+                if all(map(_same, items, value.values()))
+                else dict(zip(value, items, strict=True))
+            )
 
         return fit
 
     def _instance(self, kind: type, parameters: dict[Any, Any]) -> Fit:
         family = family_of(kind)
         assert family is not None
-        constructor = functools.cache(lambda: self._constructor(kind, parameters))  # on first use, as classes may contain themselves
+        # On first use, as classes may contain themselves.
+        constructor = functools.cache(lambda: self._constructor(kind, parameters))
         fields_by_kind: dict[type, list[tuple[str, frozenset[type], Fit]]] = {}
 
         def fields_of(actual: type) -> list[tuple[str, frozenset[type], Fit]]:
             names, hints = family.names(actual), self._types_of(actual)
-            fits = {name: self._field(actual, name, _with(hint, parameters)) for name, hint in hints.items() if name in names}
+            fits = {
+                name: self._field(actual, name, _with(hint, parameters))
+                for name, hint in hints.items()
+                if name in names
+            }
             return [(name, _accepted(one), one) for name, one in fits.items()]
 
         def fit(value: Any) -> Any:
@@ -287,14 +354,21 @@ class Fitting:
         family = family_of(kind)
         if family is None or is_left_to_pydantic(kind, name, hint):
             return _anything
-        fit, default = self._fit_of(hint, is_data), family.constant(kind, name) if name in family.names(kind) else MISSING
+        fit, default = (
+            self._fit_of(hint, is_data),
+            family.constant(kind, name) if name in family.names(kind) else MISSING,
+        )
         try:
-            return fit if default is MISSING or fit(default) is default else _or_constant(fit, default)
+            return (
+                fit if default is MISSING or fit(default) is default else _or_constant(fit, default)
+            )
         except Misfit:
             return _or_constant(fit, default)
 
     def _constructor(self, kind: type, parameters: dict[Any, Any]) -> Fit:
-        """Return the function that creates an instance from its data, with the constructor of the class."""
+        """Return the function that creates an instance from its data, with the constructor of the
+        class.
+        """
         family = family_of(kind)
         assert family is not None
         if hasattr(kind, "__pydantic_validator__") and hasattr(kind, "model_validate"):
@@ -302,7 +376,11 @@ class Fitting:
         names, required, hints = family.names(kind), family.required(kind), self._types_of(kind)
         keys = family.json_keys(kind) if self._only_json else family.keys(kind)
         is_positional = issubclass(kind, tuple) or _is_array_like(kind)
-        fit_of = functools.cache(lambda name: self._field(kind, name, _with(hints.get(name, Any), parameters), is_data=True))
+        fit_of = functools.cache(
+            lambda name: self._field(
+                kind, name, _with(hints.get(name, Any), parameters), is_data=True
+            )
+        )
 
         def construct(data: Any) -> Any:
             if is_positional and isinstance(data, (list, tuple)) and len(data) <= len(names):
@@ -312,7 +390,9 @@ class Fitting:
             _check_tag(kind, data)
             given = {keys[key]: item for key, item in data.items() if key in keys}
             missing = [(f".{name}", IS_MISSING) for name in required if name not in given]
-            items = _fitted(zip(given, map(fit_of, given), given.values(), strict=True), _attribute, missing)
+            items = _fitted(
+                zip(given, map(fit_of, given), given.values(), strict=True), _attribute, missing
+            )
             if self._only_json:
                 return data
             try:
@@ -337,7 +417,9 @@ def _collected(build: Callable[[list[Any]], Any], items: list[Any], kind: type) 
 
 
 def _factory_like(container: Any) -> Callable[[Any], Any]:
-    """Return the function that creates a container of the same class and settings with other contents."""
+    """Return the function that creates a container of the same class and settings with other
+    contents.
+    """
     kind = type(container)
     if kind is collections.defaultdict:
         return functools.partial(kind, container.default_factory)
@@ -356,7 +438,9 @@ def _model_constructor(kind: type, validate: Callable[[type, Any], Any]) -> Fit:
 
 
 def _with_fitted_fields(value: Any, fields: Sequence[tuple[str, frozenset[type], Fit]]) -> Any:
-    """Return the instance itself if its fields fit, or a copy with the converted ones. Raises Misfit."""
+    """Return the instance itself if its fields fit, or a copy with the converted ones. Raises
+    Misfit.
+    """
     changed: dict[str, Any] = {}
     flaws: list[tuple[str, str]] = []
     for name, accepted, fit in fields:
@@ -376,8 +460,14 @@ def _with_fitted_fields(value: Any, fields: Sequence[tuple[str, frozenset[type],
     return builder_of(type(value))(old | changed, rest)
 
 
-def _fitted(items: abc.Iterable[tuple[Any, Fit, Any]], place: Callable[[Any], str], flaws: Sequence[tuple[str, str]] = ()) -> list[Any]:
-    """Fit each (key, fit, item). Raises one Misfit with all flaws, whose paths `place` formats from the keys."""
+def _fitted(
+    items: abc.Iterable[tuple[Any, Fit, Any]],
+    place: Callable[[Any], str],
+    flaws: Sequence[tuple[str, str]] = (),
+) -> list[Any]:
+    """Fit each (key, fit, item). Raises one Misfit with all flaws, whose paths `place` formats from
+    the keys.
+    """
     found, flaws = [], list(flaws)
     for key, fit, item in items:
         try:
@@ -404,7 +494,9 @@ def _entry(key: Any) -> str:
 
 
 def _accepting(kinds: abc.Iterable[type], fit: Fit) -> Fit:
-    """Declare that `fit` returns every value of exactly these classes unchanged, so that containers can skip the call."""
+    """Declare that `fit` returns every value of exactly these classes unchanged, so that containers
+    can skip the call.
+    """
     vars(fit)["accepted"] = frozenset(kinds)
     return fit
 
@@ -433,7 +525,11 @@ def _or_constant(fit: Fit, constant: Any) -> Fit:
 
 
 def _named(kind: Any) -> str:
-    return "None" if kind in {None, types.NoneType} else getattr(kind, "__name__", None) or str(kind).replace("typing.", "")
+    return (
+        "None"
+        if kind in {None, types.NoneType}
+        else getattr(kind, "__name__", None) or str(kind).replace("typing.", "")
+    )
 
 
 def _whole_number(key: Any) -> int:
@@ -445,7 +541,7 @@ def _whole_number(key: Any) -> int:
     return key
 
 
-# --- leaves ------------------------------------------------------------------------------------------------------------------
+# --- leaves ---
 
 
 def _exactly(only: Any) -> Fit:
@@ -464,7 +560,9 @@ def _literal(options: Sequence[Any]) -> Fit:
         for option in options:
             if option == value and type(option) is type(value):
                 return value
-        made = [option for option in options if isinstance(option, enum.Enum) and option.value == value]
+        made = [
+            option for option in options if isinstance(option, enum.Enum) and option.value == value
+        ]
         if made:
             return made[0]
         raise Misfit(("", f"expected {expected}"))
@@ -490,20 +588,32 @@ def _of_data(kind: Any, value: Any) -> Any:
     try:
         if issubclass(kind, enum.Enum):
             return kind(value)
-        if isinstance(value, str) and (issubclass(kind, _OF_ANY_TEXT) or is_url(kind) or (issubclass(kind, str) and kind is not str)):
+        if isinstance(value, str) and (
+            issubclass(kind, _OF_ANY_TEXT)
+            or is_url(kind)
+            or (issubclass(kind, str) and kind is not str)
+        ):
             return kind(value)
-        if kind in _OF_TEXT and not isinstance(value, bool) and (isinstance(value, str) or kind is decimal.Decimal):
+        if (
+            kind in _OF_TEXT
+            and not isinstance(value, bool)
+            and (isinstance(value, str) or kind is decimal.Decimal)
+        ):
             return _duration(value) if kind is dt.timedelta else msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
         raise Misfit(("", str(error).replace("`", ""))) from None
     except (ValueError, TypeError):
         if issubclass(kind, enum.Enum):
-            raise Misfit(("", f"expected one of {', '.join(repr(one.value) for one in kind)}")) from None
+            raise Misfit(
+                ("", f"expected one of {', '.join(repr(one.value) for one in kind)}")
+            ) from None
     raise _unexpected(_named(kind), value)
 
 
 def _duration(text: str) -> dt.timedelta:
-    """An ISO 8601 duration. msgspec knows neither years nor weeks, and pydantic writes 365 days as P1Y."""
+    """An ISO 8601 duration. msgspec knows neither years nor weeks, and pydantic writes 365 days as
+    P1Y.
+    """
     if text.lstrip("+-")[:1] not in {"P", "p"} or text.strip("+-Pp")[:1] in {"T", "t"}:
         return msgspec.convert(text, dt.timedelta)
     from pydantic import TypeAdapter  # noqa: PLC0415 - most programs have no use for it
@@ -511,11 +621,13 @@ def _duration(text: str) -> dt.timedelta:
     return TypeAdapter(dt.timedelta).validate_python(text)
 
 
-# --- what is said about a type -----------------------------------------------------------------------------------------------
+# --- what is said about a type ---
 
 
 def _notes(annotation: Any) -> list[Any]:
-    """The bounds that `Annotated` sets, by msgspec's `Meta` or as `annotated_types` (and so pydantic) write them."""
+    """The bounds that `Annotated` sets, by msgspec's `Meta` or as `annotated_types` (and so
+    pydantic) write them.
+    """
     if typing.get_origin(annotation) is not typing.Annotated:
         return []
     notes: list[Any] = []
@@ -525,7 +637,12 @@ def _notes(annotation: Any) -> list[Any]:
 
 
 def _noted(fit: Fit, notes: Sequence[Any]) -> Fit:
-    bounds = {name: bound for note in notes for name in BOUNDS if (bound := getattr(note, name, None)) is not None}
+    bounds = {
+        name: bound
+        for note in notes
+        for name in BOUNDS
+        if (bound := getattr(note, name, None)) is not None
+    }
 
     def bounded(value: Any) -> Any:
         value = fit(value)
@@ -537,7 +654,7 @@ def _noted(fit: Fit, notes: Sequence[Any]) -> Fit:
     return bounded
 
 
-# --- classes with parameters, and what else classes say ------------------------------------------------------------------------
+# --- classes with parameters, and what else classes say ---
 
 
 def _is_collection(kind: type) -> bool:
@@ -559,7 +676,11 @@ def _with(hint: Any, parameters: Mapping[Any, Any]) -> Any:
     if hint in parameters:
         return parameters[hint]
     free = getattr(hint, "__parameters__", ())
-    return hint[tuple([parameters.get(one, one) for one in free])] if free and typing.get_origin(hint) else hint
+    return (
+        hint[tuple([parameters.get(one, one) for one in free])]
+        if free and typing.get_origin(hint)
+        else hint
+    )
 
 
 def _is_generic_of(kind: Any, actual: type) -> bool:
@@ -574,5 +695,9 @@ def _is_array_like(kind: Any) -> bool:
 
 def _check_tag(kind: Any, data: Mapping[str, Any]) -> None:
     config = getattr(kind, "__struct_config__", None)
-    if config is not None and config.tag is not None and data.get(config.tag_field, config.tag) != config.tag:
+    if (
+        config is not None
+        and config.tag is not None
+        and data.get(config.tag_field, config.tag) != config.tag
+    ):
         raise Misfit((f".{config.tag_field}", f"expected {config.tag!r}"))

@@ -1,8 +1,10 @@
-"""Instances of data classes: taken apart into their fields and rebuilt without running any code of the class. Also the plain
-equivalents of other values: Python's for the scalars of numpy, and JSON's for dates, amounts and sets.
+"""Instances of data classes: taken apart into their fields and rebuilt without running any code of
+the class. Also the plain equivalents of other values: Python's for the scalars of numpy, and JSON's
+for dates, amounts and sets.
 
-One `Family` for each way to write such a class: dataclasses and attrs, msgspec Structs, pydantic models, named tuples.
-A family inspects each class once, and returns the two functions that split and build its instances.
+One `Family` for each way to write such a class: dataclasses and attrs, msgspec Structs, pydantic
+models, named tuples. A family inspects each class once, and returns the two functions that split
+and build its instances.
 """
 
 from __future__ import annotations
@@ -59,19 +61,26 @@ _SCALARS = {bool, int, float, dt.datetime, dt.date, dt.timedelta}
 
 
 def python_scalar(value: Any) -> Any:
-    """``3`` for ``numpy.int64(3)``, and so on. A value comes back as it is where Python has nothing that is exactly the same."""
+    """``3`` for ``numpy.int64(3)``, and so on. A value comes back as it is where Python has nothing
+    that is exactly the same.
+    """
     numpy = sys.modules.get("numpy")
     if numpy is None or not isinstance(value, numpy.generic):
         return value
     found = value.item()
     is_time = isinstance(value, (numpy.datetime64, numpy.timedelta64))
-    return value if type(found) not in _SCALARS or (is_time and type(found) is int) else found  # nanoseconds are a number there
+    # Nanoseconds are a number there.
+    return value if type(found) not in _SCALARS or (is_time and type(found) is int) else found
 
 
 def python_scalar_type(kind: Any) -> Any:
     """``int`` for ``numpy.int64``, and so on; any other class as it is."""
     numpy = sys.modules.get("numpy")
-    if numpy is None or not issubclass(kind, numpy.generic) or issubclass(kind, (numpy.datetime64, numpy.timedelta64, numpy.longdouble)):
+    if (
+        numpy is None
+        or not issubclass(kind, numpy.generic)
+        or issubclass(kind, (numpy.datetime64, numpy.timedelta64, numpy.longdouble))
+    ):
         return kind
     bases = ((numpy.bool_, bool), (numpy.integer, int), (numpy.floating, float))
     return next((python for base, python in bases if issubclass(kind, base)), kind)
@@ -119,7 +128,9 @@ class Misfit(Exception):
 
 
 class Family:
-    """How the classes of one library keep their fields. This one: dataclasses and attrs classes, with and without slots."""
+    """How the classes of one library keep their fields. This one: dataclasses and attrs classes,
+    with and without slots.
+    """
 
     def names(self, kind: type) -> tuple[str, ...]:
         """The fields that the class declares."""
@@ -149,12 +160,21 @@ class Family:
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
             fields = dict(getattr(value, "__dict__", ()))
             if slots:
-                fields |= {name: item for name in slots if (item := getattr(value, name, MISSING)) is not MISSING}
+                fields |= {
+                    name: item
+                    for name in slots
+                    if (item := getattr(value, name, MISSING)) is not MISSING
+                }
             for name in remembered:
                 fields.pop(name, None)
             if fields.keys() >= declared:
                 return fields, []
-            fields |= {name: getattr(value, name) for name in names if name not in fields and hasattr(value, name)}  # class defaults
+            # Class defaults.
+            fields |= {
+                name: getattr(value, name)
+                for name in names
+                if name not in fields and hasattr(value, name)
+            }
             unset = [name for name in names if name not in fields]
             return fields, [unset] if unset else []
 
@@ -179,7 +199,9 @@ class Family:
 
         return build
 
-    def _completed(self, kind: type, fields: dict[str, Any], unset: Iterable[str] = ()) -> dict[str, Any]:
+    def _completed(
+        self, kind: type, fields: dict[str, Any], unset: Iterable[str] = ()
+    ) -> dict[str, Any]:
         """The fields with the defaults of those that the class has got since it was written."""
         added = [name for name in self.names(kind) if name not in fields and name not in unset]
         defaults = {name: self.default(kind, name, fields) for name in added}
@@ -203,19 +225,30 @@ class Family:
     def required(self, kind: type) -> tuple[str, ...]:
         """The arguments without which the constructor does not work."""
         parameters = inspect.signature(kind).parameters.values()
-        return tuple([one.name for one in parameters if one.default is one.empty and one.kind not in {one.VAR_KEYWORD, one.VAR_POSITIONAL}])
+        return tuple(
+            [
+                one.name
+                for one in parameters
+                if one.default is one.empty
+                and one.kind not in {one.VAR_KEYWORD, one.VAR_POSITIONAL}
+            ]
+        )
 
     def make(self, kind: type, arguments: dict[str, Any]) -> Any:
         """A new instance, by the constructor."""
         return kind(**arguments)
 
 
-def _set_fields(made: Any, fields: dict[str, Any], set_field: Callable[[Any, str, Any], None]) -> None:
+def _set_fields(
+    made: Any, fields: dict[str, Any], set_field: Callable[[Any, str, Any], None]
+) -> None:
     for name, value in fields.items():
         try:
             set_field(made, name, value)
         except AttributeError:
-            raise Misfit((f".{name}", f"{type(made).__name__} has no such field any more")) from None
+            raise Misfit(
+                (f".{name}", f"{type(made).__name__} has no such field any more")
+            ) from None
 
 
 class _Structs(Family):
@@ -223,27 +256,47 @@ class _Structs(Family):
         return tuple(kind.__struct_fields__)
 
     def constant(self, kind: type, name: str) -> Any:
-        default = next(field.default for field in msgspec.structs.fields(kind) if field.name == name)
+        default = next(
+            field.default for field in msgspec.structs.fields(kind) if field.name == name
+        )
         return MISSING if default is msgspec.NODEFAULT else default
 
     def default(self, kind: type, name: str, others: Mapping[str, Any]) -> Any:
-        make = next(field.default_factory for field in msgspec.structs.fields(kind) if field.name == name)
+        make = next(
+            field.default_factory for field in msgspec.structs.fields(kind) if field.name == name
+        )
         return self.constant(kind, name) if make is msgspec.NODEFAULT else make()
 
     def splitter(self, kind: type) -> Splitter:
-        names, has_dict, remembered = self.names(kind), bool(kind.__dictoffset__), _remembered_by(kind)
+        names, has_dict, remembered = (
+            self.names(kind),
+            bool(kind.__dictoffset__),
+            _remembered_by(kind),
+        )
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
-            fields = {name: item for name in names if (item := getattr(value, name)) is not msgspec.UNSET}
-            rest = [] if len(fields) == len(names) else [[name for name in names if name not in fields]]
+            fields = {
+                name: item for name in names if (item := getattr(value, name)) is not msgspec.UNSET
+            }
+            rest = (
+                []
+                if len(fields) == len(names)
+                else [[name for name in names if name not in fields]]
+            )
             if has_dict:
-                fields |= {name: item for name, item in vars(value).items() if name not in remembered}
+                fields |= {
+                    name: item for name, item in vars(value).items() if name not in remembered
+                }
             return fields, rest
 
         return split
 
     def builder(self, kind: type) -> Builder:
-        declared, blank, has_dict = frozenset(self.names(kind)), _blank(kind), bool(kind.__dictoffset__)
+        declared, blank, has_dict = (
+            frozenset(self.names(kind)),
+            _blank(kind),
+            bool(kind.__dictoffset__),
+        )
 
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
             if rest or not fields.keys() >= declared:
@@ -251,7 +304,9 @@ class _Structs(Family):
                 fields = self._completed(kind, fields, unset) | dict.fromkeys(unset, msgspec.UNSET)
             made = copy.copy(blank)
             if has_dict:
-                vars(made).update({name: fields.pop(name) for name in list(fields) if name not in declared})
+                vars(made).update(
+                    {name: fields.pop(name) for name in list(fields) if name not in declared}
+                )
             _set_fields(made, fields, msgspec.structs.force_setattr)
             return made
 
@@ -265,8 +320,14 @@ class _Structs(Family):
 
 
 def _blank(kind: Any) -> Any:
-    """An instance to copy: msgspec makes none without running `__post_init__`, so it is made of a subclass without that."""
-    plain = type(kind)(f"<blank {kind.__name__}>", (kind,), {"__post_init__": lambda _: None, "__module__": __name__})
+    """An instance to copy: msgspec makes none without running `__post_init__`, so it is made of a
+    subclass without that.
+    """
+    plain = type(kind)(
+        f"<blank {kind.__name__}>",
+        (kind,),
+        {"__post_init__": lambda _: None, "__module__": __name__},
+    )
     blank = plain(**dict.fromkeys(kind.__struct_fields__))
     _set_class(blank, kind)
     return blank
@@ -278,26 +339,43 @@ class _Pydantic(Family):
 
     def constant(self, kind: Any, name: str) -> Any:
         field = kind.__pydantic_fields__[name]
-        return MISSING if field.is_required() or field.default_factory is not None else field.default
+        return (
+            MISSING if field.is_required() or field.default_factory is not None else field.default
+        )
 
     def default(self, kind: Any, name: str, others: Mapping[str, Any]) -> Any:
         field = kind.__pydantic_fields__[name]
-        return MISSING if field.is_required() else field.get_default(call_default_factory=True, validated_data=dict(others))
+        return (
+            MISSING
+            if field.is_required()
+            else field.get_default(call_default_factory=True, validated_data=dict(others))
+        )
 
     def splitter(self, kind: Any) -> Splitter:
-        names, declared, get_state = self.names(kind), frozenset(self.names(kind)), _base_model().__getstate__
+        names, declared, get_state = (
+            self.names(kind),
+            frozenset(self.names(kind)),
+            _base_model().__getstate__,
+        )
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
             fields, unset = value.__dict__.copy(), []
             if tuple(fields) != names:  # it has unset fields, cached properties, or another order
                 unset = [name for name in names if name not in fields]
                 fields = {name: fields[name] for name in names if name in fields}
-            given, extra, private = value.__pydantic_fields_set__, value.__pydantic_extra__, value.__pydantic_private__
+            given, extra, private = (
+                value.__pydantic_fields_set__,
+                value.__pydantic_extra__,
+                value.__pydantic_private__,
+            )
             if extra is None and private is None and not unset and given == declared:
                 return fields, []
             if extra:
                 if not declared.isdisjoint(extra):
-                    raise ValueError(f"the extra field {min(declared.intersection(extra))!r} has the name of a declared field")
+                    raise ValueError(
+                        f"the extra field {min(declared.intersection(extra))!r} has the name of a "
+                        "declared field"
+                    )
                 fields |= extra
             if private:
                 private = get_state(value)["__pydantic_private__"]  # without the undefined ones
@@ -319,15 +397,20 @@ class _Pydantic(Family):
             made = new(kind)
             set_attribute(made, "__pydantic_fields_set__", set(given))
             set_attribute(made, "__pydantic_extra__", extra if has_extra else None)
-            set_attribute(made, "__pydantic_private__", _private_of(kind, private) if has_private else None)
-            set_attribute(made, "__dict__", fields)  # last, because a root model stores the two above in its dict
+            set_attribute(
+                made, "__pydantic_private__", _private_of(kind, private) if has_private else None
+            )
+            # Last, because a root model stores the two above in its dict.
+            set_attribute(made, "__dict__", fields)
             return made
 
         return build
 
     def keys(self, kind: Any) -> dict[str, str]:
         names = {name: name for name in kind.__pydantic_fields__}
-        return names | {field.alias: name for name, field in kind.__pydantic_fields__.items() if field.alias}
+        return names | {
+            field.alias: name for name, field in kind.__pydantic_fields__.items() if field.alias
+        }
 
     def make(self, kind: Any, arguments: dict[str, Any]) -> Any:
         from pydantic import ValidationError  # noqa: PLC0415 - there is a model, so it has been imported
@@ -335,15 +418,26 @@ class _Pydantic(Family):
         try:
             made = kind.model_validate(arguments, by_alias=True, by_name=True)
         except ValidationError as error:
-            raise Misfit(*map(_flaw, error.errors(include_url=False, include_context=False))) from None
+            raise Misfit(
+                *map(_flaw, error.errors(include_url=False, include_context=False))
+            ) from None
         _refuse_misread(made, arguments)
         return made
 
 
 def _private_of(kind: Any, known: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The private attributes of an instance, with the defaults of those that the model has got since it was written."""
-    added = {name: one.get_default() for name, one in kind.__private_attributes__.items() if name not in (known or {})}
-    return {**(known or {}), **{name: value for name, value in added.items() if repr(value) != "PydanticUndefined"}}
+    """The private attributes of an instance, with the defaults of those that the model has got
+    since it was written.
+    """
+    added = {
+        name: one.get_default()
+        for name, one in kind.__private_attributes__.items()
+        if name not in (known or {})
+    }
+    return {
+        **(known or {}),
+        **{name: value for name, value in added.items() if repr(value) != "PydanticUndefined"},
+    }
 
 
 def check_model(kind: Any, data: Any) -> Any:
@@ -355,7 +449,11 @@ def check_model(kind: Any, data: Any) -> Any:
     except TypeError as error:
         raise Misfit(("", str(error))) from None
     except ValidationError as error:
-        flaws = [_flaw(one) for one in error.errors(include_url=False, include_context=False) if not _is_day(one)]
+        flaws = [
+            _flaw(one)
+            for one in error.errors(include_url=False, include_context=False)
+            if not _is_day(one)
+        ]
         if flaws:
             raise Misfit(*flaws) from None
     return data
@@ -375,7 +473,9 @@ def _is_day(error: Mapping[str, Any]) -> bool:
 
 
 def _refuse_misread(made: Any, data: Any) -> None:
-    """pydantic takes a text of digits for seconds since 1970: "2026" for half past midnight on the first day of all."""
+    """Pydantic takes a text of digits for seconds since 1970: "2026" for half past midnight on the
+    first day of all.
+    """
     flaws = _misread(made, data)
     if flaws:
         raise Misfit(*flaws)
@@ -393,10 +493,22 @@ def _misread(value: Any, raw: Any) -> list[Flaw]:
         place, parts = ".{}", [(key, value[key], raw[key]) for key in value if key in raw]
     elif isinstance(raw, dict) and family_of(type(value)) is _PYDANTIC:
         names = _model_keys(type(value))
-        place, parts = ".{}", [(key, getattr(value, names[key], None), item) for key, item in raw.items() if key in names]
+        place, parts = (
+            ".{}",
+            [
+                (key, getattr(value, names[key], None), item)
+                for key, item in raw.items()
+                if key in names
+            ],
+        )
     else:
         return []
-    return [(place.format(key) + inner, what) for key, item, was in parts if item is not was for inner, what in _misread(item, was)]
+    return [
+        (place.format(key) + inner, what)
+        for key, item, was in parts
+        if item is not was
+        for inner, what in _misread(item, was)
+    ]
 
 
 @_remembered
@@ -408,11 +520,14 @@ def _model_keys(kind: Any) -> dict[str, str]:
 def _with_validators(kind: Any) -> frozenset[str]:
     """The fields of a pydantic model or dataclass that functions check in place of pydantic."""
     validators = [one.info for one in kind.__pydantic_decorators__.field_validators.values()]
-    return frozenset(name for one in validators if one.mode in {"plain", "wrap"} for name in one.fields)
+    return frozenset(
+        name for one in validators if one.mode in {"plain", "wrap"} for name in one.fields
+    )
 
 
 def is_left_to_pydantic(kind: Any, name: str, hint: Any) -> bool:
-    """Whether the annotation of a field does not define its value: an `EmailStr` is a text, a `PlainValidator` returns anything.
+    """Whether the annotation of a field does not define its value: an `EmailStr` is a text, a
+    `PlainValidator` returns anything.
 
     pydantic has checked that value when the instance was made.
     """
@@ -421,12 +536,21 @@ def is_left_to_pydantic(kind: Any, name: str, hint: Any) -> bool:
     field, validated = kind.__pydantic_fields__.get(name), _with_validators(kind)
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", None) or {}
     said = (hint, *(field.metadata if field is not None else ()))
-    return name in validated or "*" in validated or any(_has_hook(one, enums=config.get("use_enum_values", False)) for one in said)
+    return (
+        name in validated
+        or "*" in validated
+        or any(_has_hook(one, enums=config.get("use_enum_values", False)) for one in said)
+    )
 
 
 def is_schema_of_others(part: Any) -> bool:
-    """Whether a part of an annotation is an instruction to pydantic, and not the class of the value."""
-    if not hasattr(part, "__get_pydantic_core_schema__") or type(part).__name__ in {"BeforeValidator", "AfterValidator"}:
+    """Whether a part of an annotation is an instruction to pydantic, and not the class of the
+    value.
+    """
+    if not hasattr(part, "__get_pydantic_core_schema__") or type(part).__name__ in {
+        "BeforeValidator",
+        "AfterValidator",
+    }:
         return False
     return not isinstance(part, type) or family_of(part) is None
 
@@ -440,9 +564,13 @@ def is_url(kind: Any) -> bool:
 
 
 def _has_hook(hint: Any, *, enums: bool) -> bool:
-    if is_schema_of_others(hint) or (enums and isinstance(hint, type) and issubclass(hint, enum.Enum)):
+    if is_schema_of_others(hint) or (
+        enums and isinstance(hint, type) and issubclass(hint, enum.Enum)
+    ):
         return True
-    return not isinstance(hint, list) and any(_has_hook(one, enums=enums) for one in typing.get_args(hint))
+    return not isinstance(hint, list) and any(
+        _has_hook(one, enums=enums) for one in typing.get_args(hint)
+    )
 
 
 class _NamedTuples(Family):
@@ -467,7 +595,11 @@ class _NamedTuples(Family):
         def build(fields: dict[str, Any], _: Sequence[Any]) -> Any:
             if fields.keys() != declared:
                 fields = self._completed(kind, fields)
-                gone = [(f".{name}", f"{kind.__name__} has no such field any more") for name in fields if name not in declared]
+                gone = [
+                    (f".{name}", f"{kind.__name__} has no such field any more")
+                    for name in fields
+                    if name not in declared
+                ]
                 if gone:
                     raise Misfit(*gone)
             return tuple.__new__(kind, [fields[name] for name in names])
@@ -487,8 +619,13 @@ def family_of(kind: Any) -> Family | None:
         return _NAMED_TUPLES if hasattr(kind, "_fields") else None
     if "pydantic" in sys.modules and issubclass(kind, _base_model()):
         return _PYDANTIC
-    is_plain = builtin_of(kind) is None and not issubclass(kind, BaseException)  # else it is more than its fields
-    return _ATTRIBUTES if is_plain and (dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__")) else None
+    # Else it is more than its fields.
+    is_plain = builtin_of(kind) is None and not issubclass(kind, BaseException)
+    return (
+        _ATTRIBUTES
+        if is_plain and (dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__"))
+        else None
+    )
 
 
 @_remembered
@@ -512,7 +649,7 @@ def _base_model() -> Any:
     return sys.modules["pydantic"].BaseModel
 
 
-# --- classes that extend a type of Python's own --------------------------------------------------------------------------------
+# --- classes that extend a type of Python's own ---
 
 
 _BUILTIN = (str, int, float, bytes, dict, list, tuple, set, frozenset)
@@ -540,7 +677,9 @@ def builtin_of(kind: Any) -> Any:
 
 
 def builtin_value(value: Any) -> Any:
-    """The text, number or container inside an instance of such a class, without calling its methods."""
+    """The text, number or container inside an instance of such a class, without calling its
+    methods.
+    """
     match builtin_of(type(value)):
         case kind if kind is str:
             return str.__str__(value)
@@ -573,7 +712,9 @@ def extended(kind: Any, content: Any, attributes: Mapping[str, Any] | None = Non
 
 @_remembered
 def _can_be_extended(kind: Any) -> bool:
-    """Whether `extended` works for a class: not for those that are written in C, such as numpy's numbers, or have more in slots."""
+    """Whether `extended` works for a class: not for those that are written in C, such as numpy's
+    numbers, or have more in slots.
+    """
     base = builtin_of(kind)
     if base is None or _slots(kind) or kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return False
@@ -584,13 +725,17 @@ def _can_be_extended(kind: Any) -> bool:
 
 
 def is_data_class(kind: Any) -> bool:
-    """Whether instances of a class can be kept as such: a data class, an enum, or one that extends a text, a number or a container."""
+    """Whether instances of a class can be kept as such: a data class, an enum, or one that extends
+    a text, a number or a container.
+    """
     return family_of(kind) is not None or issubclass(kind, enum.Enum) or _can_be_extended(kind)
 
 
 @_remembered
 def kept_as(kind: Any) -> Any:
-    """The class that instances of a class have when they come back: for a time stamp of a library for tables, say, `datetime`."""
+    """The class that instances of a class have when they come back: for a time stamp of a library
+    for tables, say, `datetime`.
+    """
     if is_data_class(kind) or kind.__module__ in {"builtins", "collections"}:
         return kind
     standard = (*_BUILTIN, dt.datetime, dt.date, dt.time, dt.timedelta, *OF_TEXT)
@@ -609,7 +754,12 @@ def _names_of(kind: Any) -> tuple[str, ...]:
 @_remembered
 def _remembered_by(kind: Any) -> tuple[str, ...]:
     """The attributes that are no part of the value: they are worked out again when they are needed."""
-    found = [name for base in kind.__mro__ for name, value in vars(base).items() if isinstance(value, functools.cached_property)]
+    found = [
+        name
+        for base in kind.__mro__
+        for name, value in vars(base).items()
+        if isinstance(value, functools.cached_property)
+    ]
     return (*found, _HASH_CACHE)
 
 
@@ -620,7 +770,10 @@ def _slots(kind: Any) -> tuple[str, ...]:
         slots = vars(base).get("__slots__", ())
         private = f"_{base.__name__.lstrip('_')}"
         names = (slots,) if isinstance(slots, str) else slots
-        found += [private + name if name.startswith("__") and not name.endswith("__") else name for name in names]
+        found += [
+            private + name if name.startswith("__") and not name.endswith("__") else name
+            for name in names
+        ]
     return tuple([name for name in found if name not in {"__weakref__", "__dict__"}])
 
 
@@ -628,8 +781,10 @@ _TEXTS = (pathlib.PurePath, ipaddress._IPAddressBase, Fraction)
 
 
 def json_like(value: Any) -> Any:
-    """A value of the standard library as JSON has it: a date as RFC 3339 says, an amount with its digits, an enum's member by its value,
-    a set as a list, always in the same order. Raises TypeError for others; containers are not converted."""
+    """A value of the standard library as JSON has it: a date as RFC 3339 says, an amount with its
+    digits, an enum's member by its value, a set as a list, always in the same order. Raises
+    TypeError for others; containers are not converted.
+    """
     if isinstance(value, (Set, collections.deque)):
         return list(value) if isinstance(value, collections.deque) else sorted(value, key=repr)
     is_text = isinstance(value, _TEXTS) or is_url(type(value))
@@ -637,13 +792,23 @@ def json_like(value: Any) -> Any:
 
 
 def json_value(value: Any) -> Any:
-    """A value as JSON can hold it: bytes become ``{"base64": ...}``, keys and times text, numbers that are not finite their names.
+    """A value as JSON can hold it: bytes become ``{"base64": ...}``, keys and times text, numbers
+    that are not finite their names.
 
-    Where two keys would be the same text, as 1 and "1" are, a list of pairs takes the place of the dict."""
+    Where two keys would be the same text, as 1 and "1" are, a list of pairs takes the place of the
+    dict.
+    """
     match value:
         case dict():
-            found = {str(key if isinstance(key, (str, int, tuple)) else json_like(key)): json_value(one) for key, one in value.items()}
-            return found if len(found) == len(value) else [[json_value(key), json_value(one)] for key, one in value.items()]
+            found = {
+                str(key if isinstance(key, (str, int, tuple)) else json_like(key)): json_value(one)
+                for key, one in value.items()
+            }
+            return (
+                found
+                if len(found) == len(value)
+                else [[json_value(key), json_value(one)] for key, one in value.items()]
+            )
         case list() | tuple():
             return [json_value(one) for one in value]
         case bytes():

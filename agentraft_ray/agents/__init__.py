@@ -1,6 +1,8 @@
-"""Agents of other frameworks as steps: ``Step("research", langgraph(graph, "messages"))``. Each adapter needs its framework, an extra.
+"""Agents of other frameworks as steps: ``Step("research", langgraph(graph, "messages"))``. Each
+adapter needs its framework, an extra.
 
-What an agent asks its model and its tools is recorded in the run, so that a crash does not pay for it twice.
+What an agent asks its model and its tools is recorded in the run, so that a crash does not pay for
+it twice.
 """
 
 from __future__ import annotations
@@ -42,7 +44,9 @@ __all__ = [
 
 
 class MadeFor(NamedTuple):
-    """An adapter's module, and the range of its framework's releases that was tested: from `first` up to, but excluding, `below`."""
+    """An adapter's module, and the range of its framework's releases that was tested: from `first`
+    up to, but excluding, `below`.
+    """
 
     module: str
     package: str
@@ -64,7 +68,9 @@ MADE_FOR = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import an adapter and its framework. Raises InvalidConfig if the framework is missing or too old."""
+    """Import an adapter and its framework. Raises InvalidConfig if the framework is missing or too
+    old.
+    """
     if name not in MADE_FOR:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     made_for = MADE_FOR[name]

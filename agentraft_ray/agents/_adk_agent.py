@@ -17,7 +17,14 @@ from google.genai import types
 from pydantic import BaseModel
 
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
-from agentraft_ray.agents._whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error, reject_guard
+from agentraft_ray.agents._whole_agent import (
+    AgentAttempt,
+    ModelCall,
+    attempt_of,
+    human_input_error,
+    limit_error,
+    reject_guard,
+)
 from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -33,24 +40,34 @@ class AgentFailed(Exception):
     """An error that a model reported in its response."""
 
 
-def adk(agent: BaseAgent, prompt: Prompt = prompt_parts, config: RunConfig = _CONFIG, *, guard: None = None) -> StepFunction:
+def adk(
+    agent: BaseAgent,
+    prompt: Prompt = prompt_parts,
+    config: RunConfig = _CONFIG,
+    *,
+    guard: None = None,
+) -> StepFunction:
     """Create a whole-agent step from a Google ADK agent: ``Step("research", adk(agent))``.
 
-    Model and tool calls are not recorded: after an interruption the whole agent runs again in a new session. Tools can protect their
-    effects with ``current_step().once``. ``current_step().ask``, tool confirmations, credential requests and long-running tools fail the
-    step with `NonRetryableError`.
+    Model and tool calls are not recorded: after an interruption the whole agent runs again in a new
+    session. Tools can protect their effects with ``current_step().once``. ``current_step().ask``,
+    tool confirmations, credential requests and long-running tools fail the step with
+    `NonRetryableError`.
 
-    The model calls of the agent, its sub-agents and its `AgentTool`s are charged, but not those that a tool makes itself. The attempt
-    fails if a response was cut off. An exhausted limit on model calls fails the step without a retry.
+    The model calls of the agent, its sub-agents and its `AgentTool`s are charged, but not those
+    that a tool makes itself. The attempt fails if a response was cut off. An exhausted limit on
+    model calls fails the step without a retry.
 
     Args:
         agent: The root agent.
-        prompt: Builds the user's message from the step context: a string, or a list of strings, `File`s and ADK parts.
+        prompt: Builds the user's message from the step context: a string, or a list of strings,
+            `File`s and ADK parts.
         config: ADK's run configuration. The default allows 50 model calls per attempt.
         guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
 
     Returns:
-        A step function. Its output is the last response: an instance of the agent's `output_schema` model, or else the text.
+        A step function. Its output is the last response: an instance of the agent's `output_schema`
+        model, or else the text.
     """
     reject_guard(guard, "adk")
     schema = getattr(agent, "output_schema", None)
@@ -72,17 +89,31 @@ def adk(agent: BaseAgent, prompt: Prompt = prompt_parts, config: RunConfig = _CO
 
 
 def _part(part: Any) -> Any:
-    return types.Part.from_bytes(data=part.data, mime_type=part.media_type) if isinstance(part, File) else part
+    return (
+        types.Part.from_bytes(data=part.data, mime_type=part.media_type)
+        if isinstance(part, File)
+        else part
+    )
 
 
 async def _last_response(runner: InMemoryRunner, message: types.Content, config: RunConfig) -> str:
     session = await runner.session_service.create_session(app_name=_USER, user_id=_USER)
     text, error = "", ""
-    async for event in runner.run_async(user_id=_USER, session_id=session.id, new_message=message, run_config=config):
-        if event.error_code:  # keep reading: if an exception caused the event, the runner raises it next
+    async for event in runner.run_async(
+        user_id=_USER, session_id=session.id, new_message=message, run_config=config
+    ):
+        # Keep reading: if an exception caused the event, the runner raises it next.
+        if event.error_code:
             error = f"{event.error_code}: {event.error_message}"
         elif event.is_final_response() and event.content is not None:
-            text = "".join(part.text for part in event.content.parts or () if part.text and not part.thought) or text
+            text = (
+                "".join(
+                    part.text
+                    for part in event.content.parts or ()
+                    if part.text and not part.thought
+                )
+                or text
+            )
     if error:
         raise AgentFailed(error)
     return text
@@ -94,7 +125,8 @@ class _StepPlugin(BasePlugin):  # type: ignore[misc]
     def __init__(self, attempt: AgentAttempt) -> None:
         super().__init__(name="agentraft")
         self._attempt = attempt
-        self._requests: dict[tuple[str, ...], ModelCall] = {}  # without a response yet, and so without a cost
+        # Without a response yet, and so without a cost.
+        self._requests: dict[tuple[str, ...], ModelCall] = {}
         self._calls: dict[tuple[str, ...], ModelCall] = {}  # with a response that may be incomplete
 
     def finish_calls(self) -> None:
@@ -105,9 +137,21 @@ class _StepPlugin(BasePlugin):  # type: ignore[misc]
     async def before_model_callback(self, *, callback_context: Any, llm_request: Any) -> None:
         self._finish(callback_context)
         model = callback_context.get_invocation_context().agent.canonical_model
-        provider = next((_PROVIDERS[kind.__name__] for kind in type(model).__mro__ if kind.__name__ in _PROVIDERS), "")
+        provider = next(
+            (
+                _PROVIDERS[kind.__name__]
+                for kind in type(model).__mro__
+                if kind.__name__ in _PROVIDERS
+            ),
+            "",
+        )
         tier = llm_request.service_tier or getattr(llm_request.config, "service_tier", None)
-        call = ModelCall(provider, llm_request.model or model.model, _base_url(model), getattr(tier, "value", tier))
+        call = ModelCall(
+            provider,
+            llm_request.model or model.model,
+            _base_url(model),
+            getattr(tier, "value", tier),
+        )
         self._requests[_key(callback_context)] = call
 
     async def after_model_callback(self, *, callback_context: Any, llm_response: Any) -> None:
@@ -122,15 +166,24 @@ class _StepPlugin(BasePlugin):  # type: ignore[misc]
 
     async def before_tool_callback(self, *, tool: Any, tool_args: Any, tool_context: Any) -> None:
         if isinstance(tool, AgentTool) and not tool.include_plugins:
-            message = f"The AgentTool {tool.name!r} must have include_plugins=True, got False. Its model calls could not be charged."
+            message = (
+                f"The AgentTool {tool.name!r} must have include_plugins=True, got False. Its "
+                "model calls could not be charged."
+            )
             self._attempt.fail(NonRetryableError(message))
         self._attempt.check()
 
     async def on_event_callback(self, *, invocation_context: Any, event: Any) -> None:
         if event.long_running_tool_ids or event.actions.requested_tool_confirmations:
-            raise self._attempt.fail(human_input_error("A tool that needs confirmation or credentials, or that is long-running,"))
+            raise self._attempt.fail(
+                human_input_error(
+                    "A tool that needs confirmation or credentials, or that is long-running,"
+                )
+            )
 
-    async def on_agent_error_callback(self, *, agent: BaseAgent, callback_context: Any, error: Exception) -> None:
+    async def on_agent_error_callback(
+        self, *, agent: BaseAgent, callback_context: Any, error: Exception
+    ) -> None:
         if isinstance(error, LlmCallsLimitExceededError):
             self._attempt.fail(limit_error(f"The agent {agent.name!r}", "max_llm_calls"))
 
@@ -143,9 +196,15 @@ class _StepPlugin(BasePlugin):  # type: ignore[misc]
 
 def _key(callback_context: Any) -> tuple[str, ...]:
     """Return the identity of a running agent, which makes one model call at a time."""
-    return callback_context.invocation_id, callback_context.branch or "", callback_context.agent_name
+    return (
+        callback_context.invocation_id,
+        callback_context.branch or "",
+        callback_context.agent_name,
+    )
 
 
 def _base_url(model: Any) -> str | None:
     arguments = getattr(model, "_additional_args", None) or {}
-    return getattr(model, "base_url", None) or arguments.get("api_base") or arguments.get("base_url")
+    return (
+        getattr(model, "base_url", None) or arguments.get("api_base") or arguments.get("base_url")
+    )

@@ -1,6 +1,8 @@
-"""Normalizes the arguments of a tool call by the tool's JSON Schema, so that an effect keeps its identity however the model spells them.
+"""Normalizes the arguments of a tool call by the tool's JSON Schema, so that an effect keeps its
+identity however the model spells them.
 
-The validated arguments cannot serve this purpose, because a default factory or a validator can return another value in each call.
+The validated arguments cannot serve this purpose, because a default factory or a validator can
+return another value in each call.
 """
 
 from __future__ import annotations
@@ -14,13 +16,25 @@ __all__ = ["Schema", "normalized"]
 Schema = Mapping[str, Any]
 
 _MAX_DEPTH = 64
-_TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "number", float: "number", type(None): "null"}
-_BOOLEANS = dict.fromkeys(("1", "on", "t", "true", "y", "yes"), True) | dict.fromkeys(("0", "off", "f", "false", "n", "no"), False)
+_TYPES = {
+    dict: "object",
+    list: "array",
+    str: "string",
+    bool: "boolean",
+    int: "number",
+    float: "number",
+    type(None): "null",
+}
+_BOOLEANS = dict.fromkeys(("1", "on", "t", "true", "y", "yes"), True) | dict.fromkeys(
+    ("0", "off", "f", "false", "n", "no"), False
+)
 _MAX_EXACT_FLOAT = 2**53
 
 
 def normalized(arguments: Any, schema: Schema) -> Any:
-    """Return arguments with their declared types, and without defaults and undeclared keys. Ambiguous values are left as they are."""
+    """Return arguments with their declared types, and without defaults and undeclared keys.
+    Ambiguous values are left as they are.
+    """
     return _value(arguments, schema, schema, 0)
 
 
@@ -36,7 +50,10 @@ def _value(value: Any, declared: Any, root: Schema, depth: int) -> Any:
     if not isinstance(value, list):
         return _scalar(value, _type_of(schema))
     prefix = schema.get("prefixItems") or ()
-    return [_value(item, prefix[at] if at < len(prefix) else schema.get("items"), root, depth + 1) for at, item in enumerate(value)]
+    return [
+        _value(item, prefix[at] if at < len(prefix) else schema.get("items"), root, depth + 1)
+        for at, item in enumerate(value)
+    ]
 
 
 def _options(schema: Any, root: Schema, followed: tuple[str, ...] = ()) -> list[Schema]:
@@ -49,10 +66,22 @@ def _options(schema: Any, root: Schema, followed: tuple[str, ...] = ()) -> list[
             target = target.get(key) if isinstance(target, Mapping) else None
         return _options(target, root, (*followed, reference))
     if "allOf" in schema:
-        return _options(schema["allOf"][0], root, followed) if len(schema["allOf"]) == 1 and "properties" not in schema else [{}]
+        return (
+            _options(schema["allOf"][0], root, followed)
+            if len(schema["allOf"]) == 1 and "properties" not in schema
+            else [{}]
+        )
     if branches := schema.get("anyOf") or schema.get("oneOf"):
-        return [{}] if "properties" in schema else [one for branch in branches for one in _options(branch, root, followed)]
-    return [{**schema, "type": kind} for kind in schema["type"]] if isinstance(schema.get("type"), list) else [schema]
+        return (
+            [{}]
+            if "properties" in schema
+            else [one for branch in branches for one in _options(branch, root, followed)]
+        )
+    return (
+        [{**schema, "type": kind} for kind in schema["type"]]
+        if isinstance(schema.get("type"), list)
+        else [schema]
+    )
 
 
 def _type_of(schema: Schema) -> Any:
@@ -62,21 +91,31 @@ def _type_of(schema: Schema) -> Any:
 def _object(value: dict[str, Any], schema: Schema, root: Schema, depth: int) -> dict[str, Any]:
     properties, others = schema.get("properties") or {}, schema.get("additionalProperties")
     required = schema["required"] if isinstance(schema.get("required"), list) else []
-    defaults = {key: one["default"] for key, one in properties.items() if isinstance(one, Mapping) and "default" in one}
+    defaults = {
+        key: one["default"]
+        for key, one in properties.items()
+        if isinstance(one, Mapping) and "default" in one
+    }
     for key in required:  # a strict schema requires every key, and omits a default of None
         if any(one.get("type") == "null" for one in _options(properties.get(key), root)):
             defaults.setdefault(key, None)
     # If declared keys are missing, the others may be aliases for them.
     is_complete = all(key in value or key in defaults for key in required)
     has_declared = not properties.keys().isdisjoint(value)
-    is_closed = (is_complete or has_declared) if others is False else (others is None and is_complete and has_declared)
+    is_closed = (
+        (is_complete or has_declared)
+        if others is False
+        else (others is None and is_complete and has_declared)
+    )
     ignores_others = is_closed and "patternProperties" not in schema
     result = {}
     for key, item in value.items():
         if key in properties or not ignores_others:
             declared = properties.get(key, others)
             result[key] = _value(item, declared, root, depth)
-            if key in defaults and _is_same(result[key], _value(defaults[key], declared, root, depth)):
+            if key in defaults and _is_same(
+                result[key], _value(defaults[key], declared, root, depth)
+            ):
                 del result[key]
     return result
 

@@ -1,7 +1,8 @@
 """CrewAI: a crew as a whole-agent step.
 
-The adapter uses CrewAI's event bus and hooks. Both are global, so the handlers do nothing unless a step of this adapter is running.
-One private member is read, if it exists: an LLM's `_client`, for a base URL that came from the environment.
+The adapter uses CrewAI's event bus and hooks. Both are global, so the handlers do nothing unless a
+step of this adapter is running. One private member is read, if it exists: an LLM's `_client`, for a
+base URL that came from the environment.
 """
 
 from __future__ import annotations
@@ -18,34 +19,49 @@ from crewai.types.usage_metrics import UsageMetrics
 from crewai.utilities.i18n import I18N_DEFAULT
 
 from agentraft_ray.agents._prompts import Prompt, prompt_of
-from agentraft_ray.agents._whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error, reject_guard
+from agentraft_ray.agents._whole_agent import (
+    AgentAttempt,
+    ModelCall,
+    attempt_of,
+    human_input_error,
+    limit_error,
+    reject_guard,
+)
 from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["crewai"]
 
-_FORCED_ANSWER = I18N_DEFAULT.errors("force_final_answer")  # the message that CrewAI sends at an agent's iteration limit
+# The message that CrewAI sends at an agent's iteration limit.
+_FORCED_ANSWER = I18N_DEFAULT.errors("force_final_answer")
 _FLUSH_TIMEOUT_S = 60.0
 _attempt: ContextVar[AgentAttempt | None] = ContextVar("agentraft_crewai_attempt", default=None)
 
 
-def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of, *, guard: None = None) -> StepFunction:
+def crewai(
+    crew: Crew, message: str = "task", prompt: Prompt = prompt_of, *, guard: None = None
+) -> StepFunction:
     """Create a whole-agent step from a crew: ``Step("research", crewai(crew))``.
 
-    Model and tool calls are not recorded: after an interruption a new copy of the crew runs from the start. Tools can protect their
-    effects with ``current_step().once``. ``current_step().ask`` fails the step with `NonRetryableError`.
+    Model and tool calls are not recorded: after an interruption a new copy of the crew runs from
+    the start. Tools can protect their effects with
+    ``current_step().once``. ``current_step().ask`` fails the step with `NonRetryableError`.
 
-    Every call of a CrewAI `LLM` is charged, including those of managers, planners and guardrails. The attempt fails if a response was
-    cut off. An exhausted iteration limit fails the step without a retry.
+    Every call of a CrewAI `LLM` is charged, including those of managers, planners and guardrails.
+    The attempt fails if a response was cut off. An exhausted iteration limit fails the step without
+    a retry.
 
     Args:
         crew: The crew. It is copied for each attempt.
-        message: The placeholder in the tasks' descriptions that receives the prompt, by default ``{task}``.
-        prompt: Builds the prompt from the step context. It can also return all inputs of the crew by name.
+        message: The placeholder in the tasks' descriptions that receives the prompt, by default
+            ``{task}``.
+        prompt: Builds the prompt from the step context. It can also return all inputs of the crew
+            by name.
         guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
 
     Returns:
-        A step function. Its output is that of the last task: an instance of its `output_pydantic` model, or else the text.
+        A step function. Its output is that of the last task: an instance of its `output_pydantic`
+        model, or else the text.
 
     Raises:
         NonRetryableError: A task has ``human_input=True``.
@@ -79,21 +95,34 @@ def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of, *, gua
 def _wait_for_handlers(attempt: AgentAttempt) -> None:
     """Wait until the calls so far have been charged. The event bus runs handlers in other threads."""
     if not crewai_event_bus.flush(_FLUSH_TIMEOUT_S):
-        attempt.fail(TimeoutError(f"CrewAI's event handlers did not finish within {_FLUSH_TIMEOUT_S:g} s, so costs may be missing."))
+        attempt.fail(
+            TimeoutError(
+                f"CrewAI's event handlers did not finish within {_FLUSH_TIMEOUT_S:g} s, so costs "
+                "may be missing."
+            )
+        )
 
 
 def _charge(llm: Any, event: LLMCallCompletedEvent) -> None:
     attempt = _attempt.get()
     if attempt is None:
         return
-    tier = (getattr(llm, "additional_params", None) or {}).get("service_tier")  # CrewAI drops the tier of the response
+    # CrewAI drops the tier of the response.
+    tier = (getattr(llm, "additional_params", None) or {}).get("service_tier")
     call = ModelCall("" if llm.is_litellm else llm.provider, llm.model, _base_url(llm), tier)
     used = UsageMetrics.from_provider_dict(event.usage)
     if used is not None:
-        call.count(used.prompt_tokens, used.completion_tokens, used.cached_prompt_tokens, used.cache_creation_tokens)
+        call.count(
+            used.prompt_tokens,
+            used.completion_tokens,
+            used.cached_prompt_tokens,
+            used.cache_creation_tokens,
+        )
     call.stop_reason = event.finish_reason
     call.finish(attempt)
-    if isinstance(event.messages, list) and any(one.get("content") == _FORCED_ANSWER for one in event.messages):
+    if isinstance(event.messages, list) and any(
+        one.get("content") == _FORCED_ANSWER for one in event.messages
+    ):
         attempt.fail(limit_error(f"The agent {event.agent_role or 'of the crew'!r}", "max_iter"))
 
 

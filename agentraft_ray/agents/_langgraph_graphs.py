@@ -1,9 +1,11 @@
-"""Runs a copy of a graph in which the output of each node and the decision of each router is a journaled call.
+"""Runs a copy of a graph in which the output of each node and the decision of each router is a
+journaled call.
 
-A node is identified by its graph, its superstep and its task path. A superstep is a turn: after a rejection, the graph continues after the
-superstep that contains its last effect.
+A node is identified by its graph, its superstep and its task path. A superstep is a turn: after a
+rejection, the graph continues after the superstep that contains its last effect.
 
-Private API: `PregelNode.copy`, `.bound` and `.writers`; the `BranchSpec` behind a router; `RunnableCallable.func` and `.afunc`;
+Private API: `PregelNode.copy`, `.bound` and `.writers`; the `BranchSpec` behind a router;
+`RunnableCallable.func` and `.afunc`;
 ``config["configurable"]["__pregel_call"]``; and the `_wrap_tool_call` and `_awrap_tool_call` attributes of `ToolNode`.
 """
 
@@ -33,9 +35,22 @@ from agentraft_ray._runtime.journal.bridges import run_blocking
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph_interrupts import ask, with_interrupts
-from agentraft_ray.agents._langgraph_run import Frame, Original, call_key, has_event_loop, note_started, resolved, setting
+from agentraft_ray.agents._langgraph_run import (
+    Frame,
+    Original,
+    call_key,
+    has_event_loop,
+    note_started,
+    resolved,
+    setting,
+)
 from agentraft_ray.agents._langgraph_tools import schema_of
-from agentraft_ray.agents._langgraph_values import Containers, fingerprint, with_ids, with_stable_ids
+from agentraft_ray.agents._langgraph_values import (
+    Containers,
+    fingerprint,
+    with_ids,
+    with_stable_ids,
+)
 from agentraft_ray.agents.agent_run import label
 
 __all__ = ["graphs_within", "is_prebuilt_agent", "start_graph", "tools_of", "unsupported_feature"]
@@ -51,19 +66,31 @@ def unsupported_feature(graph: Pregel[Any, Any, Any, Any]) -> str | None:
     """Return the error message for a graph that cannot be replayed exactly, or None."""
     name, saver = graph.get_name(), graph.checkpointer
     if not isinstance(graph, CompiledStateGraph):
-        return f"Graph {name!r} must be a compiled StateGraph, got {type(graph).__name__}. The functional API is not supported."
-    if saver and (not isinstance(saver, InMemorySaver) or "thread_id" in (graph.config or {}).get("configurable", {})):
+        return (
+            f"Graph {name!r} must be a compiled StateGraph, got {type(graph).__name__}. The "
+            "functional API is not supported."
+        )
+    if saver and (
+        not isinstance(saver, InMemorySaver)
+        or "thread_id" in (graph.config or {}).get("configurable", {})
+    ):
         return _saver_message(graph)
-    if graph.cache is not None and (graph.cache_policy or any(node.cache_policy for node in graph.nodes.values())):
-        return f"Graph {name!r} must not have a node cache, because a cache hit would change a replay. Compile it without cache=."
+    if graph.cache is not None and (
+        graph.cache_policy or any(node.cache_policy for node in graph.nodes.values())
+    ):
+        return (
+            f"Graph {name!r} must not have a node cache, because a cache hit would change a "
+            "replay. Compile it without cache=."
+        )
     return None
 
 
 def _saver_message(graph: Pregel[Any, Any, Any, Any]) -> str:
     saver = "checkpointer=True" if graph.checkpointer is True else type(graph.checkpointer).__name__
     return (
-        f"Graph {graph.get_name()!r} must not keep state between invocations, got {saver}. The run's log replaces the checkpointer: "
-        "compile the graph without it, and pass earlier messages in the input."
+        f"Graph {graph.get_name()!r} must not keep state between invocations, got {saver}. The "
+        "run's log replaces the checkpointer: compile the graph without it, and pass earlier "
+        "messages in the input."
     )
 
 
@@ -88,35 +115,65 @@ def _tool_schema(graph: Pregel[Any, Any, Any, Any], name: str) -> dict[str, Any]
 
 def is_prebuilt_agent(graph: Pregel[Any, Any, Any, Any]) -> bool:
     """Return True for the result of `create_agent`."""
-    return bool((graph.config or {}).get("metadata", {}).get("ls_integration") == "langchain_create_agent")
+    return bool(
+        (graph.config or {}).get("metadata", {}).get("ls_integration") == "langchain_create_agent"
+    )
 
 
 async def start_graph(
-    frame: Frame, method: Original, graph: Any, state: Any, config: RunnableConfig | None, options: Mapping[str, Any], *, is_async: bool
+    frame: Frame,
+    method: Original,
+    graph: Any,
+    state: Any,
+    config: RunnableConfig | None,
+    options: Mapping[str, Any],
+    *,
+    is_async: bool,
 ) -> Any:
-    """Call `method`, which is the unbound `Pregel.stream` or `Pregel.astream`, on a journaled copy of a graph."""
+    """Call `method`, which is the unbound `Pregel.stream` or `Pregel.astream`, on a journaled copy
+    of a graph.
+    """
     run = frame.run
-    problem = unsupported_feature(graph) or _unsupported_call(frame, graph, config, options, is_async=is_async)
+    problem = unsupported_feature(graph) or _unsupported_call(
+        frame, graph, config, options, is_async=is_async
+    )
     if problem is not None:
         run.reject(problem)
     # Graphs that a node starts concurrently arrive in any order, so their input tells them apart.
-    scope = run.journal.scope.child(b"graph", graph.get_name().encode(), b"" if frame.is_graph_only else fingerprint(state))
+    scope = run.journal.scope.child(
+        b"graph", graph.get_name().encode(), b"" if frame.is_graph_only else fingerprint(state)
+    )
     before = options.get("interrupt_before") or graph.interrupt_before_nodes
-    invocation = _Invocation(frame, scope, graph, before, options.get("interrupt_after") or graph.interrupt_after_nodes)
+    invocation = _Invocation(
+        frame, scope, graph, before, options.get("interrupt_after") or graph.interrupt_after_nodes
+    )
     if graph not in _journaled_nodes:
-        _journaled_nodes[graph] = {name: _journaled(name, node) for name, node in graph.nodes.items()}
+        _journaled_nodes[graph] = {
+            name: _journaled(name, node) for name, node in graph.nodes.items()
+        }
     journaled = copy.copy(graph)
     journaled.nodes, journaled.checkpointer = _journaled_nodes[graph], False
     journaled.interrupt_before_nodes = journaled.interrupt_after_nodes = ()
     configurable = {**(config or {}).get("configurable", {}), _INVOCATION: invocation}
-    config = {**(config or {}), "configurable": configurable, **({"max_concurrency": 1} if run.is_serial else {})}
+    config = {
+        **(config or {}),
+        "configurable": configurable,
+        **({"max_concurrency": 1} if run.is_serial else {}),
+    }
     options = {**options, "interrupt_before": None, "interrupt_after": None, "durability": None}
     state = invocation.with_ids(state, scope)
-    return method(journaled, state if frame.is_graph_only else await _with_recorded_ids(invocation, state), config, **options)
+    return method(
+        journaled,
+        state if frame.is_graph_only else await _with_recorded_ids(invocation, state),
+        config,
+        **options,
+    )
 
 
 async def _with_recorded_ids(invocation: _Invocation, state: Any) -> Any:
-    """Return the input that a node or a tool built for a graph, with the message ids that it had the first time."""
+    """Return the input that a node or a tool built for a graph, with the message ids that it had
+    the first time.
+    """
     ids: list[str | None] = []
 
     def collect(message: BaseMessage) -> str | None:
@@ -129,19 +186,39 @@ async def _with_recorded_ids(invocation: _Invocation, state: Any) -> Any:
     with_ids(state, invocation.channels, collect)
     if not ids:
         return state
-    recorded = iter(await invocation.run.call(invocation.scope.child(b"ids"), CallSpec(name="message ids", fn=first_ids)))
+    recorded = iter(
+        await invocation.run.call(
+            invocation.scope.child(b"ids"), CallSpec(name="message ids", fn=first_ids)
+        )
+    )
     return with_ids(state, invocation.channels, lambda message: next(recorded, message.id))
 
 
-def _unsupported_call(frame: Frame, graph: Any, config: RunnableConfig | None, options: Mapping[str, Any], *, is_async: bool) -> str | None:
+def _unsupported_call(
+    frame: Frame,
+    graph: Any,
+    config: RunnableConfig | None,
+    options: Mapping[str, Any],
+    *,
+    is_async: bool,
+) -> str | None:
     name, thread = graph.get_name(), frame.run.agent.ctx.run_id
     if not is_async and has_event_loop():
-        return f"Graph {name!r} must be awaited in async code, got a blocking call. Use `await graph.ainvoke(...)`."
-    if graph.checkpointer and (config or {}).get("configurable", {}).get("thread_id", thread) != thread:
+        return (
+            f"Graph {name!r} must be awaited in async code, got a blocking call. Use `await "
+            "graph.ainvoke(...)`."
+        )
+    if (
+        graph.checkpointer
+        and (config or {}).get("configurable", {}).get("thread_id", thread) != thread
+    ):
         return _saver_message(graph)
     modes = options.get("stream_mode") or ()
     if other := sorted(({modes} if isinstance(modes, str) else set(modes)) - _REPLAYABLE_STREAMS):
-        return f"stream_mode of graph {name!r} must be 'values' or 'updates', got {other}. A replayed node emits no other events."
+        return (
+            f"stream_mode of graph {name!r} must be 'values' or 'updates', got {other}. A "
+            "replayed node emits no other events."
+        )
     return None
 
 
@@ -154,22 +231,38 @@ class _Invocation:
         self.channels = graph.channels
         self.is_agent = is_prebuilt_agent(graph)
         self.failures: list[bytes] = []
-        self._frame = Frame(frame.run, schema_of=functools.partial(_tool_schema, graph), receives_hints=frame.receives_hints)
+        self._frame = Frame(
+            frame.run,
+            schema_of=functools.partial(_tool_schema, graph),
+            receives_hints=frame.receives_hints,
+        )
         self._breakpoints = {"before": before, "after": after}
         self._turn: tuple[int, Scope] | None = None
         self._lock = threading.Lock()  # a sync graph runs its nodes in threads
 
     def turn(self, step: int) -> Scope:
-        """Return the scope of a superstep. If a retry repeats a failed node and it succeeds, later supersteps are not replayed."""
+        """Return the scope of a superstep. If a retry repeats a failed node and it succeeds, later
+        supersteps are not replayed.
+        """
         with self._lock:
             if self._turn is None or self._turn[0] != step:
-                self._turn = step, self.scope.child(b"step %d" % step, digest_of_parts(*sorted(self.failures)), is_turn=True)
+                self._turn = (
+                    step,
+                    self.scope.child(
+                        b"step %d" % step, digest_of_parts(*sorted(self.failures)), is_turn=True
+                    ),
+                )
             return self._turn[1]
 
     def frame(self, *, may_receive_hints: bool) -> Frame:
         """Return the frame for a node or a router."""
-        lock, hints = asyncio.Lock() if self.run.is_serial else None, self._frame.receives_hints and may_receive_hints
-        return dataclasses.replace(self._frame, new_approvals=[], receives_hints=hints, tool_lock=lock)
+        lock, hints = (
+            asyncio.Lock() if self.run.is_serial else None,
+            self._frame.receives_hints and may_receive_hints,
+        )
+        return dataclasses.replace(
+            self._frame, new_approvals=[], receives_hints=hints, tool_lock=lock
+        )
 
     def with_ids(self, update: Any, scope: Scope) -> Any:
         """Return an update whose messages have the same ids in every replay."""
@@ -190,61 +283,114 @@ class _Task(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         self._may_queue = _runs_in_thread(inner) or isinstance(inner, ToolNode)
 
     def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002 - LangChain's name
-        return run_blocking(self._start(functools.partial(self._inner.invoke, **kwargs), input, config or ensure_config()))
+        return run_blocking(
+            self._start(
+                functools.partial(self._inner.invoke, **kwargs), input, config or ensure_config()
+            )
+        )
 
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002
-        return await self._start(functools.partial(self._inner.ainvoke, **kwargs), input, config or ensure_config())
+        return await self._start(
+            functools.partial(self._inner.ainvoke, **kwargs), input, config or ensure_config()
+        )
 
     async def _start(self, invoke: Original, state: Any, config: RunnableConfig) -> Any:
         invocation: _Invocation = config["configurable"][_INVOCATION]
 
         def reject_task(function: Any, *_: Any, **__: Any) -> None:
             name = getattr(function, "__name__", function)
-            invocation.run.reject(f"Node {self._node!r} must not call @task functions, got {name!r}. Use current_step().call() instead.")
+            invocation.run.reject(
+                f"Node {self._node!r} must not call @task functions, got {name!r}. Use "
+                "current_step().call() instead."
+            )
 
-        config = {**config, "configurable": {**config["configurable"], "__pregel_call": reject_task}}
+        config = {
+            **config,
+            "configurable": {**config["configurable"], "__pregel_call": reject_task},
+        }
         return await self._execute(invocation, invoke, state, config)
 
-    async def _execute(self, invocation: _Invocation, invoke: Original, state: Any, config: RunnableConfig) -> Any:
+    async def _execute(
+        self, invocation: _Invocation, invoke: Original, state: Any, config: RunnableConfig
+    ) -> Any:
         raise NotImplementedError
 
     def _identity(self, config: RunnableConfig) -> tuple[bytes, ...]:
         metadata = config["metadata"]
-        return self._node.encode(), repr((metadata["langgraph_step"], metadata["langgraph_path"])).encode()
+        return self._node.encode(), repr(
+            (metadata["langgraph_step"], metadata["langgraph_path"])
+        ).encode()
 
 
 class _Router(_Task):
-    async def _execute(self, invocation: _Invocation, invoke: Original, state: Any, config: RunnableConfig) -> Any:
-        scope = invocation.turn(config["metadata"]["langgraph_step"]).child(b"router", *self._identity(config))
+    async def _execute(
+        self, invocation: _Invocation, invoke: Original, state: Any, config: RunnableConfig
+    ) -> Any:
+        scope = invocation.turn(config["metadata"]["langgraph_step"]).child(
+            b"router", *self._identity(config)
+        )
         scope.is_queued = self._may_queue
         frame = invocation.frame(may_receive_hints=False)
-        return await _record(invocation, frame, scope, f"router of {self._node}", config, functools.partial(invoke, state))
+        return await _record(
+            invocation,
+            frame,
+            scope,
+            f"router of {self._node}",
+            config,
+            functools.partial(invoke, state),
+        )
 
 
 class _Node(_Task):
-    async def _execute(self, invocation: _Invocation, invoke: Original, state: Any, config: RunnableConfig) -> Any:
+    async def _execute(
+        self, invocation: _Invocation, invoke: Original, state: Any, config: RunnableConfig
+    ) -> Any:
         node, inner, metadata = self._node, self._inner, config["metadata"]
-        turn, identity, is_subgraph = invocation.turn(metadata["langgraph_step"]), self._identity(config), isinstance(inner, Pregel)
+        turn, identity, is_subgraph = (
+            invocation.turn(metadata["langgraph_step"]),
+            self._identity(config),
+            isinstance(inner, Pregel),
+        )
         # A subgraph has its own turns, so that it can continue after an effect.
         scope = (invocation.scope if is_subgraph else turn).child(b"node", *identity)
         frame = invocation.frame(may_receive_hints=not node.endswith(_HOOK_NODES))
-        frame = dataclasses.replace(frame, is_graph_only=is_subgraph, is_agent_model=invocation.is_agent and node == "model")
+        frame = dataclasses.replace(
+            frame, is_graph_only=is_subgraph, is_agent_model=invocation.is_agent and node == "model"
+        )
         if invocation.has_breakpoint("before", node):
             calls = _tool_calls(state) if isinstance(inner, ToolNode) else []
-            shown = "".join(f" It will call {call_key(call['name'], call['args'])}." for call in calls)
-            await _confirm(frame, turn.child(b"before", *identity), f"The graph stopped before node {node!r}.{shown}")
+            shown = "".join(
+                f" It will call {call_key(call['name'], call['args'])}." for call in calls
+            )
+            await _confirm(
+                frame,
+                turn.child(b"before", *identity),
+                f"The graph stopped before node {node!r}.{shown}",
+            )
             frame.approved.update(call_key(call["name"], call["args"]) for call in calls)
-        if is_subgraph or _only_calls_tools(inner):  # its output follows from the calls inside it, which are recorded
+        # Its output follows from the calls inside it, which are recorded.
+        if is_subgraph or _only_calls_tools(inner):
             containers = Containers(None if is_subgraph else state, invocation.channels)
             with frame.entered(), setting(current_scope, scope):
                 output = await resolved(invoke(state, config))
             _check_unchanged(frame, node, containers, output)
         else:
             scope.is_queued = self._may_queue
-            is_sent = metadata["langgraph_path"][0] == "__pregel_push"  # the argument of a `Send` is not the state
-            output = await _record(invocation, frame, scope, node, config, functools.partial(invoke, state), None if is_sent else state)
+            # The argument of a `Send` is not the state.
+            is_sent = metadata["langgraph_path"][0] == "__pregel_push"
+            output = await _record(
+                invocation,
+                frame,
+                scope,
+                node,
+                config,
+                functools.partial(invoke, state),
+                None if is_sent else state,
+            )
         if invocation.has_breakpoint("after", node):
-            await _confirm(frame, turn.child(b"after", *identity), f"The graph stopped after node {node!r}.")
+            await _confirm(
+                frame, turn.child(b"after", *identity), f"The graph stopped after node {node!r}."
+            )
         return invocation.with_ids(output, scope)
 
 
@@ -264,16 +410,23 @@ async def _record(
         containers, is_raised = Containers(state, invocation.channels), False
         try:
             with frame.entered():
-                output = await with_interrupts(frame, scope, config, lambda one: resolved(invoke(one)))
-        except ParentCommand as raised:  # from a graph inside the node; its namespace differs in each replay
+                output = await with_interrupts(
+                    frame, scope, config, lambda one: resolved(invoke(one))
+                )
+        except ParentCommand as raised:
+            # From a graph inside the node; its namespace differs in each replay.
             command, is_raised = raised.args[0], True
-            output = dataclasses.replace(command, graph=None) if command.graph == namespace else command
+            output = (
+                dataclasses.replace(command, graph=None) if command.graph == namespace else command
+            )
         data = run.encode(output, f"node {name!r}")
         _check_unchanged(frame, name, containers, output)
         return data, is_raised, frame.new_approvals
 
     try:
-        data, is_raised, approvals = await run.call(scope, CallSpec(name=label(name), fn=work, state=run.agent.track_state()))
+        data, is_raised, approvals = await run.call(
+            scope, CallSpec(name=label(name), fn=work, state=run.agent.track_state())
+        )
     except BaseException:
         invocation.failures.append(scope.path)
         raise
@@ -286,7 +439,10 @@ async def _record(
 
 def _check_unchanged(frame: Frame, node: str, containers: Containers, output: Any) -> None:
     if (key := containers.undo_changes(output)) is not None:
-        frame.run.reject(f"Node {node!r} must return its updates, but it changed state[{key!r}] in place. Copy the value first.")
+        frame.run.reject(
+            f"Node {node!r} must return its updates, but it changed state[{key!r}] in place. Copy "
+            "the value first."
+        )
 
 
 async def _confirm(frame: Frame, scope: Scope, text: str) -> None:
@@ -301,8 +457,21 @@ def _tool_calls(state: Any) -> list[Any]:
             return [call]
         case [*_, {"type": "tool_call"}]:
             return list(state)
-    messages = state if isinstance(state, list) else state.get("messages") if isinstance(state, dict) else getattr(state, "messages", None)
-    return next((list(message.tool_calls) for message in reversed(messages or ()) if isinstance(message, AIMessage)), [])
+    messages = (
+        state
+        if isinstance(state, list)
+        else state.get("messages")
+        if isinstance(state, dict)
+        else getattr(state, "messages", None)
+    )
+    return next(
+        (
+            list(message.tool_calls)
+            for message in reversed(messages or ())
+            if isinstance(message, AIMessage)
+        ),
+        [],
+    )
 
 
 def _runs_in_thread(node: Any) -> bool:
@@ -327,11 +496,19 @@ def _only_calls_tools(node: Any) -> bool:
 
 def _journaled(name: str, node: Any) -> Any:
     writers = [_journaled_writer(name, writer) for writer in node.writers]
-    return node.copy({"writers": writers} if name == START else {"writers": writers, "bound": _Node(name, node.bound)})
+    return node.copy(
+        {"writers": writers}
+        if name == START
+        else {"writers": writers, "bound": _Node(name, node.bound)}
+    )
 
 
 def _journaled_writer(node: str, writer: Any) -> Any:
     branch: Any = getattr(writer.func, "__self__", None)
-    if not hasattr(branch, "path") or str(getattr(getattr(branch.path, "func", None), "__module__", "")).startswith(_PURE_ROUTERS):
+    if not hasattr(branch, "path") or str(
+        getattr(getattr(branch.path, "func", None), "__module__", "")
+    ).startswith(_PURE_ROUTERS):
         return writer
-    return branch._replace(path=_Router(node, branch.path)).run(writer.kwargs["writer"], writer.kwargs["reader"])
+    return branch._replace(path=_Router(node, branch.path)).run(
+        writer.kwargs["writer"], writer.kwargs["reader"]
+    )

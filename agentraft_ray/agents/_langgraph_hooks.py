@@ -1,11 +1,12 @@
 """Routes the graphs, chat models and tools that run inside a graph step through the journal.
 
-LangChain's callbacks can observe a call but cannot replace its result, and middleware must be added before an agent is compiled. Neither
-reaches an object that a node holds in a closure. So the first call of `langgraph()` wraps the methods below on their classes. Outside a
-graph step, each wrapper only calls the original method. See docs/decisions/0040-graphs-replay-from-the-start.md.
+LangChain's callbacks can observe a call but cannot replace its result, and middleware must be added
+before an agent is compiled. Neither reaches an object that a node holds in a closure. So the first
+call of `langgraph()` wraps the methods below on their classes. Outside a graph step, each wrapper
+only calls the original method. See docs/decisions/0040-graphs-replay-from-the-start.md.
 
-Public methods: `Pregel.stream`, `BaseChatModel.generate`, `BaseChatModel.stream`, `BaseTool.run`, and their async versions.
-Private methods: `ToolNode._run_one` and `ToolNode._arun_one`.
+Public methods: `Pregel.stream`, `BaseChatModel.generate`, `BaseChatModel.stream`, `BaseTool.run`,
+and their async versions. Private methods: `ToolNode._run_one` and `ToolNode._arun_one`.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ from agentraft_ray.agents._langgraph_tools import dispatch_tool_call, run_tool
 __all__ = ["install_hooks"]
 
 _Hook = Callable[..., Coroutine[Any, Any, Any]]
-"""Takes the frame, the original method, whether that method is async, and then the method's own arguments."""
+"""Takes the frame, the original method, whether that method is async, and then the method's own
+arguments.
+"""
 
 _installing = threading.Lock()
 _installed = threading.Event()
@@ -43,8 +46,11 @@ def install_hooks() -> None:
         if _installed.is_set():
             return
         _installed.set()
-        # LangGraph emits this for each node that is waiting under `max_concurrency` when the step is suspended.
-        warnings.filterwarnings("ignore", "coroutine 'arun_with_retry' was never awaited", RuntimeWarning)
+        # LangGraph emits this for each node that is waiting under `max_concurrency` when the step
+        # is suspended.
+        warnings.filterwarnings(
+            "ignore", "coroutine 'arun_with_retry' was never awaited", RuntimeWarning
+        )
         for owner, name, wrap, hook in (
             (Pregel, "stream", _iterator, _graph),
             (Pregel, "astream", _async_iterator, _graph),
@@ -61,30 +67,100 @@ def install_hooks() -> None:
             setattr(owner, name, functools.wraps(original)(wrap(original, hook)))
 
 
-async def _graph(frame: Frame, method: Original, is_async: bool, /, graph: Any, input: Any, config: Any = None, **options: Any) -> Any:  # noqa: A002
+async def _graph(
+    frame: Frame,
+    method: Original,
+    is_async: bool,
+    /,
+    graph: Any,
+    input: Any,  # noqa: A002
+    config: Any = None,
+    **options: Any,
+) -> Any:
     return await start_graph(frame, method, graph, input, config, options, is_async=is_async)
 
 
-async def _generate(frame: Frame, method: Original, is_async: bool, /, model: Any, messages: Any, *args: Any, **options: Any) -> Any:
-    return await generate(frame, model, lambda hinted: method(model, hinted, *args, **options), messages, is_async=is_async)
+async def _generate(
+    frame: Frame,
+    method: Original,
+    is_async: bool,
+    /,
+    model: Any,
+    messages: Any,
+    *args: Any,
+    **options: Any,
+) -> Any:
+    return await generate(
+        frame,
+        model,
+        lambda hinted: method(model, hinted, *args, **options),
+        messages,
+        is_async=is_async,
+    )
 
 
-async def _stream(frame: Frame, method: Original, is_async: bool, /, model: Any, input: Any, *args: Any, **options: Any) -> Any:  # noqa: A002
-    return await stream(frame, model, lambda hinted: method(model, hinted, *args, **options), input, is_async=is_async)
+async def _stream(
+    frame: Frame,
+    method: Original,
+    is_async: bool,
+    /,
+    model: Any,
+    input: Any,  # noqa: A002
+    *args: Any,
+    **options: Any,
+) -> Any:
+    return await stream(
+        frame,
+        model,
+        lambda hinted: method(model, hinted, *args, **options),
+        input,
+        is_async=is_async,
+    )
 
 
-async def _tool(frame: Frame, method: Original, is_async: bool, /, tool: Any, tool_input: Any, *args: Any, **options: Any) -> Any:
-    return await run_tool(frame, tool, lambda value, **kwargs: method(tool, value, *args, **kwargs), tool_input, options, is_async=is_async)
+async def _tool(
+    frame: Frame,
+    method: Original,
+    is_async: bool,
+    /,
+    tool: Any,
+    tool_input: Any,
+    *args: Any,
+    **options: Any,
+) -> Any:
+    return await run_tool(
+        frame,
+        tool,
+        lambda value, **kwargs: method(tool, value, *args, **kwargs),
+        tool_input,
+        options,
+        is_async=is_async,
+    )
 
 
-async def _tool_call(frame: Frame, method: Original, is_async: bool, /, node: Any, call: Any, input_type: str, tool_runtime: Any) -> Any:
-    return await dispatch_tool_call(frame, functools.partial(method, node), call, input_type, tool_runtime, is_async=is_async)
+async def _tool_call(
+    frame: Frame,
+    method: Original,
+    is_async: bool,
+    /,
+    node: Any,
+    call: Any,
+    input_type: str,
+    tool_runtime: Any,
+) -> Any:
+    return await dispatch_tool_call(
+        frame, functools.partial(method, node), call, input_type, tool_runtime, is_async=is_async
+    )
 
 
 def _function(original: Original, hook: _Hook) -> Original:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         frame = current_frame()
-        return original(*args, **kwargs) if frame is None else run_blocking(hook(frame, original, False, *args, **kwargs))
+        return (
+            original(*args, **kwargs)
+            if frame is None
+            else run_blocking(hook(frame, original, False, *args, **kwargs))
+        )
 
     return wrapper
 
@@ -92,7 +168,11 @@ def _function(original: Original, hook: _Hook) -> Original:
 def _coroutine(original: Original, hook: _Hook) -> Original:
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         frame = current_frame()
-        return await (original(*args, **kwargs) if frame is None else hook(frame, original, True, *args, **kwargs))
+        return await (
+            original(*args, **kwargs)
+            if frame is None
+            else hook(frame, original, True, *args, **kwargs)
+        )
 
     return wrapper
 
@@ -107,7 +187,9 @@ def _iterator(original: Original, hook: _Hook) -> Original:
 
 
 def _async_iterator(original: Original, hook: _Hook) -> Original:
-    async def journaled(frame: Frame, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncIterator[Any]:
+    async def journaled(
+        frame: Frame, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> AsyncIterator[Any]:
         items = await hook(frame, original, True, *args, **kwargs)
         if isinstance(items, list):
             for item in items:

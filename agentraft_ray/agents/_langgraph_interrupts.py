@@ -1,8 +1,11 @@
-"""Turns the interrupts of a graph into questions for a human, and their answers into the values that `interrupt()` returns.
+"""Turns the interrupts of a graph into questions for a human, and their answers into the values
+that `interrupt()` returns.
 
-An interrupt is answered where it is raised, and only that node or tool restarts, so no checkpointer is needed.
+An interrupt is answered where it is raised, and only that node or tool restarts, so no checkpointer
+is needed.
 
-Private API: the `resume` and `interrupt_counter` fields of the scratchpad in ``config["configurable"]["__pregel_scratchpad"]``.
+Private API: the `resume` and `interrupt_counter` fields of the scratchpad in
+``config["configurable"]["__pregel_scratchpad"]``.
 """
 
 from __future__ import annotations
@@ -35,14 +38,16 @@ T = TypeVar("T")
 _SCRATCHPAD = "__pregel_scratchpad"
 _BOOLEANS = {"true": True, "yes": True, "y": True, "false": False, "no": False, "n": False}
 _REFUSAL = re.compile(
-    r"\W*(0\W*$|(n|no|nope|nah|not|none|never|negative|false|don['\u2019]?t|do not|reject(ed)?|refused?|deny|denied|declined?|disapproved?"
-    r"|cancel(l?ed)?|abort(ed)?|stop)\b)",
+    r"\W*(0\W*$|(n|no|nope|nah|not|none|never|negative|false|don['\u2019]?t|do not|reject(ed)?|"
+    r"refused?|deny|denied|declined?|disapproved?|cancel(l?ed)?|abort(ed)?|stop)\b)",
     re.IGNORECASE,
 )
 
 
 class NegativeAnswer(str):
-    """An answer such as "no" or "cancel". It equals its text and is falsy, so it works in both kinds of conditions."""
+    """An answer such as "no" or "cancel". It equals its text and is falsy, so it works in both
+    kinds of conditions.
+    """
 
     __slots__ = ()
 
@@ -55,7 +60,8 @@ class _Request(NamedTuple):
 
     Attributes:
         position: The number of earlier `interrupt()` calls in the same node or tool.
-        actions: For the human-in-the-loop middleware, the name, arguments and allowed decisions of each tool call.
+        actions: For the human-in-the-loop middleware, the name, arguments and allowed decisions of
+            each tool call.
     """
 
     position: int
@@ -80,13 +86,21 @@ def invalid_answers_escaping() -> Iterator[None]:
         raise
 
 
-async def with_interrupts(frame: Frame, scope: Scope, config: RunnableConfig, work: Callable[[RunnableConfig], Awaitable[T]]) -> T:
-    """Run `work`, and restart it with a human's answer after each interrupt. Its calls in `scope` are replayed when it restarts."""
+async def with_interrupts(
+    frame: Frame,
+    scope: Scope,
+    config: RunnableConfig,
+    work: Callable[[RunnableConfig], Awaitable[T]],
+) -> T:
+    """Run `work`, and restart it with a human's answer after each interrupt. Its calls in `scope`
+    are replayed when it restarts.
+    """
     run, answers, request = frame.run, list[Any](), _Request(0)
     for number in itertools.count():
         identity = b"interrupt", b"%d" % number
         if run.journal.execution.is_recorded(path := scope.next_path(*identity)):
-            await resolved(run.journal.skip_to(path, scope))  # the code before the interrupt must not run an extra time
+            # The code before the interrupt must not run an extra time.
+            await resolved(run.journal.skip_to(path, scope))
         else:
             counter = itertools.count()
             resumable = _with_answers(config, answers, counter)
@@ -95,19 +109,39 @@ async def with_interrupts(frame: Frame, scope: Scope, config: RunnableConfig, wo
                     return await work(resumable)
             except GraphInterrupt as raised:
                 if next(counter) <= len(answers):
-                    run.reject("An interrupt must come from interrupt() in a local graph, got one from elsewhere, such as a RemoteGraph.")
+                    run.reject(
+                        "An interrupt must come from interrupt() in a local graph, got one from "
+                        "elsewhere, such as a RemoteGraph."
+                    )
                 request = _describe(raised.args[0][0], len(answers))
             except _InvalidAnswer as invalid:
-                request = request._replace(text=f"{request.text} (The previous answer is not valid: {invalid})")
-        request = _Request(*await run.call(scope.child(*identity), CallSpec(name="interrupt", fn=functools.partial(_as_data, request))))
-        answers[request.position :] = [await _answer(frame, scope.child(b"answer", b"%d" % number), request)]
+                request = request._replace(
+                    text=f"{request.text} (The previous answer is not valid: {invalid})"
+                )
+        request = _Request(
+            *await run.call(
+                scope.child(*identity),
+                CallSpec(name="interrupt", fn=functools.partial(_as_data, request)),
+            )
+        )
+        answers[request.position :] = [
+            await _answer(frame, scope.child(b"answer", b"%d" % number), request)
+        ]
         scope.restart()
     raise AssertionError("unreachable")
 
 
-async def ask(run: GraphRun, scope: Scope, text: str, options: Sequence[str] = (), form: AnswerForm | None = None) -> Any:
+async def ask(
+    run: GraphRun,
+    scope: Scope,
+    text: str,
+    options: Sequence[str] = (),
+    form: AnswerForm | None = None,
+) -> Any:
     """Return a human's answer to a question."""
-    question = checked_question(text, options, form, None, None, run.journal.execution.limits.max_payload_bytes)
+    question = checked_question(
+        text, options, form, None, None, run.journal.execution.limits.max_payload_bytes
+    )
     return await resolved(run.journal.question(scope, question, form, b""))
 
 
@@ -115,11 +149,15 @@ async def _as_data(request: _Request) -> tuple[Any, ...]:
     return tuple(request)
 
 
-def _with_answers(config: RunnableConfig, answers: list[Any], counter: Iterator[int]) -> RunnableConfig:
+def _with_answers(
+    config: RunnableConfig, answers: list[Any], counter: Iterator[int]
+) -> RunnableConfig:
     configurable = config.get("configurable", {})
     if _SCRATCHPAD not in configurable:
         return config
-    scratchpad = dataclasses.replace(configurable[_SCRATCHPAD], resume=list(answers), interrupt_counter=counter.__next__)
+    scratchpad = dataclasses.replace(
+        configurable[_SCRATCHPAD], resume=list(answers), interrupt_counter=counter.__next__
+    )
     return {**config, "configurable": {**configurable, _SCRATCHPAD: scratchpad}}
 
 
@@ -127,12 +165,29 @@ def _describe(interrupt: Interrupt[Any], position: int) -> _Request:
     schema = interrupt.response_schema if isinstance(interrupt.response_schema, dict) else None
     match interrupt.value:
         case {"action_requests": [*actions], "review_configs": [*reviews]}:
-            allowed = {review["action_name"]: list(review["allowed_decisions"]) for review in reviews}
-            return _Request(position, actions=[(one["name"], one["args"], allowed[one["name"]]) for one in actions], is_batch=True)
+            allowed = {
+                review["action_name"]: list(review["allowed_decisions"]) for review in reviews
+            }
+            return _Request(
+                position,
+                actions=[(one["name"], one["args"], allowed[one["name"]]) for one in actions],
+                is_batch=True,
+            )
         case {"type": "tool_approval", "name": name, "args": arguments} if schema is not None:
-            return _Request(position, actions=[(name, arguments, re.findall(r'"const": "(approve|reject|respond)"', json.dumps(schema)))])
+            return _Request(
+                position,
+                actions=[
+                    (
+                        name,
+                        arguments,
+                        re.findall(r'"const": "(approve|reject|respond)"', json.dumps(schema)),
+                    )
+                ],
+            )
         case value:
-            return _Request(position, value if isinstance(value, str) and value else as_json(value), schema)
+            return _Request(
+                position, value if isinstance(value, str) and value else as_json(value), schema
+            )
 
 
 async def _answer(frame: Frame, scope: Scope, request: _Request) -> Any:
@@ -141,34 +196,57 @@ async def _answer(frame: Frame, scope: Scope, request: _Request) -> Any:
             return await ask(frame.run, scope, request.text, form=_SchemaForm(request.schema))
         return _untyped(await ask(frame.run, scope, request.text))
     pending = [_decide(frame, scope.child(b"action"), *action) for action in request.actions]
-    decisions = await asyncio.gather(*pending) if has_event_loop() else [await decision for decision in pending]
+    decisions = (
+        await asyncio.gather(*pending)
+        if has_event_loop()
+        else [await decision for decision in pending]
+    )
     return {"decisions": list(decisions)} if request.is_batch else decisions[0]
 
 
-async def _decide(frame: Frame, scope: Scope, tool: str, arguments: Any, allowed: list[str]) -> dict[str, str]:
+async def _decide(
+    frame: Frame, scope: Scope, tool: str, arguments: Any, allowed: list[str]
+) -> dict[str, str]:
     run = frame.run
     if "approve" not in allowed:
         if "respond" not in allowed:
-            run.reject(f"allowed_decisions of tool {tool!r} must include 'approve' or 'respond', got {allowed}. Add one of them.")
+            run.reject(
+                f"allowed_decisions of tool {tool!r} must include 'approve' or 'respond', got "
+                f"{allowed}. Add one of them."
+            )
         return {
             "type": "respond",
-            "message": await ask(run, scope, f"The agent calls {tool} with {as_json(arguments)}. What is the result?"),
+            "message": await ask(
+                run, scope, f"The agent calls {tool} with {as_json(arguments)}. What is the result?"
+            ),
         }
-    if await resolved(run.agent.request_approval(scope, b"", tool, arguments, frame.schema_of(tool))) == "yes":
+    if (
+        await resolved(
+            run.agent.request_approval(scope, b"", tool, arguments, frame.schema_of(tool))
+        )
+        == "yes"
+    ):
         frame.approve(tool, arguments)
         return {"type": "approve"}
     if "reject" not in allowed:
-        run.reject(f"A reviewer refused a call of {tool!r}. Add 'reject' to its allowed_decisions to let the agent continue.")
+        run.reject(
+            f"A reviewer refused a call of {tool!r}. Add 'reject' to its allowed_decisions to let "
+            "the agent continue."
+        )
     return {"type": "reject"}
 
 
 def _untyped(answer: str) -> Any:
-    """Return the value of an answer without a schema. Numbers stay text, because they may be identifiers."""
+    """Return the value of an answer without a schema. Numbers stay text, because they may be
+    identifiers.
+    """
     if answer.strip().lower() in ("true", "false"):
         return _BOOLEANS[answer.strip().lower()]
     with contextlib.suppress(ValueError):
         if not isinstance(value := json.loads(answer), (int, float)):
-            return NegativeAnswer(value) if isinstance(value, str) and _REFUSAL.match(value) else value
+            return (
+                NegativeAnswer(value) if isinstance(value, str) and _REFUSAL.match(value) else value
+            )
     return NegativeAnswer(answer) if _REFUSAL.match(answer) else answer
 
 
@@ -180,7 +258,8 @@ class _SchemaForm(AnswerForm):
         from referencing import Registry  # noqa: PLC0415
 
         self.schema = self.displayed(schema)
-        self._validator = Draft202012Validator(schema, registry=Registry())  # an empty registry fetches no references
+        # An empty registry fetches no references.
+        self._validator = Draft202012Validator(schema, registry=Registry())
 
     def read(self, answer: str) -> Any:
         """Return the first valid reading of an answer: as a boolean word, as JSON or as text."""

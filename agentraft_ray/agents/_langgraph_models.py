@@ -1,7 +1,8 @@
 """Journals and charges the calls of LangChain chat models, and adds hints to their requests.
 
-A hint never enters the graph's state, where middleware and routers would mistake it for the user's message. The first response that follows
-a hint carries it in its metadata, and later requests insert the hint before that response.
+A hint never enters the graph's state, where middleware and routers would mistake it for the user's
+message. The first response that follows a hint carries it in its metadata, and later requests
+insert the hint before that response.
 
 The private method `BaseChatModel._get_ls_params` supplies the provider's name for rate limits.
 """
@@ -15,7 +16,14 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mappin
 from typing import Any
 
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import (
+    AIMessage,
+    BaseMessage,
+    HumanMessage,
+    SystemMessage,
+    ToolMessage,
+    convert_to_messages,
+)
 from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.prompt_values import PromptValue
 
@@ -31,16 +39,33 @@ from agentraft_ray.agents.transcript import Message, ModelView, Response, text_o
 __all__ = ["generate", "stream"]
 
 _HINTS = "agentraft_hints"
-_FINISH_KEYS = ("finish_reason", "normalized_finish_reason", "stop_reason", "stopReason", "done_reason", "status")
-_CUT_OFF = CUT_OFF_REASONS | {"in_progress", "failed", "cancelled"}  # with the statuses of the Responses API
+_FINISH_KEYS = (
+    "finish_reason",
+    "normalized_finish_reason",
+    "stop_reason",
+    "stopReason",
+    "done_reason",
+    "status",
+)
+# With the statuses of the Responses API.
+_CUT_OFF = CUT_OFF_REASONS | {"in_progress", "failed", "cancelled"}
 _PROVIDERS_WITH_FINISH_REASON = ("anthropic", "openai")
 _URL_ATTRIBUTES = ("openai_api_base", "anthropic_api_url", "base_url", "endpoint_url")
 
 Conversation = Sequence[BaseMessage]
 
 
-async def generate(frame: Frame, model: BaseChatModel, invoke: Original, conversations: Sequence[Conversation], *, is_async: bool) -> Any:
-    """Return the result of `BaseChatModel.generate` or `agenerate`, from the journal or from `invoke`."""
+async def generate(
+    frame: Frame,
+    model: BaseChatModel,
+    invoke: Original,
+    conversations: Sequence[Conversation],
+    *,
+    is_async: bool,
+) -> Any:
+    """Return the result of `BaseChatModel.generate` or `agenerate`, from the journal or from
+    `invoke`.
+    """
 
     async def request() -> tuple[Any, list[AIMessage]]:
         hinted = [_with_hints(frame, messages) for messages in conversations]
@@ -53,8 +78,12 @@ async def generate(frame: Frame, model: BaseChatModel, invoke: Original, convers
     return await _call(frame, model, conversations, request, is_async=is_async)
 
 
-async def stream(frame: Frame, model: BaseChatModel, invoke: Original, prompt: Any, *, is_async: bool) -> Any:
-    """Return all chunks of `BaseChatModel.stream` or `astream`. The caller sees none of them until the response is complete."""
+async def stream(
+    frame: Frame, model: BaseChatModel, invoke: Original, prompt: Any, *, is_async: bool
+) -> Any:
+    """Return all chunks of `BaseChatModel.stream` or `astream`. The caller sees none of them until
+    the response is complete.
+    """
     if isinstance(prompt, PromptValue):
         conversation = prompt.to_messages()
     else:
@@ -63,7 +92,9 @@ async def stream(frame: Frame, model: BaseChatModel, invoke: Original, prompt: A
     async def request() -> tuple[Any, list[AIMessage]]:
         messages, hints = _with_hints(frame, conversation)
         source = invoke(messages)
-        chunks = [chunk async for chunk in source] if isinstance(source, AsyncIterable) else list(source)
+        chunks = (
+            [chunk async for chunk in source] if isinstance(source, AsyncIterable) else list(source)
+        )
         if hints:
             chunks[0].response_metadata[_HINTS] = hints
         return chunks, [add_ai_message_chunks(*chunks) if len(chunks) > 1 else chunks[0]]
@@ -85,7 +116,10 @@ async def _call(
     checked = functools.partial(_checked, frame, model, request)
     if not is_async and has_event_loop():  # only the enclosing node can record it
         if limits_for(_limit_names(model)):
-            run.reject(f"A call of the rate-limited model {name!r} must not block the event loop. Use `await model.ainvoke(...)`.")
+            run.reject(
+                f"A call of the rate-limited model {name!r} must not block the event loop. Use "
+                "`await model.ainvoke(...)`."
+            )
         return (await checked())[0]
 
     responses: list[AIMessage] = []
@@ -96,12 +130,25 @@ async def _call(
         return run.encode(result, f"model {name!r}")
 
     # Calls that a node makes concurrently arrive in any order, so their content tells them apart.
-    scope = run.journal.scope.child(b"model", name.encode(), *(_identity(frame, messages) for messages in conversations))
-    instructions = [text_of(one.content) for messages in conversations for one in itertools.takewhile(_is_system, messages)]
-    view = ModelView(instructions, _latest_first(frame, conversations), lambda _: _response_of(responses))
+    scope = run.journal.scope.child(
+        b"model", name.encode(), *(_identity(frame, messages) for messages in conversations)
+    )
+    instructions = [
+        text_of(one.content)
+        for messages in conversations
+        for one in itertools.takewhile(_is_system, messages)
+    ]
+    view = ModelView(
+        instructions, _latest_first(frame, conversations), lambda _: _response_of(responses)
+    )
     trace = run.model_trace(label(name), view)
     return run.codec.decode(
-        await run.call(scope, CallSpec(name=trace.name, fn=work, waits_for_outage=run.on_outage == "wait", trace=trace))
+        await run.call(
+            scope,
+            CallSpec(
+                name=trace.name, fn=work, waits_for_outage=run.on_outage == "wait", trace=trace
+            ),
+        )
     )
 
 
@@ -110,7 +157,9 @@ def _is_system(message: BaseMessage) -> bool:
 
 
 def _latest_first(frame: Frame, conversations: Sequence[Conversation]) -> Iterator[Message]:
-    """Yield the messages of a request, including hints, but without the system messages at its start."""
+    """Yield the messages of a request, including hints, but without the system messages at its
+    start.
+    """
     for messages in reversed(conversations):
         start = sum(1 for _ in itertools.takewhile(_is_system, messages))
         if new_hints := _with_hints(frame, messages)[1] if frame.run.hints else None:
@@ -124,12 +173,18 @@ def _latest_first(frame: Frame, conversations: Sequence[Conversation]) -> Iterat
 
 
 def _response_of(responses: Sequence[AIMessage]) -> Response:
-    calls = [(call["name"] or "", call["args"]) for one in responses for call in (*one.tool_calls, *one.invalid_tool_calls)]
+    calls = [
+        (call["name"] or "", call["args"])
+        for one in responses
+        for call in (*one.tool_calls, *one.invalid_tool_calls)
+    ]
     return "\n".join(text_of(response.content) for response in responses), calls
 
 
 async def _checked(
-    frame: Frame, model: BaseChatModel, request: Callable[[], Awaitable[tuple[Any, list[AIMessage]]]]
+    frame: Frame,
+    model: BaseChatModel,
+    request: Callable[[], Awaitable[tuple[Any, list[AIMessage]]]],
 ) -> tuple[Any, list[AIMessage]]:
     """Make a request and charge it. Raises AgentUnfinished if a response was cut off."""
     inner_models: list[str] = []
@@ -150,10 +205,19 @@ async def _checked(
 
 
 def _identity(frame: Frame, messages: Conversation) -> bytes:
-    """Return a digest of the first message and of the messages since the last response. Its cost does not grow with the conversation."""
+    """Return a digest of the first message and of the messages since the last response. Its cost
+    does not grow with the conversation.
+    """
     if frame.is_agent_model:  # its calls are sequential, and its instructions may contain the time
         return b""
-    start = next((index for index in range(len(messages) - 1, 0, -1) if isinstance(messages[index], AIMessage)), 1)
+    start = next(
+        (
+            index
+            for index in range(len(messages) - 1, 0, -1)
+            if isinstance(messages[index], AIMessage)
+        ),
+        1,
+    )
     return fingerprint([len(messages), *messages[:1], *messages[start:]])
 
 
@@ -174,12 +238,16 @@ def _with_hints(frame: Frame, messages: Conversation) -> tuple[list[BaseMessage]
 def _check_complete(model: BaseChatModel, metadata: Mapping[str, Any]) -> None:
     reasons = [str(metadata[key]).lower() for key in _FINISH_KEYS if metadata.get(key)]
     if reason := next((reason for reason in reasons if reason in _CUT_OFF), None):
-        raise AgentUnfinished(f"The response of model {_name_of(model)!r} was cut off ({reason}). Raise its token limit if this repeats.")
+        raise AgentUnfinished(
+            f"The response of model {_name_of(model)!r} was cut off ({reason}). Raise its token "
+            "limit if this repeats."
+        )
     is_required = metadata.get("model_provider") in _PROVIDERS_WITH_FINISH_REASON
     if not reasons and is_required and getattr(model, "require_finish_signal", None) is not False:
         raise AgentUnfinished(
-            f"The response of model {_name_of(model)!r} has no finish reason, so it may be incomplete. "
-            "If its server never sends one, set require_finish_signal=False on the model."
+            f"The response of model {_name_of(model)!r} has no finish reason, so it may be "
+            "incomplete. If its server never sends one, set require_finish_signal=False on the "
+            "model."
         )
 
 
@@ -189,7 +257,8 @@ def _charge(model: BaseChatModel, usage: Mapping[str, Any], metadata: Mapping[st
     details = usage.get("input_token_details") or {}
 
     def tokens(*suffixes: str) -> int:
-        return sum(count or 0 for key, count in details.items() if key.endswith(suffixes))  # a key may start with the service tier
+        # A key may start with the service tier.
+        return sum(count or 0 for key, count in details.items() if key.endswith(suffixes))
 
     charge(
         ModelUsage(
@@ -198,8 +267,10 @@ def _charge(model: BaseChatModel, usage: Mapping[str, Any], metadata: Mapping[st
             input_tokens=usage.get("input_tokens", 0),
             output_tokens=usage.get("output_tokens", 0),
             cache_read_tokens=tokens("cache_read"),
-            cache_write_tokens=tokens("cache_creation") or tokens("ephemeral_5m_input_tokens", "ephemeral_1h_input_tokens"),
-            service_tier=metadata.get("service_tier") or next((tier for tier in ("priority", "flex") if tier in details), None),
+            cache_write_tokens=tokens("cache_creation")
+            or tokens("ephemeral_5m_input_tokens", "ephemeral_1h_input_tokens"),
+            service_tier=metadata.get("service_tier")
+            or next((tier for tier in ("priority", "flex") if tier in details), None),
             base_url=_base_url(model),
             requested_model=_name_of(model),
         )
@@ -207,24 +278,46 @@ def _charge(model: BaseChatModel, usage: Mapping[str, Any], metadata: Mapping[st
 
 
 def _charge_failure(model: BaseChatModel, error: Exception) -> None:
-    """Charge a structured response that the OpenAI client received but could not parse because it was cut off."""
+    """Charge a structured response that the OpenAI client received but could not parse because it
+    was cut off.
+    """
     completion: Any = getattr(error, "completion", None)
     if getattr(completion, "usage", None) is not None:
         used = completion.usage
         details = {"cache_read": getattr(used.prompt_tokens_details, "cached_tokens", 0)}
-        usage = {"input_tokens": used.prompt_tokens, "output_tokens": used.completion_tokens, "input_token_details": details}
-        _charge(model, usage, {"model_provider": "openai", "model_name": completion.model, "service_tier": completion.service_tier})
+        usage = {
+            "input_tokens": used.prompt_tokens,
+            "output_tokens": used.completion_tokens,
+            "input_token_details": details,
+        }
+        _charge(
+            model,
+            usage,
+            {
+                "model_provider": "openai",
+                "model_name": completion.model,
+                "service_tier": completion.service_tier,
+            },
+        )
 
 
 def _name_of(model: BaseChatModel) -> str:
-    names = (getattr(model, attribute, None) for attribute in ("model_name", "model", "model_id", "deployment_name"))
+    names = (
+        getattr(model, attribute, None)
+        for attribute in ("model_name", "model", "model_id", "deployment_name")
+    )
     return next((name for name in names if isinstance(name, str) and name), type(model).__name__)
 
 
 def _limit_names(model: BaseChatModel) -> Iterator[str]:
-    yield from model_names(model._get_ls_params().get("ls_provider", ""), _name_of(model), _base_url(model))
+    yield from model_names(
+        model._get_ls_params().get("ls_provider", ""), _name_of(model), _base_url(model)
+    )
 
 
 def _base_url(model: BaseChatModel) -> str | None:
-    urls = (getattr(getattr(model, "root_async_client", None), "base_url", None), *(getattr(model, name, None) for name in _URL_ATTRIBUTES))
+    urls = (
+        getattr(getattr(model, "root_async_client", None), "base_url", None),
+        *(getattr(model, name, None) for name in _URL_ATTRIBUTES),
+    )
     return next((str(url) for url in urls if url), None)

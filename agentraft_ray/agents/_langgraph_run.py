@@ -1,7 +1,8 @@
 """The run of a graph inside a step, and the position of the calling code in that run.
 
-LangChain has a sync and an async version of everything. Both use the same coroutines here: in a thread without an event loop the journal
-blocks, so such a coroutine never suspends and `run_blocking` completes it.
+LangChain has a sync and an async version of everything. Both use the same coroutines here: in a
+thread without an event loop the journal blocks, so such a coroutine never suspends and
+`run_blocking` completes it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,17 @@ from agentraft_ray.agents.agent_run import AgentRun, as_json, unwrap_failure
 from agentraft_ray.agents.transcript import ModelView
 from agentraft_ray.errors import CallFailed, NonRetryableError, OutputNotEncodable
 
-__all__ = ["Frame", "GraphRun", "Original", "call_key", "current_frame", "has_event_loop", "note_started", "resolved", "setting"]
+__all__ = [
+    "Frame",
+    "GraphRun",
+    "Original",
+    "call_key",
+    "current_frame",
+    "has_event_loop",
+    "note_started",
+    "resolved",
+    "setting",
+]
 
 T = TypeVar("T")
 
@@ -36,17 +47,26 @@ class GraphRun:
 
     Attributes:
         seed: The source of stable message ids.
-        hints: The messages that tell the model about a rejection or about earlier effects, by a key that is stable across attempts.
+        hints: The messages that tell the model about a rejection or about earlier effects, by a key
+            that is stable across attempts.
         is_serial: Whether nodes and tools run one at a time, because they may change the context.
     """
 
     def __init__(
-        self, agent: AgentRun, hints: dict[str, str], effects: Collection[str], on_outage: Literal["wait", "raise"], *, is_serial: bool
+        self,
+        agent: AgentRun,
+        hints: dict[str, str],
+        effects: Collection[str],
+        on_outage: Literal["wait", "raise"],
+        *,
+        is_serial: bool,
     ) -> None:
         self.agent = agent
         self.journal = agent.journal
         self.codec = GraphCodec()
-        self.seed = digest_of_parts(agent.ctx.run_id.encode(), agent.ctx.step_name.encode(), self.journal.scope.path)
+        self.seed = digest_of_parts(
+            agent.ctx.run_id.encode(), agent.ctx.step_name.encode(), self.journal.scope.path
+        )
         self.hints = hints
         self.effects = effects
         self.on_outage = on_outage
@@ -56,7 +76,9 @@ class GraphRun:
         self._running: set[Scope] = set()  # the calls that may be changing the context
 
     async def call(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
-        """Return the recorded or the new result of `spec.fn`, which is a coroutine function. Errors keep their own type."""
+        """Return the recorded or the new result of `spec.fn`, which is a coroutine function. Errors
+        keep their own type.
+        """
         if self.is_serial and spec.state is not None:
             spec = replace(spec, fn=self._watching_context(scope, spec.fn))
         if not has_event_loop():
@@ -71,23 +93,29 @@ class GraphRun:
         raise error  # outside the handler, so that its own cause and context stay intact
 
     def model_trace(self, name: str, view: ModelView) -> TraceSpec:
-        """See `Transcript.model_trace`. A replay skips finished nodes, so only their records tell whether they have called a model."""
+        """See `Transcript.model_trace`. A replay skips finished nodes, so only their records tell
+        whether they have called a model.
+        """
         transcript = self.agent.transcript
         transcript.has_begun |= self._scope.is_generated and not self._was_generated
         return transcript.model_trace(name, view)
 
     def _watching_context(self, scope: Scope, work: Original) -> Original:
-        """Return `work` with a check that the context does not change while calls that a node started concurrently overlap."""
+        """Return `work` with a check that the context does not change while calls that a node
+        started concurrently overlap.
+        """
 
         def check(*, is_start: bool) -> None:
             running = set(self._running)
             overlaps = bool(running.difference(scope.lineage()))
-            # The capture at the start separates the changes that the enclosing call has made so far.
+            # The capture at the start separates the changes that the enclosing call has made so
+            # far.
             state = self.agent.track_state() if overlaps or (is_start and running) else None
             if state is not None and state.capture() is not None and overlaps:
                 self.reject(
-                    "The context must not change while graphs or tools that a node started are running concurrently, because a replay "
-                    "cannot tell their changes apart. Await them one at a time, or make them nodes of the graph."
+                    "The context must not change while graphs or tools that a node started are "
+                    "running concurrently, because a replay cannot tell their changes apart. "
+                    "Await them one at a time, or make them nodes of the graph."
                 )
 
         async def watched() -> Any:
@@ -107,14 +135,19 @@ class GraphRun:
         try:
             return self.codec.encode(value)
         except OutputNotEncodable as error:
-            self.reject(f"The result of {source} must be data that can be recorded: {error}. Pass clients and other resources in context=.")
+            self.reject(
+                f"The result of {source} must be data that can be recorded: {error}. Pass clients "
+                "and other resources in context=."
+            )
 
     def reject(self, message: str) -> NoReturn:
         """Fail the step with a `NonRetryableError`."""
         self.fail(NonRetryableError(message))
 
     def fail(self, error: BaseException) -> NoReturn:
-        """Raise `error` and end the attempt from outside, so that catching it has no effect. Unlike `AgentRun.fail`, it never waits."""
+        """Raise `error` and end the attempt from outside, so that catching it has no effect. Unlike
+        `AgentRun.fail`, it never waits.
+        """
         execution = self.journal.execution
         execution.host.loop.call_soon_threadsafe(execution.abort, error)
         raise error
@@ -126,14 +159,18 @@ class Frame:
 
     Attributes:
         approved: The `call_key` of each tool call that a human has approved in the innermost graph.
-        schema_of: Returns the JSON Schema of a tool of the innermost graph, or None if its name is unknown.
+        schema_of: Returns the JSON Schema of a tool of the innermost graph, or None if its name is
+            unknown.
         new_approvals: The keys that the running node has added. They are recorded with its output.
         is_approved: Whether the code is inside a tool call that a human has approved.
-        is_graph_only: Whether the code is the step or a subgraph node, and so starts exactly one graph.
+        is_graph_only: Whether the code is the step or a subgraph node, and so starts exactly one
+            graph.
         is_agent_model: Whether the code is the model node of `create_agent`.
-        receives_hints: Whether model calls are part of the main conversation, as opposed to a tool, a router or a middleware hook.
+        receives_hints: Whether model calls are part of the main conversation, as opposed to a tool,
+            a router or a middleware hook.
         tool_lock: Runs the tool calls of one node one at a time, if `GraphRun.is_serial` is set.
-        inner_models: The models that the running model call has delegated to, or None outside a model call.
+        inner_models: The models that the running model call has delegated to, or None outside a
+            model call.
     """
 
     run: GraphRun
@@ -161,7 +198,9 @@ _frame: ContextVar[Frame | None] = ContextVar("agentraft_graph_frame", default=N
 
 
 def current_frame() -> Frame | None:
-    """Return the frame of the calling code, or None if that code is not part of a graph that runs as a step."""
+    """Return the frame of the calling code, or None if that code is not part of a graph that runs
+    as a step.
+    """
     frame = _frame.get()
     return frame if frame is not None and frame.run.agent.ctx is running_step() else None
 
@@ -189,7 +228,9 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
 
 
 def has_event_loop() -> bool:
-    """Return True if an event loop is running in this thread. Sync code cannot wait for the journal there."""
+    """Return True if an event loop is running in this thread. Sync code cannot wait for the journal
+    there.
+    """
     try:
         asyncio.get_running_loop()
     except RuntimeError:

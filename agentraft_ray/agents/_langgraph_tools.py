@@ -24,7 +24,15 @@ from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.recording import ErrorResult, ToolReport
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph_interrupts import invalid_answers_escaping, with_interrupts
-from agentraft_ray.agents._langgraph_run import Frame, Original, call_key, has_event_loop, note_started, resolved, setting
+from agentraft_ray.agents._langgraph_run import (
+    Frame,
+    Original,
+    call_key,
+    has_event_loop,
+    note_started,
+    resolved,
+    setting,
+)
 from agentraft_ray.agents._langgraph_values import fingerprint, has_generated_id, stable_id
 from agentraft_ray.agents.agent_run import LOST_RESULT, label
 from agentraft_ray.agents.transcript import text_of, tool_trace
@@ -34,11 +42,15 @@ __all__ = ["dispatch_tool_call", "run_tool", "schema_of"]
 
 
 class _Unrecordable(GraphBubbleUp):  # type: ignore[misc]
-    """Carries a result that cannot be recorded to the node that called the tool. The node's own output is recorded instead."""
+    """Carries a result that cannot be recorded to the node that called the tool. The node's own
+    output is recorded instead.
+    """
 
 
 class _ToolReportedError(ToolReport):
-    """An effect returned an error message, so the model may try it again. The argument is the message's content."""
+    """An effect returned an error message, so the model may try it again. The argument is the
+    message's content.
+    """
 
     def text(self) -> str:
         """See `ToolReport.text`."""
@@ -46,35 +58,68 @@ class _ToolReportedError(ToolReport):
 
 
 async def dispatch_tool_call(
-    frame: Frame, dispatch: Original, call: Mapping[str, Any], input_type: str, runtime: Any, *, is_async: bool
+    frame: Frame,
+    dispatch: Original,
+    call: Mapping[str, Any],
+    input_type: str,
+    runtime: Any,
+    *,
+    is_async: bool,
 ) -> Any:
-    """Run one tool call of a `ToolNode`, including its middleware. An interrupt restarts this call alone."""
+    """Run one tool call of a `ToolNode`, including its middleware. An interrupt restarts this call
+    alone.
+    """
     key = call_key(call["name"], call["args"])
     scope = frame.run.journal.scope.child(b"tool call", key.encode(), str(call.get("id")).encode())
 
     async def work(config: RunnableConfig) -> Any:
-        with dataclasses.replace(frame, is_approved=key in frame.approved).entered(), setting(current_scope, scope):
-            return await resolved(dispatch(call, input_type, dataclasses.replace(runtime, config=config)))
+        with (
+            dataclasses.replace(frame, is_approved=key in frame.approved).entered(),
+            setting(current_scope, scope),
+        ):
+            return await resolved(
+                dispatch(call, input_type, dataclasses.replace(runtime, config=config))
+            )
 
-    async with frame.tool_lock if frame.tool_lock is not None and is_async else contextlib.nullcontext():
+    async with (
+        frame.tool_lock if frame.tool_lock is not None and is_async else contextlib.nullcontext()
+    ):
         result = await with_interrupts(frame, scope, runtime.config, work)
-    if isinstance(result, ToolMessage) and has_generated_id(result):  # it may be built again in each replay
+    # It may be built again in each replay.
+    if isinstance(result, ToolMessage) and has_generated_id(result):
         return result.model_copy(update={"id": stable_id(frame.run.seed, scope.path)})
     return result
 
 
-async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: Any, options: Mapping[str, Any], *, is_async: bool) -> Any:
+async def run_tool(
+    frame: Frame,
+    tool: BaseTool,
+    invoke: Original,
+    tool_input: Any,
+    options: Mapping[str, Any],
+    *,
+    is_async: bool,
+) -> Any:
     """Return the result of `BaseTool.run` or `BaseTool.arun`, from the journal or from `invoke`."""
     note_started()
     run, call_id = frame.run, options.get("tool_call_id")
-    arguments = tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input
-    is_effect = frame.is_approved or tool.name in run.effects or call_key(tool.name, arguments) in frame.approved
+    arguments = (
+        tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input
+    )
+    is_effect = (
+        frame.is_approved
+        or tool.name in run.effects
+        or call_key(tool.name, arguments) in frame.approved
+    )
     if (unguarded := run.agent.check_unguarded(tool.name)) is not None:
         run.fail(unguarded)
     inner = Frame(run, receives_hints=False)
     if not is_async and has_event_loop():
         if is_effect:
-            run.reject(f"The effect {tool.name!r} must be awaited in async code, got a blocking call. Use `await tool.ainvoke(...)`.")
+            run.reject(
+                f"The effect {tool.name!r} must be awaited in async code, got a blocking call. "
+                "Use `await tool.ainvoke(...)`."
+            )
         with inner.entered():
             return invoke(tool_input, **options)
     scope = run.journal.scope.child(b"tool", tool.name.encode(), fingerprint(arguments))
@@ -90,27 +135,55 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
             shown[:] = [_result_view(result)]
             return _encode(frame, tool.name, result, is_effect=is_effect)
 
-        return await _journal(frame, scope.child(b"run"), tool, arguments, work, lambda _: shown[0], received, is_effect=is_effect)
+        return await _journal(
+            frame,
+            scope.child(b"run"),
+            tool,
+            arguments,
+            work,
+            lambda _: shown[0],
+            received,
+            is_effect=is_effect,
+        )
 
     try:
-        recorded = await with_interrupts(frame, scope, options.get("config") or ensure_config(), attempt)
+        recorded = await with_interrupts(
+            frame, scope, options.get("config") or ensure_config(), attempt
+        )
     except _Unrecordable as unrecordable:
         return unrecordable.args[0]
     except (_ToolReportedError, ActionBlocked) as error:
-        if isinstance(error, ActionBlocked) and call_id is None:  # the code of a node has called the tool
+        # The code of a node has called the tool.
+        if isinstance(error, ActionBlocked) and call_id is None:
             raise
         return ToolMessage(error.args[0], tool_call_id=call_id, name=tool.name, status="error")
     if recorded == LOST_RESULT:
-        return LOST_RESULT if call_id is None else ToolMessage(LOST_RESULT, tool_call_id=call_id, name=tool.name)
+        return (
+            LOST_RESULT
+            if call_id is None
+            else ToolMessage(LOST_RESULT, tool_call_id=call_id, name=tool.name)
+        )
     result = _decode(frame, tool.name, recorded, call_id)
     return _readdressed(result, call_id) if is_effect and call_id is not None else result
 
 
 async def _journal(
-    frame: Frame, scope: Scope, tool: BaseTool, arguments: Any, work: Original, view: Original, received: Original, *, is_effect: bool
+    frame: Frame,
+    scope: Scope,
+    tool: BaseTool,
+    arguments: Any,
+    work: Original,
+    view: Original,
+    received: Original,
+    *,
+    is_effect: bool,
 ) -> Any:
     agent = frame.run.agent
-    name, effect = agent.describe_effect(scope, tool.name, arguments, schema_of(tool), received) if is_effect else (label(tool.name), None)
+    name, effect = (
+        agent.describe_effect(scope, tool.name, arguments, schema_of(tool), received)
+        if is_effect
+        else (label(tool.name), None)
+    )
     spec = CallSpec(
         name=name,
         fn=work,
@@ -123,7 +196,9 @@ async def _journal(
 
 
 def _received(tool: BaseTool, tool_input: Any, call_id: str | None) -> Any:
-    """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
+    """Return the arguments as the tool validates them. Invalid arguments stay as they are, since
+    the tool rejects them itself.
+    """
     with contextlib.suppress(ValueError):
         tool_input = tool._parse_input(copy.copy(tool_input), call_id)
     if not isinstance(tool_input, dict):
@@ -145,18 +220,26 @@ def _result_view(result: Any) -> Any:
     """Return the part of a tool's result that the model sees."""
     if isinstance(result, Command):
         messages = result.update.get("messages") if isinstance(result.update, dict) else None
-        result = next((one for one in reversed(messages) if isinstance(one, ToolMessage)), None) if isinstance(messages, list) else None
+        result = (
+            next((one for one in reversed(messages) if isinstance(one, ToolMessage)), None)
+            if isinstance(messages, list)
+            else None
+        )
     if not isinstance(result, ToolMessage):
         return result
     return ErrorResult(text_of(result.content)) if result.status == "error" else result.content
 
 
 def _encode(frame: Frame, tool: str, result: Any, *, is_effect: bool) -> Any:
-    """Return a result as plain data. A simple message is stored as its text, which is how the model and humans see a receipt."""
+    """Return a result as plain data. A simple message is stored as its text, which is how the model
+    and humans see a receipt.
+    """
     if isinstance(result, ToolMessage):
         if is_effect and result.status == "error":
             raise _ToolReportedError(result.content)
-        is_simple = isinstance(result.content, str) and result.artifact is None and has_generated_id(result)
+        is_simple = (
+            isinstance(result.content, str) and result.artifact is None and has_generated_id(result)
+        )
         if (
             is_simple
             and result.content != LOST_RESULT
@@ -167,7 +250,9 @@ def _encode(frame: Frame, tool: str, result: Any, *, is_effect: bool) -> Any:
         return frame.run.codec.encode(result)
     except OutputNotEncodable as error:
         if is_effect:
-            frame.run.reject(f"The effect {tool!r} has happened, but its result cannot be recorded: {error}")
+            frame.run.reject(
+                f"The effect {tool!r} has happened, but its result cannot be recorded: {error}"
+            )
         raise _Unrecordable(result) from None
 
 
@@ -178,11 +263,18 @@ def _decode(frame: Frame, tool: str, recorded: str | bytes, call_id: str | None)
 
 
 def _readdressed(result: Any, call_id: str) -> Any:
-    """Return the result of an effect as the answer to this call. It may be the receipt of an earlier call."""
+    """Return the result of an effect as the answer to this call. It may be the receipt of an
+    earlier call.
+    """
     if isinstance(result, ToolMessage) and result.tool_call_id != call_id:
         return result.model_copy(update={"tool_call_id": call_id, "id": None})
-    if isinstance(result, Command) and isinstance(result.update, dict) and isinstance(messages := result.update.get("messages"), list):
+    if (
+        isinstance(result, Command)
+        and isinstance(result.update, dict)
+        and isinstance(messages := result.update.get("messages"), list)
+    ):
         receipts = [message for message in messages if isinstance(message, ToolMessage)]
-        if receipts and all(receipt.tool_call_id != call_id for receipt in receipts):  # its other updates were applied the first time
+        # Its other updates were applied the first time.
+        if receipts and all(receipt.tool_call_id != call_id for receipt in receipts):
             return _readdressed(receipts[-1], call_id)
     return result

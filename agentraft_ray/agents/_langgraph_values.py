@@ -1,6 +1,8 @@
-"""The values of a graph: how they are recorded, how their messages get stable ids, and how changes in place are detected.
+"""The values of a graph: how they are recorded, how their messages get stable ids, and how changes
+in place are detected.
 
-LangGraph's own serializer is not used, because it turns tuples into lists and runs constructors and validators when it reads.
+LangGraph's own serializer is not used, because it turns tuples into lists and runs constructors and
+validators when it reads.
 """
 
 from __future__ import annotations
@@ -28,7 +30,16 @@ from agentraft_ray.agents._state import LoadedClasses
 from agentraft_ray.checkpoint._codec import Codec
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 
-__all__ = ["Containers", "GraphCodec", "LostArtifact", "fingerprint", "has_generated_id", "stable_id", "with_ids", "with_stable_ids"]
+__all__ = [
+    "Containers",
+    "GraphCodec",
+    "LostArtifact",
+    "fingerprint",
+    "has_generated_id",
+    "stable_id",
+    "with_ids",
+    "with_stable_ids",
+]
 
 _ROOT = "__root__"  # the only channel of a state that has no fields
 _GENERATED_ID = re.compile(r"lc_[0-9a-f-]{36}")
@@ -36,7 +47,9 @@ _NewId = Callable[[BaseMessage], str | None]
 
 
 class LostArtifact:
-    """Replaces, in a replay, the artifact of a tool message that could not be recorded. Using it fails the step."""
+    """Replaces, in a replay, the artifact of a tool message that could not be recorded. Using it
+    fails the step.
+    """
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
@@ -48,8 +61,8 @@ class LostArtifact:
 
     def _fail(self, *_: object) -> NoReturn:
         raise NonRetryableError(
-            f"An artifact that the graph uses must be data or a numpy array to survive a restart, got {self._kind}. "
-            "Return data from the tool."
+            "An artifact that the graph uses must be data or a numpy array to survive a restart, "
+            f"got {self._kind}. Return data from the tool."
         )
 
     __bool__ = __len__ = __iter__ = __getitem__ = __str__ = _fail
@@ -86,7 +99,9 @@ class _Classes(LoadedClasses):
 
 
 class GraphCodec(Codec):
-    """The codec of step outputs, extended by every loaded data class, `Send`, numpy arrays and arbitrary tool artifacts."""
+    """The codec of step outputs, extended by every loaded data class, `Send`, numpy arrays and
+    arbitrary tool artifacts.
+    """
 
     def __init__(self, *, sort_keys: bool = False) -> None:
         super().__init__(_Classes([_Send, _Array, _Artifact]), sort_keys=sort_keys)
@@ -103,13 +118,20 @@ class GraphCodec(Codec):
         return super()._special(value, type(value), depth)
 
     def _recordable(self, artifact: Any) -> Any:
-        """Return the artifact, or a reference that is valid in this execution. The model never reads an artifact."""
+        """Return the artifact, or a reference that is valid in this execution. The model never
+        reads an artifact.
+        """
         try:
             self.encode(artifact)
         except OutputNotEncodable:
             token = uuid.uuid4().hex
             self._artifacts[token] = artifact
-            return _Artifact(vars(artifact)["_kind"] if isinstance(artifact, LostArtifact) else type(artifact).__name__, token)
+            return _Artifact(
+                vars(artifact)["_kind"]
+                if isinstance(artifact, LostArtifact)
+                else type(artifact).__name__,
+                token,
+            )
         return artifact
 
     def _of_a_class(self, code: int, name: str, content: Any, *rest: Any) -> Any:
@@ -122,12 +144,15 @@ class GraphCodec(Codec):
         if isinstance(value, _Artifact):
             return self._artifacts.get(value.token, LostArtifact(value.kind))
         if isinstance(value, Command) and value.graph == Command.PARENT:
-            return dataclasses.replace(value, graph=Command.PARENT)  # ToolNode compares it by identity
+            # ToolNode compares it by identity.
+            return dataclasses.replace(value, graph=Command.PARENT)
         return value
 
 
 class _FingerprintCodec(GraphCodec):
-    """Leaves out what differs between equal messages: generated ids, also those of content blocks, and metadata."""
+    """Leaves out what differs between equal messages: generated ids, also those of content blocks,
+    and metadata.
+    """
 
     def _special(self, value: Any, kind: type, depth: int) -> Any:
         if isinstance(value, BaseMessage):
@@ -135,11 +160,17 @@ class _FingerprintCodec(GraphCodec):
         return super()._special(value, kind, depth)
 
     def _mapping(self, value: dict[Any, Any], depth: int, *, has_order: bool = False) -> Any:
-        return super()._mapping({**value, "id": None} if _is_generated(value.get("id")) else value, depth, has_order=has_order)
+        return super()._mapping(
+            {**value, "id": None} if _is_generated(value.get("id")) else value,
+            depth,
+            has_order=has_order,
+        )
 
 
 def fingerprint(value: Any) -> bytes:
-    """Return a digest that is equal for equal values in any process. Fields that cannot be encoded are left out."""
+    """Return a digest that is equal for equal values in any process. Fields that cannot be encoded
+    are left out.
+    """
     try:
         return digest(_FingerprintCodec(sort_keys=True).encode(value))
     except OutputNotEncodable:
@@ -156,31 +187,47 @@ def _is_generated(value: Any) -> bool:
 
 
 def stable_id(*seed: bytes) -> str:
-    """Return a message id that depends only on `seed`. It looks generated, so LangChain ignores it when it compares messages."""
+    """Return a message id that depends only on `seed`. It looks generated, so LangChain ignores it
+    when it compares messages.
+    """
     return f"lc_{uuid.UUID(bytes=digest_of_parts(*seed)[:16], version=4)}"
 
 
-def with_stable_ids(update: Any, channels: Mapping[str, Any], seed: bytes, *, renew: bool = False) -> Any:
-    """Return an update in which messages without an id have stable ones. With `renew`, generated ids are replaced too."""
+def with_stable_ids(
+    update: Any, channels: Mapping[str, Any], seed: bytes, *, renew: bool = False
+) -> Any:
+    """Return an update in which messages without an id have stable ones. With `renew`, generated
+    ids are replaced too.
+    """
     counter = itertools.count()
 
     def new_id(message: BaseMessage) -> str | None:
-        return stable_id(seed, b"%d" % next(counter)) if message.id is None or (renew and has_generated_id(message)) else message.id
+        return (
+            stable_id(seed, b"%d" % next(counter))
+            if message.id is None or (renew and has_generated_id(message))
+            else message.id
+        )
 
     return with_ids(update, channels, new_id)
 
 
 def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
-    """Return a graph's input or a node's output in which each message that a reducer will merge has the id that `new_id` returns."""
+    """Return a graph's input or a node's output in which each message that a reducer will merge has
+    the id that `new_id` returns.
+    """
     if isinstance(update, Command):
         return dataclasses.replace(update, update=with_ids(update.update, channels, new_id))
     if isinstance(update, (list, tuple)) and any(isinstance(part, Command) for part in update):
         return [with_ids(part, channels, new_id) for part in update]
     if _ROOT in channels:
         return _identified(update, channels[_ROOT], new_id)
-    if isinstance(update, (list, tuple)) and all(isinstance(pair, tuple) and len(pair) == 2 for pair in update):
+    if isinstance(update, (list, tuple)) and all(
+        isinstance(pair, tuple) and len(pair) == 2 for pair in update
+    ):
         return [(key, _identified(value, channels.get(key), new_id)) for key, value in update]
-    fields = {key: _identified(value, channels.get(key), new_id) for key, value in _fields(update).items()}
+    fields = {
+        key: _identified(value, channels.get(key), new_id) for key, value in _fields(update).items()
+    }
     if isinstance(update, dict):
         return fields
     update = copy.copy(update) if fields else update
@@ -194,11 +241,19 @@ def _fields(value: Any) -> Mapping[str, Any]:
         return value
     if isinstance(value, BaseModel):
         return vars(value)
-    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)} if dataclasses.is_dataclass(value) else {}
+    return (
+        {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        if dataclasses.is_dataclass(value)
+        else {}
+    )
 
 
 def _reducer(channel: Any) -> Any:
-    return channel.operator if isinstance(channel, BinaryOperatorAggregate) else getattr(channel, "reducer", None)
+    return (
+        channel.operator
+        if isinstance(channel, BinaryOperatorAggregate)
+        else getattr(channel, "reducer", None)
+    )
 
 
 def _merges_messages(channel: Any) -> bool:
@@ -208,7 +263,9 @@ def _merges_messages(channel: Any) -> bool:
 
 
 def _identified(value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: _NewId) -> Any:
-    """Return a write with new ids. A custom reducer may call `add_messages`, so its message objects get them too."""
+    """Return a write with new ids. A custom reducer may call `add_messages`, so its message objects
+    get them too.
+    """
     if isinstance(value, Overwrite):
         return Overwrite(_identified(value.value, channel, new_id))
     merges = _merges_messages(channel)
@@ -216,31 +273,48 @@ def _identified(value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: 
         return value
 
     def identified(item: Any) -> Any:
-        if merges and (isinstance(item, (str, tuple)) or (isinstance(item, dict) and "content" in item)):
+        if merges and (
+            isinstance(item, (str, tuple)) or (isinstance(item, dict) and "content" in item)
+        ):
             given = item.get("id") if isinstance(item, dict) else None
             item = convert_to_messages([item])[0].model_copy(update={"id": given})
         if not isinstance(item, BaseMessage):
             return item
-        return item if (message_id := new_id(item)) == item.id else item.model_copy(update={"id": message_id})
+        return (
+            item
+            if (message_id := new_id(item)) == item.id
+            else item.model_copy(update={"id": message_id})
+        )
 
     return list(map(identified, value)) if isinstance(value, list) else identified(value)
 
 
 class Containers:
-    """The lists, dicts and sets at the top level of a node's input, with shallow copies. A replay cannot repeat changes to them."""
+    """The lists, dicts and sets at the top level of a node's input, with shallow copies. A replay
+    cannot repeat changes to them.
+    """
 
     def __init__(self, state: Any, channels: Mapping[str, Any]) -> None:
         self._channels = channels
-        fields = {} if isinstance(state, BaseModel) else _fields(state)  # validation has copied the containers of a model
-        self._copies = [(key, value, value.copy()) for key, value in fields.items() if key in channels and type(value) in (list, dict, set)]
+        # Validation has copied the containers of a model.
+        fields = {} if isinstance(state, BaseModel) else _fields(state)
+        self._copies = [
+            (key, value, value.copy())
+            for key, value in fields.items()
+            if key in channels and type(value) in (list, dict, set)
+        ]
 
     def undo_changes(self, output: Any) -> str | None:
-        """Undo the changes that `output` repeats. Return the name of a field with another change, or None."""
+        """Undo the changes that `output` repeats. Return the name of a field with another change,
+        or None.
+        """
         for key, value, before in self._copies:
             if len(value) == len(before) and all(map(operator.is_, _items(value), _items(before))):
                 continue
             channel = self._channels[key]
-            if key not in _written_keys(output) or not (_reducer(channel) is None or _merges_messages(channel)):
+            if key not in _written_keys(output) or not (
+                _reducer(channel) is None or _merges_messages(channel)
+            ):
                 return key
             value.clear()
             (value.extend if isinstance(value, list) else value.update)(before)
@@ -248,7 +322,13 @@ class Containers:
 
 
 def _items(container: Any) -> Any:
-    return container.values() if isinstance(container, dict) else container if isinstance(container, list) else ()
+    return (
+        container.values()
+        if isinstance(container, dict)
+        else container
+        if isinstance(container, list)
+        else ()
+    )
 
 
 def _written_keys(output: Any) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """LlamaIndex: a workflow or an agent as a whole-agent step.
 
-The adapter uses LlamaIndex's instrumentation. The dispatcher is global, so the handlers do nothing outside a step of this adapter.
+The adapter uses LlamaIndex's instrumentation. The dispatcher is global, so the handlers do nothing
+outside a step of this adapter.
 """
 
 from __future__ import annotations
@@ -26,7 +27,14 @@ from llama_index.core.llms.structured_llm import StructuredLLM
 from llama_index.core.workflow import InputRequiredEvent, StopEvent, Workflow
 
 from agentraft_ray.agents._prompts import Prompt, prompt_of
-from agentraft_ray.agents._whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error, reject_guard
+from agentraft_ray.agents._whole_agent import (
+    AgentAttempt,
+    ModelCall,
+    attempt_of,
+    human_input_error,
+    limit_error,
+    reject_guard,
+)
 from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -37,37 +45,58 @@ _PROVIDERS = {"azure_openai": "azure", "litellm": "", "openai_like": "custom"}
 
 
 def llama_index(
-    workflow: Workflow, message: str = "user_msg", prompt: Prompt = prompt_of, *, guard: None = None, **options: Any
+    workflow: Workflow,
+    message: str = "user_msg",
+    prompt: Prompt = prompt_of,
+    *,
+    guard: None = None,
+    **options: Any,
 ) -> StepFunction:
-    """Create a whole-agent step from a LlamaIndex agent or workflow: ``Step("research", llama_index(agent))``.
+    """Create a whole-agent step from a LlamaIndex agent or workflow:
+    ``Step("research", llama_index(agent))``.
 
-    Model calls, tool calls and workflow steps are not recorded: after an interruption the whole workflow runs again. Tools can protect
-    their effects with ``current_step().once``. ``current_step().ask`` and an `InputRequiredEvent` fail the step with `NonRetryableError`.
+    Model calls, tool calls and workflow steps are not recorded: after an interruption the whole
+    workflow runs again. Tools can protect their effects with
+    ``current_step().once``. ``current_step().ask`` and an `InputRequiredEvent` fail the step with `NonRetryableError`.
 
-    Every call of a LlamaIndex `LLM` is charged, but embeddings are not. To get the usage of streamed responses, the adapter adds
-    ``stream_options`` to the `additional_kwargs` of OpenAI models that have none. The attempt fails if a response was cut off. An
-    exhausted iteration limit fails the step without a retry.
+    Every call of a LlamaIndex `LLM` is charged, but embeddings are not. To get the usage of
+    streamed responses, the adapter adds ``stream_options`` to the `additional_kwargs` of OpenAI
+    models that have none. The attempt fails if a response was cut off. An exhausted iteration limit
+    fails the step without a retry.
 
     Args:
         workflow: The agent or workflow.
         message: The field of the start event that receives the prompt and the hint of a rejection.
-        prompt: Builds the prompt from the step context. It can also return all fields of the start event by name.
+        prompt: Builds the prompt from the step context. It can also return all fields of the start
+            event by name.
         guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
         **options: Further fields of the start event, such as ``max_iterations``.
 
     Returns:
-        A step function. Its output is the workflow's result. For an agent it is an instance of `output_cls`, or else the text.
+        A step function. Its output is the workflow's result. For an agent it is an instance of
+        `output_cls`, or else the text.
 
     Raises:
-        InvalidConfig: The agent would guess an answer at its iteration limit, or `options` has state that all runs would share.
+        InvalidConfig: The agent would guess an answer at its iteration limit, or `options` has
+            state that all runs would share.
     """
     reject_guard(guard, "llama_index")
-    if (options.get("early_stopping_method") or getattr(workflow, "early_stopping_method", None)) == "generate":
-        raise InvalidConfig("early_stopping_method must be 'force', got 'generate'. An unfinished agent must fail its step.")
+    if (
+        options.get("early_stopping_method") or getattr(workflow, "early_stopping_method", None)
+    ) == "generate":
+        raise InvalidConfig(
+            "early_stopping_method must be 'force', got 'generate'. An unfinished agent must fail "
+            "its step."
+        )
     if shared := sorted(options.keys() & {"ctx", "memory"}):
-        raise InvalidConfig(f"{shared[0]}= would be shared by all runs and attempts. Create it in prompt=, which can return all fields.")
+        raise InvalidConfig(
+            f"{shared[0]}= would be shared by all runs and attempts. Create it in prompt=, which "
+            "can return all fields."
+        )
     stop_event = workflow.stop_event_class
-    returns: Any = getattr(workflow, "output_cls", None) or (Any if stop_event is StopEvent else stop_event)
+    returns: Any = getattr(workflow, "output_cls", None) or (
+        Any if stop_event is StopEvent else stop_event
+    )
     _install_handlers()
 
     async def run(ctx: StepContext) -> Any:
@@ -90,7 +119,10 @@ def _start_fields(ctx: StepContext, message: str, prompt: Prompt) -> dict[str, A
     fields = dict(request) if isinstance(request, Mapping) else {message: request}
     if hint is not None:
         if not isinstance(fields.get(message), str):
-            raise NonRetryableError(f"The field {message!r} must be text to receive the hint of a rejection. Set message= to a text field.")
+            raise NonRetryableError(
+                f"The field {message!r} must be text to receive the hint of a rejection. Set "
+                "message= to a text field."
+            )
         fields[message] += f"\n\n{hint}"
     return fields
 
@@ -129,18 +161,32 @@ class _Spans(NullSpanHandler):  # type: ignore[misc]
 
     def span_enter(self, id_: str, bound_args: Any, instance: Any = None, **kwargs: Any) -> None:
         meter = _meter.get()
-        if meter is None or not isinstance(instance, LLM) or isinstance(instance, StructuredLLM):  # which only wraps another model
+        # Which only wraps another model.
+        if meter is None or not isinstance(instance, LLM) or isinstance(instance, StructuredLLM):
             return
         modules = [kind.__module__.split(".") for kind in type(instance).__mro__]
-        packages = [parts[2] for parts in modules if parts[:2] == ["llama_index", "llms"]] or ["custom"]
+        packages = [parts[2] for parts in modules if parts[:2] == ["llama_index", "llms"]] or [
+            "custom"
+        ]
         if any(parts[2:] == ["openai", "base"] for parts in modules):
             instance.additional_kwargs.setdefault("stream_options", {"include_usage": True})
-        base_url = getattr(instance, "azure_endpoint", None) or getattr(instance, "api_base", None) or getattr(instance, "base_url", None)
+        base_url = (
+            getattr(instance, "azure_endpoint", None)
+            or getattr(instance, "api_base", None)
+            or getattr(instance, "base_url", None)
+        )
         model = getattr(instance, "model", None)
         name = model if isinstance(model, str) else instance.metadata.model_name
         meter.calls[id_] = ModelCall(_PROVIDERS.get(packages[0], packages[0]), name, base_url)
 
-    def span_drop(self, id_: str, bound_args: Any, instance: Any = None, err: BaseException | None = None, **kwargs: Any) -> None:
+    def span_drop(
+        self,
+        id_: str,
+        bound_args: Any,
+        instance: Any = None,
+        err: BaseException | None = None,
+        **kwargs: Any,
+    ) -> None:
         meter = _meter.get()
         if meter is not None and str(err).startswith("Max iterations of "):
             meter.attempt.fail(limit_error("The agent", "max_iterations"))
@@ -152,7 +198,9 @@ class _Responses(BaseEventHandler):  # type: ignore[misc]
     def handle(self, event: Any, **kwargs: Any) -> None:
         meter = _meter.get()
         is_end = isinstance(event, (LLMChatEndEvent, LLMCompletionEndEvent))
-        if meter is None or not (is_end or isinstance(event, (LLMChatInProgressEvent, LLMCompletionInProgressEvent))):
+        if meter is None or not (
+            is_end or isinstance(event, (LLMChatInProgressEvent, LLMCompletionInProgressEvent))
+        ):
             return
         call, raw = meter.calls.get(event.span_id), getattr(event.response, "raw", None)
         if call is None:
@@ -160,6 +208,7 @@ class _Responses(BaseEventHandler):  # type: ignore[misc]
         call.observe(raw)
         if is_end:
             del meter.calls[event.span_id]
-            if raw is None or raw is not meter.last_raw:  # a model method that delegates to another reports the response twice
+            # A model method that delegates to another reports the response twice.
+            if raw is None or raw is not meter.last_raw:
                 meter.last_raw = raw
                 call.finish(meter.attempt)

@@ -15,11 +15,14 @@ __all__ = ["SubAgentLocks", "ToolLock"]
 
 
 class ToolLock:
-    """A first-in, first-out lock for tasks on any event loop. Sync tools run their sub-agents on loops of their own."""
+    """A first-in, first-out lock for tasks on any event loop. Sync tools run their sub-agents on
+    loops of their own.
+    """
 
     def __init__(self) -> None:
         self._guard = threading.Lock()
-        self._last: concurrent.futures.Future[None] = concurrent.futures.Future()  # done when the latest holder has left
+        # Done when the latest holder has left.
+        self._last: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._last.set_result(None)
 
     @contextlib.asynccontextmanager
@@ -38,7 +41,9 @@ class ToolLock:
 
 
 class SubAgentLocks:
-    """One lock for all sub-agents that a call starts. The snapshot of one tool must not contain the unfinished changes of another."""
+    """One lock for all sub-agents that a call starts. The snapshot of one tool must not contain the
+    unfinished changes of another.
+    """
 
     def __init__(self) -> None:
         self._guard = threading.Lock()

@@ -1,6 +1,7 @@
 """The adapter for the OpenAI Agents SDK.
 
-`openai_run`, `openai_model` and `openai_tools` list the private parts of the SDK that they use. This module reads `_agent_instance`.
+`openai_run`, `openai_model` and `openai_tools` list the private parts of the SDK that they use.
+This module reads `_agent_instance`.
 """
 
 from __future__ import annotations
@@ -13,10 +14,26 @@ from dataclasses import replace
 from typing import Any
 
 import agents
-from agents import Agent, AgentOutputSchema, AgentOutputSchemaBase, FunctionTool, RunConfig, RunErrorHandlers, RunHooks, StreamEvent
+from agents import (
+    Agent,
+    AgentOutputSchema,
+    AgentOutputSchemaBase,
+    FunctionTool,
+    RunConfig,
+    RunErrorHandlers,
+    RunHooks,
+    StreamEvent,
+)
 from agents.run import DEFAULT_MAX_TURNS
 
-from agentraft_ray.agents._openai_run import SdkRun, StepSettings, check_agent, check_options, handoff_target, install_runner
+from agentraft_ray.agents._openai_run import (
+    SdkRun,
+    StepSettings,
+    check_agent,
+    check_options,
+    handoff_target,
+    install_runner,
+)
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents.adapter import awaited, step_function
@@ -49,30 +66,42 @@ def openai_agents(
 ) -> StepFunction:
     """Return a step function that runs an OpenAI Agents SDK agent and returns its final output.
 
-    Model calls, function tools, MCP tools, handoffs, guardrails, hooks, `is_enabled` and `needs_approval` are journaled, so they do not run
-    again when the step resumes. The same holds for agents that run inside them, through `as_tool` or `Runner`. A tool call that needs
-    approval waits for a human. A tripped input guardrail and an exceeded `max_turns` fail the step without a retry.
+    Model calls, function tools, MCP tools, handoffs, guardrails, hooks, `is_enabled` and
+    `needs_approval` are journaled, so they do not run again when the step resumes. The same holds
+    for agents that run inside them, through `as_tool` or `Runner`. A tool call that needs approval
+    waits for a human. A tripped input guardrail and an exceeded `max_turns` fail the step without a
+    retry.
 
-    Sessions, `conversation_id`, sandboxes, tools with a local executor (shell, computer, patch and custom tools), hosted MCP tools that
-    need approval, and handoffs without a fixed target are rejected.
+    Sessions, `conversation_id`, sandboxes, tools with a local executor (shell, computer, patch and
+    custom tools), hosted MCP tools that need approval, and handoffs without a fixed target are
+    rejected.
 
     Args:
         agent: The starting agent. It is not modified.
-        prompt: Builds the input from the step's context: a string, a list of strings and `File` objects, or a list of input items.
-        context: A factory for the SDK's context object, which takes the step's context or no argument. Changes to the object are restored
-            on replay. An object that is passed directly is shared by all runs and must not change.
+        prompt: Builds the input from the step's context: a string, a list of strings and `File`
+            objects, or a list of input items.
+        context: A factory for the SDK's context object, which takes the step's context or no
+            argument. Changes to the object are restored on replay. An object that is passed
+            directly is shared by all runs and must not change.
         max_turns: The maximum number of model calls of the top-level run, or None for no limit.
         hooks: The SDK's run hooks.
-        run_config: The SDK's run configuration. Without one, tracing is disabled. Replayed calls are never traced again.
+        run_config: The SDK's run configuration. Without one, tracing is disabled. Replayed calls
+            are never traced again.
         error_handlers: The SDK's error handlers.
-        previous_response_id: The response to continue from, or a function that takes the step's context and returns it.
-        auto_previous_response_id: Whether each request refers to the previous response instead of repeating the conversation.
-        on_stream: If set, the agent runs in streaming mode, and this sync or async function receives each event. A replayed response has
-            no delta events.
-        effects: The names of the tools that must not run twice. An approved tool call is always an effect.
-        repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
-        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools are effects too.
-        returns: The type of the output. The default is the union of the output types of the agent and its handoff targets.
+        previous_response_id: The response to continue from, or a function that takes the step's
+            context and returns it.
+        auto_previous_response_id: Whether each request refers to the previous response instead of
+            repeating the conversation.
+        on_stream: If set, the agent runs in streaming mode, and this sync or async function
+            receives each event. A replayed response has no delta events.
+        effects: The names of the tools that must not run twice. An approved tool call is always an
+            effect.
+        repeatable: The names of the effects that may run again when the model repeats a call with
+            equal arguments.
+        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools
+            are effects too.
+        returns: The type of the output. The default is the union of the output types of the agent
+            and its handoff targets.
         session: Not supported.
         conversation_id: Not supported.
 
@@ -80,12 +109,17 @@ def openai_agents(
         The function for a `Step`.
 
     Raises:
-        InvalidConfig: The agent or an option is not supported, or `effects` or `repeatable` names an unknown tool.
+        InvalidConfig: The agent or an option is not supported, or `effects` or `repeatable` names
+            an unknown tool.
     """
     if not isinstance(agent, Agent):
         raise InvalidConfig(f"agent must be an agents.Agent, got {type(agent).__name__}.")
     default_config = RunConfig()
-    config = RunConfig(**run_config) if isinstance(run_config, dict) else run_config or replace(default_config, tracing_disabled=True)
+    config = (
+        RunConfig(**run_config)
+        if isinstance(run_config, dict)
+        else run_config or replace(default_config, tracing_disabled=True)
+    )
     check_options(config, session, conversation_id)
     reachable = _reachable(agent, through_tools=True)
     _check_agents(reachable, effects, repeatable, guard)
@@ -94,24 +128,50 @@ def openai_agents(
     async def run_agent(ctx: StepContext) -> Any:
         state = AgentState.create(context, ctx, "context")
         journal = AgentRun(
-            ctx, agent.name, state=None if state.value is None else state, effects=effects, repeatable=repeatable, guard=guard
+            ctx,
+            agent.name,
+            state=None if state.value is None else state,
+            effects=effects,
+            repeatable=repeatable,
+            guard=guard,
         )
         if guard is not None:
             journal.note_tools(await _known_tools(reachable, guard, state.value))
-        own_config = replace(config, group_id=config.group_id or ctx.run_id)  # also keeps the prompt cache key stable on replay
-        live_trace = own_config if not config.tracing_disabled and await _is_replay(journal) else None
-        run = SdkRun(journal, state.value, StepSettings(journal.effects, default_config, live_trace))
-        response_id = previous_response_id(ctx) if callable(previous_response_id) else previous_response_id
-        chaining = {"previous_response_id": response_id, "auto_previous_response_id": auto_previous_response_id}
+        # Also keeps the prompt cache key stable on replay.
+        own_config = replace(config, group_id=config.group_id or ctx.run_id)
+        live_trace = (
+            own_config if not config.tracing_disabled and await _is_replay(journal) else None
+        )
+        run = SdkRun(
+            journal, state.value, StepSettings(journal.effects, default_config, live_trace)
+        )
+        response_id = (
+            previous_response_id(ctx) if callable(previous_response_id) else previous_response_id
+        )
+        chaining = {
+            "previous_response_id": response_id,
+            "auto_previous_response_id": auto_previous_response_id,
+        }
         items = _input(await awaited(prompt(ctx)))
-        return await _final_output(run, agent, items, {**options, **chaining, "run_config": own_config}, on_stream)
+        return await _final_output(
+            run, agent, items, {**options, **chaining, "run_config": own_config}, on_stream
+        )
 
     undeclared = other_tools(_function_tools(reachable), effects, guard)
-    return step_function(run_agent, f"the agent {agent.name!r}", _output_type(agent) if returns is None else returns, undeclared)
+    return step_function(
+        run_agent,
+        f"the agent {agent.name!r}",
+        _output_type(agent) if returns is None else returns,
+        undeclared,
+    )
 
 
 async def _final_output(
-    run: SdkRun, agent: Agent[Any], items: Any, options: dict[str, Any], on_stream: Callable[..., object] | None
+    run: SdkRun,
+    agent: Agent[Any],
+    items: Any,
+    options: dict[str, Any],
+    on_stream: Callable[..., object] | None,
 ) -> Any:
     """Run an agent to its end, resuming it after each round of approvals."""
     runner = install_runner()
@@ -140,11 +200,19 @@ async def _final_output(
         run.journal.discard_answer()
         raise
     except agents.MaxTurnsExceeded as error:
-        raise NonRetryableError(f"Agent {agent.name!r} did not finish: {error}. Raise max_turns= if it needs more turns.") from error
+        raise NonRetryableError(
+            f"Agent {agent.name!r} did not finish: {error}. Raise max_turns= if it needs more "
+            "turns."
+        ) from error
     except agents.InputGuardrailTripwireTriggered as error:
-        raise NonRetryableError(f"The guardrail {error.guardrail_result.guardrail.get_name()!r} rejected the agent's input.") from error
+        raise NonRetryableError(
+            f"The guardrail {error.guardrail_result.guardrail.get_name()!r} rejected the agent's "
+            "input."
+        ) from error
     except agents.ToolInputGuardrailTripwireTriggered as error:
-        raise NonRetryableError(f"The guardrail {error.guardrail.get_name()!r} rejected the input of a tool.") from error
+        raise NonRetryableError(
+            f"The guardrail {error.guardrail.get_name()!r} rejected the input of a tool."
+        ) from error
 
 
 async def _is_replay(journal: AgentRun) -> bool:
@@ -160,17 +228,28 @@ async def _is_replay(journal: AgentRun) -> bool:
 
 
 def _reachable(agent: Agent[Any], *, through_tools: bool) -> list[Agent[Any]]:
-    """Return an agent and all agents that it can reach through handoffs and, optionally, through `as_tool`."""
+    """Return an agent and all agents that it can reach through handoffs and, optionally, through
+    `as_tool`.
+    """
     found = [agent]
     for current in found:
-        sub_agents = [getattr(tool, "_agent_instance", None) for tool in current.tools] if through_tools else []
+        sub_agents = (
+            [getattr(tool, "_agent_instance", None) for tool in current.tools]
+            if through_tools
+            else []
+        )
         for other in (*map(handoff_target, current.handoffs), *sub_agents):
             if other is not None and not any(other is known for known in found):
                 found.append(other)
     return found
 
 
-def _check_agents(reachable: list[Agent[Any]], effects: Collection[str], repeatable: Collection[str], guard: Guard | None) -> None:
+def _check_agents(
+    reachable: list[Agent[Any]],
+    effects: Collection[str],
+    repeatable: Collection[str],
+    guard: Guard | None,
+) -> None:
     known: set[str] = set()
     for agent in reachable:
         check_agent(agent)
@@ -183,16 +262,31 @@ def _check_agents(reachable: list[Agent[Any]], effects: Collection[str], repeata
 
 
 def _function_tools(reachable: list[Agent[Any]]) -> dict[str, object]:
-    return {tool.qualified_name: tool for agent in reachable for tool in agent.tools if isinstance(tool, FunctionTool)}
+    return {
+        tool.qualified_name: tool
+        for agent in reachable
+        for tool in agent.tools
+        if isinstance(tool, FunctionTool)
+    }
 
 
 async def _known_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) -> Collection[str]:
-    """Return the names of the tools, and fail the step if the guard has another. A server with a dynamic filter may offer that later."""
-    tools, servers = _function_tools(reachable), [server for agent in reachable for server in agent.mcp_servers]
-    if guard.effects <= tools.keys() or any(callable(getattr(server, "tool_filter", None)) for server in servers):
+    """Return the names of the tools, and fail the step if the guard has another. A server with a
+    dynamic filter may offer that later.
+    """
+    tools, servers = (
+        _function_tools(reachable),
+        [server for agent in reachable for server in agent.mcp_servers],
+    )
+    if guard.effects <= tools.keys() or any(
+        callable(getattr(server, "tool_filter", None)) for server in servers
+    ):
         return tools
     for agent in reachable:
-        tools |= {tool.qualified_name: tool for tool in await agent.get_mcp_tools(agents.RunContextWrapper(context))}
+        tools |= {
+            tool.qualified_name: tool
+            for tool in await agent.get_mcp_tools(agents.RunContextWrapper(context))
+        }
     try:
         check_guard(guard, tools, is_complete=True)
     except InvalidConfig as error:
@@ -202,13 +296,25 @@ async def _known_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) 
 
 def _output_type(agent: Agent[Any]) -> Any:
     declared = [one.output_type for one in _reachable(agent, through_tools=False)]
-    types = [(one.output_type if isinstance(one, AgentOutputSchema) else one) or str for one in declared]
-    return Any if any(isinstance(one, AgentOutputSchemaBase) for one in types) else functools.reduce(operator.or_, types)
+    types = [
+        (one.output_type if isinstance(one, AgentOutputSchema) else one) or str for one in declared
+    ]
+    return (
+        Any
+        if any(isinstance(one, AgentOutputSchemaBase) for one in types)
+        else functools.reduce(operator.or_, types)
+    )
 
 
 def _input(prompt: Any) -> Any:
-    """Convert a list of strings and files to one user message. Other prompts are already in the SDK's form."""
-    if not isinstance(prompt, list) or not prompt or not all(isinstance(part, (str, File)) for part in prompt):
+    """Convert a list of strings and files to one user message. Other prompts are already in the
+    SDK's form.
+    """
+    if (
+        not isinstance(prompt, list)
+        or not prompt
+        or not all(isinstance(part, (str, File)) for part in prompt)
+    ):
         return prompt
     if len(prompt) == 1 and isinstance(prompt[0], str):
         return prompt[0]
@@ -227,5 +333,6 @@ def _content(part: str | File) -> dict[str, Any]:
     if part.extension in ("mp3", "wav"):
         return {"type": "input_audio", "input_audio": {"data": data, "format": part.extension}}
     raise NonRetryableError(
-        f"{part.name!r} must be an image, a document, or MP3 or WAV audio, got {part.media_type}. Pass prompt= to omit it."
+        f"{part.name!r} must be an image, a document, or MP3 or WAV audio, got {part.media_type}. "
+        "Pass prompt= to omit it."
     )

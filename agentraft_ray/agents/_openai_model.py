@@ -1,7 +1,9 @@
-"""The model calls of the OpenAI Agents SDK adapter: their journal entries, their cost, and responses that were cut off.
+"""The model calls of the OpenAI Agents SDK adapter: their journal entries, their cost, and
+responses that were cut off.
 
-`ModelResponse` has no finish reason, service tier or model name, so they are read from the private method `_fetch_response`. The private
-attributes `_client` and `ModelBehaviorError._terminal_usage` supply the base URL and the usage of a failed response.
+`ModelResponse` has no finish reason, service tier or model name, so they are read from the private
+method `_fetch_response`. The private attributes `_client` and `ModelBehaviorError._terminal_usage`
+supply the base URL and the usage of a failed response.
 """
 
 from __future__ import annotations
@@ -27,17 +29,29 @@ Request = Callable[[Any, ModelTracing], Awaitable[dict[str, Any]]]
 """Sends the given input items to a model and returns the response as plain data."""
 
 _FAILED_EVENTS = ("response.incomplete", "response.failed", "response.error", "error")
-_PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
+_PARAMETERS = (
+    "system_instructions",
+    "input",
+    "model_settings",
+    "tools",
+    "output_schema",
+    "handoffs",
+    "tracing",
+)
 
 
 class _Journal(Protocol):
     async def respond(self, name: str, options: dict[str, Any], request: Request) -> dict[str, Any]:
-        """Return the response to the model call with these arguments, from the journal or from `request`."""
+        """Return the response to the model call with these arguments, from the journal or from
+        `request`.
+        """
 
 
 @dataclass(slots=True)
 class _Receipt:
-    """The details of one response that the SDK drops. A protocol without finish reasons leaves `finish_reason` at its default."""
+    """The details of one response that the SDK drops. A protocol without finish reasons leaves
+    `finish_reason` at its default.
+    """
 
     model: str | None = None
     service_tier: str | None = None
@@ -53,9 +67,15 @@ class _Receipt:
 
     def check(self, name: str, output: list[Any]) -> None:
         """Raise AgentUnfinished if the response was cut off."""
-        is_incomplete = any(getattr(item, "status", None) == "incomplete" and item.type in ("message", "function_call") for item in output)
+        is_incomplete = any(
+            getattr(item, "status", None) == "incomplete"
+            and item.type in ("message", "function_call")
+            for item in output
+        )
         if is_incomplete or self.finish_reason is None or self.finish_reason in CUT_OFF_REASONS:
-            reason = "status 'incomplete'" if is_incomplete else f"finish_reason {self.finish_reason!r}"
+            reason = (
+                "status 'incomplete'" if is_incomplete else f"finish_reason {self.finish_reason!r}"
+            )
             raise AgentUnfinished(f"The response of model {name!r} was cut off ({reason}).")
 
 
@@ -86,7 +106,8 @@ class _ObservedStream:
 def _observing_class(kind: Any) -> Any:
     async def fetch_response(self: Any, *args: Any, **kwargs: Any) -> Any:
         raw, receipt = await kind._fetch_response(self, *args, **kwargs), _receipt.get()
-        if isinstance(raw, tuple) or hasattr(raw, "choices"):  # Chat Completions; a stream comes in a tuple
+        # Chat Completions; a stream comes in a tuple.
+        if isinstance(raw, tuple) or hasattr(raw, "choices"):
             receipt.finish_reason = None
         if isinstance(raw, tuple):
             return raw[0], _ObservedStream(raw[1], receipt)
@@ -97,8 +118,13 @@ def _observing_class(kind: Any) -> Any:
 
 
 def _observed(model: Model) -> Any:
-    """Return a view of a model that fills the current receipt. It shares the model's attributes, and the model is not modified."""
-    if not any("_fetch_response" in vars(kind) and kind.__module__.startswith("agents.") for kind in type(model).__mro__):
+    """Return a view of a model that fills the current receipt. It shares the model's attributes,
+    and the model is not modified.
+    """
+    if not any(
+        "_fetch_response" in vars(kind) and kind.__module__.startswith("agents.")
+        for kind in type(model).__mro__
+    ):
         return model
     kind: Any = type(model)
     view = object.__new__(_observing_class(kind))
@@ -113,7 +139,12 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
         self._model: Model = model._model if isinstance(model, JournaledSdkModel) else model
         self._journal = journal
         self._name = str(getattr(self._model, "model", type(self._model).__name__))
-        for name in ("get_default_model_settings", "get_retry_advice", "_get_request_settings", "_cleanup_on_run_end"):
+        for name in (
+            "get_default_model_settings",
+            "get_retry_advice",
+            "_get_request_settings",
+            "_cleanup_on_run_end",
+        ):
             setattr(self, name, getattr(self._model, name))
 
     def __getattr__(self, name: str) -> Any:
@@ -124,20 +155,38 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
         options = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
 
         async def send(receipt: _Receipt, items: Any, tracing: ModelTracing) -> dict[str, Any]:
-            response = await _observed(self._model).get_response(**options | {"input": items, "tracing": tracing})
+            response = await _observed(self._model).get_response(
+                **options | {"input": items, "tracing": tracing}
+            )
             receipt.usage = response.usage
             receipt.check(self._name, response.output)
-            details = {"response_id": response.response_id, "request_id": response.request_id, "raw_usage": response.raw_usage}
-            return {"output": [_dump(item) for item in response.output], "usage": serialize_usage(response.usage), "details": details}
+            details = {
+                "response_id": response.response_id,
+                "request_id": response.request_id,
+                "raw_usage": response.raw_usage,
+            }
+            return {
+                "output": [_dump(item) for item in response.output],
+                "usage": serialize_usage(response.usage),
+                "details": details,
+            }
 
         data = await self._respond(options, send)
-        return ModelResponse(Response.model_construct(output=data["output"]).output, deserialize_usage(data["usage"]), **data["details"])
+        return ModelResponse(
+            Response.model_construct(output=data["output"]).output,
+            deserialize_usage(data["usage"]),
+            **data["details"],
+        )
 
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        """See `Model.stream_response`. The final event waits for the journal, and it is the only event of a replayed response."""
+        """See `Model.stream_response`. The final event waits for the journal, and it is the only
+        event of a replayed response.
+        """
         options = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
         events: asyncio.Queue[Any] = asyncio.Queue()
-        response = asyncio.ensure_future(self._respond(options, functools.partial(self._read_stream, options, events)))
+        response = asyncio.ensure_future(
+            self._respond(options, functools.partial(self._read_stream, options, events))
+        )
         response.add_done_callback(lambda _: events.put_nowait(None))
         try:
             while (event := await events.get()) is not None:
@@ -145,10 +194,17 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
         finally:
             response.cancel()
         data = response.result()
-        yield ResponseCompletedEvent.model_construct(type="response.completed", sequence_number=data.pop("sequence_number"), response=data)
+        yield ResponseCompletedEvent.model_construct(
+            type="response.completed", sequence_number=data.pop("sequence_number"), response=data
+        )
 
     async def _read_stream(
-        self, options: dict[str, Any], events: asyncio.Queue[Any], receipt: _Receipt, items: Any, tracing: ModelTracing
+        self,
+        options: dict[str, Any],
+        events: asyncio.Queue[Any],
+        receipt: _Receipt,
+        items: Any,
+        tracing: ModelTracing,
     ) -> dict[str, Any]:
         options = options | {"input": items, "tracing": tracing}
         positional, output, last = [options.pop(name) for name in _PARAMETERS], [], None
@@ -164,13 +220,23 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
                 receipt.model = receipt.model or event.response.model
                 receipt.service_tier = receipt.service_tier or event.response.service_tier
         if last is None or last.type != "response.completed":
-            raise AgentUnfinished(f"The stream of model {self._name!r} ended early (final event: {getattr(last, 'type', None)!r}).")
+            raise AgentUnfinished(
+                f"The stream of model {self._name!r} ended early (final event: "
+                f"{getattr(last, 'type', None)!r})."
+            )
         output = last.response.output or output
         receipt.check(self._name, output)
-        summary = _dump(last.response, exclude={"output", "instructions", "tools"})  # the request's own parts would repeat in every turn
-        return summary | {"output": [_dump(item) for item in output], "tools": [], "sequence_number": last.sequence_number}
+        # The request's own parts would repeat in every turn.
+        summary = _dump(last.response, exclude={"output", "instructions", "tools"})
+        return summary | {
+            "output": [_dump(item) for item in output],
+            "tools": [],
+            "sequence_number": last.sequence_number,
+        }
 
-    async def _respond(self, options: dict[str, Any], send: Callable[..., Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+    async def _respond(
+        self, options: dict[str, Any], send: Callable[..., Awaitable[dict[str, Any]]]
+    ) -> dict[str, Any]:
         async def request(items: Any, tracing: ModelTracing) -> dict[str, Any]:
             receipt = _Receipt()
             token = _receipt.set(receipt)
@@ -200,7 +266,11 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
 
     def _usage(self, receipt: _Receipt, settings: Any) -> ModelUsage:
         (provider, base_url), usage = self._provider(), receipt.usage
-        requested = [extra.get("service_tier") for extra in (settings.extra_args, settings.extra_body) if isinstance(extra, dict)]
+        requested = [
+            extra.get("service_tier")
+            for extra in (settings.extra_args, settings.extra_body)
+            if isinstance(extra, dict)
+        ]
         return ModelUsage(
             provider,
             receipt.model or self._name,
@@ -227,6 +297,10 @@ class JournaledProvider(ModelProvider):  # type: ignore[misc]
 
 
 def _dump(value: Any, exclude: set[str] | None = None) -> dict[str, Any]:
-    """Return the fields that the provider sent, under their wire names. Any other field would be sent back in the next request."""
-    data: dict[str, Any] = value.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude=exclude, warnings=False)
+    """Return the fields that the provider sent, under their wire names. Any other field would be
+    sent back in the next request.
+    """
+    data: dict[str, Any] = value.model_dump(
+        mode="json", by_alias=True, exclude_unset=True, exclude=exclude, warnings=False
+    )
     return data

@@ -1,7 +1,9 @@
-"""One run of an OpenAI Agents SDK agent inside a step, and the runner that intercepts the runs that its tools and guardrails start.
+"""One run of an OpenAI Agents SDK agent inside a step, and the runner that intercepts the runs that
+its tools and guardrails start.
 
-Nested runs inherit no hooks, so they are intercepted with the SDK's experimental `set_default_agent_runner`. Outside an agent step, that
-runner delegates to the previous one. This module also uses the private `Handoff._agent_ref`, `RunState._starting_agent` and
+Nested runs inherit no hooks, so they are intercepted with the SDK's experimental
+`set_default_agent_runner`. Outside an agent step, that runner delegates to the previous one. This
+module also uses the private `Handoff._agent_ref`, `RunState._starting_agent` and
 `agents.tracing.scope`.
 """
 
@@ -18,7 +20,17 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import agents
-from agents import Agent, FunctionTool, GuardrailFunctionOutput, Handoff, Model, ModelTracing, RunConfig, RunState, ToolApprovalItem
+from agents import (
+    Agent,
+    FunctionTool,
+    GuardrailFunctionOutput,
+    Handoff,
+    Model,
+    ModelTracing,
+    RunConfig,
+    RunState,
+    ToolApprovalItem,
+)
 from agents.lifecycle import AgentHooksBase, RunHooksBase
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 from agents.tool_context import ToolContext
@@ -26,14 +38,27 @@ from agents.tracing.scope import Scope as TraceScope
 
 from agentraft_ray._runtime.journal.failures import explicit_causes, is_final
 from agentraft_ray.agents._openai_model import JournaledProvider, JournaledSdkModel, Request
-from agentraft_ray.agents._openai_tools import JournaledTool, ToolCall, WatchedMcpServer, dump_value, load_value
+from agentraft_ray.agents._openai_tools import (
+    JournaledTool,
+    ToolCall,
+    WatchedMcpServer,
+    dump_value,
+    load_value,
+)
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents.adapter import AgentUnfinished, awaited, running_step
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 
-__all__ = ["SdkRun", "StepSettings", "check_agent", "check_options", "handoff_target", "install_runner"]
+__all__ = [
+    "SdkRun",
+    "StepSettings",
+    "check_agent",
+    "check_options",
+    "handoff_target",
+    "install_runner",
+]
 
 _HOSTED_TOOLS = (
     agents.CodeInterpreterTool,
@@ -44,13 +69,14 @@ _HOSTED_TOOLS = (
     agents.WebSearchTool,
 )
 _ORIGINAL, _OWNER = "_agentraft_original", "_agentraft_run"  # attributes of journaled copies
-_SCHEMAS = "_agentraft_schemas"  # the attribute of a copied agent that has the schemas of its current tools, by name
+# The attribute of a copied agent that has the schemas of its current tools, by name.
+_SCHEMAS = "_agentraft_schemas"
 
 _current: ContextVar[SdkRun | None] = ContextVar("agentraft_openai_run", default=None)
 _installing = threading.Lock()
 
 
-# --- unsupported features ----------------------------------------------------------------------------------------------------
+# --- unsupported features ---
 
 
 def check_options(config: RunConfig, session: object, conversation_id: object) -> None:
@@ -58,12 +84,17 @@ def check_options(config: RunConfig, session: object, conversation_id: object) -
     for name, value in (("session", session), ("conversation_id", conversation_id)):
         if value is not None:
             raise InvalidConfig(
-                f"{name}= is not supported in a step, because replayed and rejected turns would be added to the conversation. "
-                "Load the history in an earlier step, return it from prompt= together with the new message, and save the question and "
-                "the answer in a later step with ctx.once(). The documentation of the OpenAI Agents SDK adapter has an example."
+                f"{name}= is not supported in a step, because replayed and rejected turns would "
+                "be added to the conversation. Load the history in an earlier step, return it "
+                "from prompt= together with the new message, and save the question and the answer "
+                "in a later step with ctx.once(). The documentation of the OpenAI Agents SDK "
+                "adapter has an example."
             )
     if config.sandbox is not None:
-        raise InvalidConfig("RunConfig.sandbox is not supported in a step, because a sandbox cannot be replayed. Use function tools.")
+        raise InvalidConfig(
+            "RunConfig.sandbox is not supported in a step, because a sandbox cannot be replayed. "
+            "Use function tools."
+        )
 
 
 def check_agent(agent: Agent[Any]) -> None:
@@ -92,25 +123,32 @@ def _check_other_tool(agent: Agent[Any], tool: Any) -> None:
     if isinstance(tool, agents.HostedMCPTool):
         if tool.tool_config.get("require_approval") != "never":
             raise InvalidConfig(
-                f"The HostedMCPTool of agent {agent.name!r} must have require_approval='never', because an approved call would run inside "
-                "a model request, which may be repeated. Use mcp_servers= for tools that need approval."
+                f"The HostedMCPTool of agent {agent.name!r} must have require_approval='never', "
+                "because an approved call would run inside a model request, which may be "
+                "repeated. Use mcp_servers= for tools that need approval."
             )
     elif not isinstance(tool, agents.ShellTool) or tool.executor is not None:
         raise InvalidConfig(
-            f"The tools of agent {agent.name!r} must be function tools or hosted tools, got {type(tool).__name__}, whose calls would "
-            "run again on replay. Wrap its executor in a function tool."
+            f"The tools of agent {agent.name!r} must be function tools or hosted tools, got "
+            f"{type(tool).__name__}, whose calls would run again on replay. Wrap its executor in "
+            "a function tool."
         )
 
 
 def handoff_target(handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any]:
-    """Return the agent that a handoff leads to. Raises InvalidConfig if that is only known when the handoff runs."""
+    """Return the agent that a handoff leads to. Raises InvalidConfig if that is only known when the
+    handoff runs.
+    """
     target = handoff if isinstance(handoff, Agent) else handoff._agent_ref and handoff._agent_ref()
     if target is None:
-        raise InvalidConfig(f"The handoff {handoff.tool_name!r} must have a fixed target. Create it with agents.handoff(agent, ...).")
+        raise InvalidConfig(
+            f"The handoff {handoff.tool_name!r} must have a fixed target. Create it with "
+            "agents.handoff(agent, ...)."
+        )
     return target
 
 
-# --- runs --------------------------------------------------------------------------------------------------------------------
+# --- runs ---
 
 
 @dataclass(slots=True)
@@ -120,8 +158,10 @@ class StepSettings:
     Attributes:
         effects: The names of the tools that were declared as effects.
         default_config: The configuration of nested runs that have none.
-        live_trace: In a replaying execution of a traced step, the configuration for the traces of its live calls. Otherwise None.
-        model_errors: The errors of model calls that must end the attempt, even if they occur inside a tool.
+        live_trace: In a replaying execution of a traced step, the configuration for the traces of
+            its live calls. Otherwise None.
+        model_errors: The errors of model calls that must end the attempt, even if they occur inside
+            a tool.
     """
 
     effects: frozenset[str]
@@ -158,12 +198,19 @@ def _latest_first(items: list[Any]) -> Iterator[Message]:
 
 def _response_of(data: dict[str, Any]) -> Response:
     output = data["output"]
-    text = "\n".join(text_of(item.get("content")) for item in output if item.get("type") == "message")
-    return text, [(item.get("name") or "", item.get("arguments")) for item in output if item.get("type") == "function_call"]
+    text = "\n".join(
+        text_of(item.get("content")) for item in output if item.get("type") == "message"
+    )
+    return text, [
+        (item.get("name") or "", item.get("arguments"))
+        for item in output
+        if item.get("type") == "function_call"
+    ]
 
 
 class SdkRun:
-    """One run of the SDK's runner, across its handoffs and approvals. It works on journaled copies of the user's objects.
+    """One run of the SDK's runner, across its handoffs and approvals. It works on journaled copies
+    of the user's objects.
 
     Attributes:
         journal: The journal of the run.
@@ -179,7 +226,8 @@ class SdkRun:
         self._settings = settings
         self._copies: dict[int, Agent[Any]] = {}
         self._turn: Turn | None = None
-        self._is_retrying = False  # the latest model call has failed, so the next one belongs to the same turn
+        # The latest model call has failed, so the next one belongs to the same turn.
+        self._is_retrying = False
         self._hints: list[_Hint] = []
 
     def nested(self, agent: Agent[Any], context: Any) -> SdkRun:
@@ -187,42 +235,73 @@ class SdkRun:
         value = context.context if isinstance(context, agents.RunContextWrapper) else context
         if value is None or value is self.context:
             return SdkRun(self.journal.nested(agent.name), self.context, self._settings)
-        return SdkRun(self.journal.nested(agent.name, AgentState(value, "context", lambda: value)), value, self._settings)
+        return SdkRun(
+            self.journal.nested(agent.name, AgentState(value, "context", lambda: value)),
+            value,
+            self._settings,
+        )
 
     @contextlib.contextmanager
-    def entered(self, agent: Agent[Any], options: dict[str, Any]) -> Iterator[tuple[Agent[Any], dict[str, Any]]]:
-        """Make this the current run, and yield journaled copies of the arguments for the SDK's runner. Raises InvalidConfig."""
+    def entered(
+        self, agent: Agent[Any], options: dict[str, Any]
+    ) -> Iterator[tuple[Agent[Any], dict[str, Any]]]:
+        """Make this the current run, and yield journaled copies of the arguments for the SDK's
+        runner. Raises InvalidConfig.
+        """
         config = options.get("run_config") or self._settings.default_config
         config = RunConfig(**config) if isinstance(config, dict) else _original(config)
         check_options(config, options.get("session"), options.get("conversation_id"))
-        copies = {"run_config": self._config(config), "hooks": self._hooks(options.get("hooks"), RunHooksBase)}
+        copies = {
+            "run_config": self._config(config),
+            "hooks": self._hooks(options.get("hooks"), RunHooksBase),
+        }
         token = _current.set(self)
         try:
             yield self._agent(_original(agent)), options | copies
         finally:
             _current.reset(token)
 
-    async def decide(self, items: Sequence[ToolApprovalItem], approve: Callable[..., None], reject: Callable[..., None]) -> None:
-        """Ask a human about the pending tool calls of this run and its sub-agents, and apply the answers."""
+    async def decide(
+        self,
+        items: Sequence[ToolApprovalItem],
+        approve: Callable[..., None],
+        reject: Callable[..., None],
+    ) -> None:
+        """Ask a human about the pending tool calls of this run and its sub-agents, and apply the
+        answers.
+        """
         calls = [getattr(item.agent, _OWNER).calls[item.call_id] for item in items]
         asked = [
-            call.turn.approve(call.index, item.qualified_name, call.arguments, getattr(item.agent, _SCHEMAS).get(item.qualified_name))
+            call.turn.approve(
+                call.index,
+                item.qualified_name,
+                call.arguments,
+                getattr(item.agent, _SCHEMAS).get(item.qualified_name),
+            )
             for call, item in zip(calls, items, strict=True)
         ]
         for item, is_approved in zip(items, await asyncio.gather(*asked), strict=True):
             (approve if is_approved else reject)(item)
 
-    # --- model calls ---------------------------------------------------------------------------------------------------------
+    # --- model calls ---
 
     async def respond(self, name: str, options: dict[str, Any], request: Request) -> dict[str, Any]:
         """Return the response to a model call, from the journal or from `request`."""
-        items = [{"role": "user", "content": options["input"]}] if isinstance(options["input"], str) else options["input"]
+        items = (
+            [{"role": "user", "content": options["input"]}]
+            if isinstance(options["input"], str)
+            else options["input"]
+        )
         if self._turn is None or not self._is_retrying:
             self._turn, self._is_retrying = self.journal.next_turn(), True
             if options.get("previous_response_id") is not None:  # the server has the earlier hints
                 self._hints.clear()
             if (hint := await self._turn.hint()) is not None:
-                self._hints.append(_Hint({"role": "user", "content": hint}, len(items), items[-1] if items else None))
+                self._hints.append(
+                    _Hint(
+                        {"role": "user", "content": hint}, len(items), items[-1] if items else None
+                    )
+                )
         turn, items = self._turn, self._with_hints(items)
 
         async def send() -> dict[str, Any]:
@@ -230,16 +309,25 @@ class SdkRun:
                 return await request(items, tracing or options["tracing"])
 
         try:
-            data = await turn.model(name, send, ModelView([options.get("system_instructions")], _latest_first(items), _response_of))
+            data = await turn.model(
+                name,
+                send,
+                ModelView([options.get("system_instructions")], _latest_first(items), _response_of),
+            )
         except Exception as error:
             is_cut_off = isinstance(error, (AgentUnfinished, agents.ModelBehaviorError))
-            if is_cut_off or (self.journal.journal.execution.outage_in(error) is not None and not is_final(error)):
+            if is_cut_off or (
+                self.journal.journal.execution.outage_in(error) is not None and not is_final(error)
+            ):
                 self._settings.model_errors.append(error)
             raise
         self._is_retrying, self.calls = False, {}
         for index, item in enumerate(data["output"]):
             if item.get("type") == "function_call":
-                self.calls.setdefault(item.get("call_id"), ToolCall(turn, index, item.get("name"), item.get("arguments")))
+                self.calls.setdefault(
+                    item.get("call_id"),
+                    ToolCall(turn, index, item.get("name"), item.get("arguments")),
+                )
         return data
 
     def _with_hints(self, items: list[Any]) -> list[Any]:
@@ -252,65 +340,105 @@ class SdkRun:
 
     @contextlib.contextmanager
     def _live_trace(self) -> Iterator[ModelTracing | None]:
-        """Trace a live call on its own if the run is not traced because it replays other calls. Yield the model's setting if so."""
+        """Trace a live call on its own if the run is not traced because it replays other calls.
+        Yield the model's setting if so.
+        """
         config = self._settings.live_trace
         if config is None:
             yield None
             return
         token = TraceScope.set_current_span(None)
         try:
-            with agents.trace(config.workflow_name, group_id=config.group_id, metadata=config.trace_metadata, tracing=config.tracing):
-                yield ModelTracing.ENABLED if config.trace_include_sensitive_data else ModelTracing.ENABLED_WITHOUT_DATA
+            with agents.trace(
+                config.workflow_name,
+                group_id=config.group_id,
+                metadata=config.trace_metadata,
+                tracing=config.tracing,
+            ):
+                yield (
+                    ModelTracing.ENABLED
+                    if config.trace_include_sensitive_data
+                    else ModelTracing.ENABLED_WITHOUT_DATA
+                )
         finally:
             TraceScope.reset_current_span(token)
 
-    # --- tools and callbacks -------------------------------------------------------------------------------------------------
+    # --- tools and callbacks ---
 
     @contextlib.contextmanager
     def in_tool(self, context: ToolContext[Any]) -> Iterator[bool]:
-        """Give a tool the user's own agent and configuration. Yield whether the tool call needs a span of its own."""
+        """Give a tool the user's own agent and configuration. Yield whether the tool call needs a
+        span of its own.
+        """
         context.agent, context.run_config = _original(context.agent), _original(context.run_config)
         with self._live_trace() as tracing:
             yield tracing is not None
 
     async def check_tool_error(self, error: Exception) -> None:
-        """End the attempt if a tool failed because a sub-agent's model was unavailable or cut off. The retry repeats only that call."""
-        if any(cause is known for cause in explicit_causes(error) for known in self._settings.model_errors):
+        """End the attempt if a tool failed because a sub-agent's model was unavailable or cut off.
+        The retry repeats only that call.
+        """
+        if any(
+            cause is known
+            for cause in explicit_causes(error)
+            for known in self._settings.model_errors
+        ):
             await self.journal.fail(error)
 
-    def callback(self, name: str, fn: Callable[..., Any], dump: Any = None, load: Any = None) -> Callable[..., Awaitable[Any]]:
-        """Return a function that calls `fn` through the journal. `dump` and `load` convert its result, which is dropped without them."""
+    def callback(
+        self, name: str, fn: Callable[..., Any], dump: Any = None, load: Any = None
+    ) -> Callable[..., Awaitable[Any]]:
+        """Return a function that calls `fn` through the journal. `dump` and `load` convert its
+        result, which is dropped without them.
+        """
         fn = self._with_originals(fn)
 
         async def journaled(*args: Any, **kwargs: Any) -> Any:
-            context = getattr(args[0], "context", None) if args and not isinstance(args[0], ToolContext) else next(iter(args), None)
-            call = self.calls.get(context.tool_call_id) if isinstance(context, ToolContext) else None
+            context = (
+                getattr(args[0], "context", None)
+                if args and not isinstance(args[0], ToolContext)
+                else next(iter(args), None)
+            )
+            call = (
+                self.calls.get(context.tool_call_id) if isinstance(context, ToolContext) else None
+            )
 
             async def invoke() -> Any:
                 result = await awaited(fn(*args, **kwargs))
                 return dump and dump(result)
 
-            data = await (self._turn or self.journal).call(name, invoke, key="" if call is None else str(call.index))
+            data = await (self._turn or self.journal).call(
+                name, invoke, key="" if call is None else str(call.index)
+            )
             return load and load(data)
 
         return journaled
 
     @staticmethod
     def _with_originals(fn: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda *args, **kwargs: fn(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
+        return lambda *args, **kwargs: fn(
+            *map(_original, args), **{name: _original(value) for name, value in kwargs.items()}
+        )
 
-    # --- journaled copies ----------------------------------------------------------------------------------------------------
+    # --- journaled copies ---
 
     def _agent(self, agent: Agent[Any]) -> Agent[Any]:
         if id(agent) in self._copies:
             return self._copies[id(agent)]
         check_agent(agent)
         made = self._copies[id(agent)] = copy.copy(agent)
-        vars(made).update({_ORIGINAL: agent, _OWNER: self, "get_system_prompt": agent.get_system_prompt})
+        vars(made).update(
+            {_ORIGINAL: agent, _OWNER: self, "get_system_prompt": agent.get_system_prompt}
+        )
         made.tools = [self._tool(tool) for tool in agent.tools]
         made.mcp_servers = list(map(WatchedMcpServer, agent.mcp_servers))
-        made.handoffs = [self._agent(one) if isinstance(one, Agent) else self._handoff(one) for one in agent.handoffs]
-        made.model = JournaledSdkModel(agent.model, self) if isinstance(agent.model, Model) else agent.model
+        made.handoffs = [
+            self._agent(one) if isinstance(one, Agent) else self._handoff(one)
+            for one in agent.handoffs
+        ]
+        made.model = (
+            JournaledSdkModel(agent.model, self) if isinstance(agent.model, Model) else agent.model
+        )
         made.hooks = self._hooks(agent.hooks, AgentHooksBase)
         made.input_guardrails = [self._guardrail(one) for one in agent.input_guardrails]
         made.output_guardrails = [self._guardrail(one) for one in agent.output_guardrails]
@@ -319,7 +447,11 @@ class SdkRun:
             tools = await type(agent).get_all_tools(made, context)  # adds the tools of MCP servers
             with _as_final_error():
                 _check_tools(agent, tools)
-            schemas = {tool.qualified_name: tool.params_json_schema for tool in tools if isinstance(tool, FunctionTool)}
+            schemas = {
+                tool.qualified_name: tool.params_json_schema
+                for tool in tools
+                if isinstance(tool, FunctionTool)
+            }
             vars(made)[_SCHEMAS] = schemas
             self.journal.note_tools(schemas)
             return [self._tool(tool) for tool in tools]
@@ -340,7 +472,10 @@ class SdkRun:
         async def on_invoke_handoff(context: Any, arguments: str) -> Agent[Any]:
             async def invoke() -> None:
                 if await handoff.on_invoke_handoff(context, arguments) is not _original(target):
-                    raise NonRetryableError(f"The handoff {handoff.tool_name!r} must return the agent that it was created for.")
+                    raise NonRetryableError(
+                        f"The handoff {handoff.tool_name!r} must return the agent that it was "
+                        "created for."
+                    )
 
             call = next(one for one in self.calls.values() if one.name == handoff.tool_name)
             await call.turn.tool(call.index, handoff.tool_name, call.arguments, invoke)
@@ -348,9 +483,13 @@ class SdkRun:
 
         made.on_invoke_handoff, made._agent_ref = on_invoke_handoff, weakref.ref(target)
         if callable(handoff.is_enabled):
-            made.is_enabled = self.callback(f"is_enabled of {handoff.tool_name}", handoff.is_enabled, bool, bool)
+            made.is_enabled = self.callback(
+                f"is_enabled of {handoff.tool_name}", handoff.is_enabled, bool, bool
+            )
         if handoff.failure_error_function is not None:
-            made.failure_error_function = self.callback(f"error of {handoff.tool_name}", handoff.failure_error_function, str, str)
+            made.failure_error_function = self.callback(
+                f"error of {handoff.tool_name}", handoff.failure_error_function, str, str
+            )
         return made
 
     def _guardrail(self, guardrail: Any) -> Any:
@@ -361,8 +500,13 @@ class SdkRun:
                 output = await awaited(function(*args))
                 return dump_value(output.output_info), bool(output.tripwire_triggered)
 
-            # An input guardrail may run in parallel with the first turn, so it does not belong to any turn.
-            scope = self.journal if isinstance(guardrail, agents.InputGuardrail) else self._turn or self.journal
+            # An input guardrail may run in parallel with the first turn, so it does not belong to
+            # any turn.
+            scope = (
+                self.journal
+                if isinstance(guardrail, agents.InputGuardrail)
+                else self._turn or self.journal
+            )
             info, is_tripped = await scope.call(f"{type(guardrail).__name__} {name}", invoke)
             return GuardrailFunctionOutput(load_value(info, None), is_tripped)
 
@@ -377,13 +521,19 @@ class SdkRun:
         for name in vars(base):
             method = getattr(hooks, name) if name.startswith("on_") else None
             if method is not None and getattr(method, "__func__", None) is not getattr(base, name):
-                setattr(made, name, self.callback(f"{base.__name__.removesuffix('Base')}.{name}", method))
+                setattr(
+                    made,
+                    name,
+                    self.callback(f"{base.__name__.removesuffix('Base')}.{name}", method),
+                )
         return made
 
     def _config(self, config: RunConfig) -> RunConfig:
         made = replace(
             config,
-            model=JournaledSdkModel(config.model, self) if isinstance(config.model, Model) else config.model,
+            model=JournaledSdkModel(config.model, self)
+            if isinstance(config.model, Model)
+            else config.model,
             model_provider=JournaledProvider(config.model_provider, self),
             input_guardrails=[self._guardrail(one) for one in config.input_guardrails or ()],
             output_guardrails=[self._guardrail(one) for one in config.output_guardrails or ()],
@@ -395,14 +545,20 @@ class SdkRun:
 
 def _original(value: Any) -> Any:
     """Return the user's object for a journaled copy, and any other value unchanged."""
-    return getattr(value, _ORIGINAL, value) if isinstance(value, (Agent, FunctionTool, RunConfig)) else value
+    return (
+        getattr(value, _ORIGINAL, value)
+        if isinstance(value, (Agent, FunctionTool, RunConfig))
+        else value
+    )
 
 
-# --- the runner --------------------------------------------------------------------------------------------------------------
+# --- the runner ---
 
 
 class _Runner(AgentRunner):  # type: ignore[misc]
-    """Journals the runs that start inside an agent step, and passes all runs on to the previous runner."""
+    """Journals the runs that start inside an agent step, and passes all runs on to the previous
+    runner.
+    """
 
     def __init__(self, previous: AgentRunner) -> None:
         self.previous = previous
@@ -415,7 +571,8 @@ class _Runner(AgentRunner):  # type: ignore[misc]
     def run_streamed(self, starting_agent: Agent[Any], input: Any, **options: Any) -> Any:  # noqa: A002
         with contextlib.ExitStack() as stack:
             agent, options = _enter_nested(stack, starting_agent, input, options)
-            return self.previous.run_streamed(agent, input, **options)  # its task inherits the current run
+            # Its task inherits the current run.
+            return self.previous.run_streamed(agent, input, **options)
 
     def run_sync(self, starting_agent: Agent[Any], input: Any, **options: Any) -> Any:  # noqa: A002
         if _enclosing() is None:
@@ -425,19 +582,27 @@ class _Runner(AgentRunner):  # type: ignore[misc]
 
 def _enclosing() -> SdkRun | None:
     run = _current.get()
-    return run if run is not None and run.journal.ctx is running_step() else None  # a child run inherits its parent's context
+    # A child run inherits its parent's context.
+    return run if run is not None and run.journal.ctx is running_step() else None
 
 
-def _enter_nested(stack: contextlib.ExitStack, agent: Agent[Any], items: Any, options: dict[str, Any]) -> tuple[Agent[Any], dict[str, Any]]:
+def _enter_nested(
+    stack: contextlib.ExitStack, agent: Agent[Any], items: Any, options: dict[str, Any]
+) -> tuple[Agent[Any], dict[str, Any]]:
     """Return the arguments for the SDK's runner, which are unchanged outside a step."""
     parent = _enclosing()
     if parent is None:
         return agent, options
     run: SdkRun | None = (
-        getattr(items._starting_agent, _OWNER, None) if isinstance(items, RunState) else parent.nested(agent, options.get("context"))
+        getattr(items._starting_agent, _OWNER, None)
+        if isinstance(items, RunState)
+        else parent.nested(agent, options.get("context"))
     )
     if run is None or run.journal.ctx is not parent.journal.ctx:
-        raise NonRetryableError("A RunState must come from a run in the same step. Pass the conversation as input items instead.")
+        raise NonRetryableError(
+            "A RunState must come from a run in the same step. Pass the conversation as input "
+            "items instead."
+        )
     with _as_final_error():
         return stack.enter_context(run.entered(agent, options))
 

@@ -1,9 +1,10 @@
 """The function tools of the OpenAI Agents SDK adapter, including MCP tools and `Agent.as_tool`.
 
-The SDK turns a tool's exception into text before a wrapper can see it. So a copy of the tool runs without its error function inside the
-journal, and the error function is applied afterwards. This uses the unexported helpers that are imported from `agents.tool`,
-`agents.agent_tool_state`, `agents.mcp._compat` and `agents.util._approvals`, and the attributes `_is_agent_tool`, `_output_type_adapter`
-and `_on_handled_error`.
+The SDK turns a tool's exception into text before a wrapper can see it. So a copy of the tool runs
+without its error function inside the journal, and the error function is applied afterwards. This
+uses the unexported helpers that are imported from `agents.tool`, `agents.agent_tool_state`,
+`agents.mcp._compat` and `agents.util._approvals`, and the attributes `_is_agent_tool`,
+`_output_type_adapter` and `_on_handled_error`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,15 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from agents import FunctionTool, ItemHelpers, ToolApprovalItem, ToolGuardrailFunctionOutput, ToolTimeoutError, UserError, function_span
+from agents import (
+    FunctionTool,
+    ItemHelpers,
+    ToolApprovalItem,
+    ToolGuardrailFunctionOutput,
+    ToolTimeoutError,
+    UserError,
+    function_span,
+)
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.function_schema import function_schema
 from agents.mcp._compat import result_is_error
@@ -80,13 +89,20 @@ class _Run(Protocol):
     calls: dict[str, ToolCall]
     effects: frozenset[str]
 
-    def callback(self, name: str, fn: Callable[..., Any], dump: Any = ..., load: Any = ...) -> Callable[..., Awaitable[Any]]: ...
+    def callback(
+        self, name: str, fn: Callable[..., Any], dump: Any = ..., load: Any = ...
+    ) -> Callable[..., Awaitable[Any]]: ...
 
     def in_tool(self, context: ToolContext[Any]) -> AbstractContextManager[bool]: ...
 
     async def check_tool_error(self, error: Exception) -> None: ...
 
-    async def decide(self, items: Sequence[ToolApprovalItem], approve: Callable[..., None], reject: Callable[..., None]) -> None: ...
+    async def decide(
+        self,
+        items: Sequence[ToolApprovalItem],
+        approve: Callable[..., None],
+        reject: Callable[..., None],
+    ) -> None: ...
 
 
 class _Interrupted(Exception):
@@ -94,7 +110,9 @@ class _Interrupted(Exception):
 
 
 class _McpError(ToolReport):
-    """An MCP server has reported that an effect failed, so the model may try it again. The SDK returns that report as a normal result."""
+    """An MCP server has reported that an effect failed, so the model may try it again. The SDK
+    returns that report as a normal result.
+    """
 
 
 _mcp_errors: ContextVar[list[Any]] = ContextVar("agentraft_openai_mcp_errors")
@@ -137,7 +155,8 @@ class JournaledTool:
         self.original = tool
         self._run = run
         self._name: str = tool.qualified_name
-        self._handles_errors = hasattr(tool.on_invoke_tool, "__agents_bind_function_tool__")  # a hand-built FunctionTool does not
+        # A hand-built FunctionTool does not.
+        self._handles_errors = hasattr(tool.on_invoke_tool, "__agents_bind_function_tool__")
 
     @classmethod
     def copy_of(cls, tool: FunctionTool, run: _Run) -> FunctionTool:
@@ -145,10 +164,16 @@ class JournaledTool:
         made, invoker = copy.copy(tool), cls(tool, run)
         made.on_invoke_tool, made.timeout_seconds = invoker, None
         set_function_tool_failure_error_function(made, invoker._describe_cancellation)
-        made.tool_input_guardrails = [invoker._guardrail(one) for one in tool.tool_input_guardrails or ()]
-        made.tool_output_guardrails = [invoker._guardrail(one) for one in tool.tool_output_guardrails or ()]
+        made.tool_input_guardrails = [
+            invoker._guardrail(one) for one in tool.tool_input_guardrails or ()
+        ]
+        made.tool_output_guardrails = [
+            invoker._guardrail(one) for one in tool.tool_output_guardrails or ()
+        ]
         if callable(tool.is_enabled):
-            made.is_enabled = run.callback(f"is_enabled of {tool.qualified_name}", tool.is_enabled, bool, bool)
+            made.is_enabled = run.callback(
+                f"is_enabled of {tool.qualified_name}", tool.is_enabled, bool, bool
+            )
         if callable(tool.needs_approval):
             made.needs_approval = invoker._needs_approval
         return made
@@ -160,7 +185,8 @@ class JournaledTool:
             await self._run.journal.fail(unguarded)
         try:
             if call.is_interrupted:
-                async with self._run.journal.exclusive():  # on replay, the sub-agent is entered again and repeats its own entries
+                # On replay, the sub-agent is entered again and repeats its own entries.
+                async with self._run.journal.exclusive():
                     return await self._invoke(context, arguments)
             return await self._journaled(call, context, arguments)
         except _Interrupted:
@@ -172,16 +198,21 @@ class JournaledTool:
         except Exception as error:
             if not self._is_handled(context, error):
                 raise
-            text, is_default = await self._run.callback(f"error of {self._name}", self._describe, tuple, tuple)(context, error)
+            text, is_default = await self._run.callback(
+                f"error of {self._name}", self._describe, tuple, tuple
+            )(context, error)
             if text is None:
                 raise
-            setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, is_default)  # exempts the text from the tool's output schema
+            # Exempts the text from the tool's output schema.
+            setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, is_default)
             return text
 
     async def _journaled(self, call: ToolCall, context: ToolContext[Any], arguments: str) -> Any:
         tool = self.original
         live: list[Any] = []  # the tool's own value, if it runs in this execution
-        is_effect = tool.needs_approval is True or call.needs_approval or self._name in self._run.effects
+        is_effect = (
+            tool.needs_approval is True or call.needs_approval or self._name in self._run.effects
+        )
 
         async def invoke() -> Any:
             with _watching_mcp_errors() as errors:
@@ -191,10 +222,15 @@ class JournaledTool:
             while pending := _interruptions(context):
                 if not is_effect:
                     raise _Interrupted
-                await self._run.decide(pending, context.approve_tool, context.reject_tool)  # an effect cannot be left and entered again
+                # An effect cannot be left and entered again.
+                await self._run.decide(pending, context.approve_tool, context.reject_tool)
                 value = await self._invoke(context, arguments)
             live[:] = [value]
-            return {"shown": value} if type(value) is str else {"shown": self._shown(context, value), "value": dump_value(value)}
+            return (
+                {"shown": value}
+                if type(value) is str
+                else {"shown": self._shown(context, value), "value": dump_value(value)}
+            )
 
         data = await call.turn.tool(
             call.index,
@@ -214,28 +250,45 @@ class JournaledTool:
         return await self._result(context, data, live)
 
     def _received(self, arguments: Any) -> Any:
-        """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
+        """Return the arguments as the tool validates them. Invalid arguments stay as they are,
+        since the tool rejects them itself.
+        """
         tool = self.original
         function = getattr(tool, "__wrapped__", None)
         if function is not None and isinstance(arguments, dict):
             plain = function if inspect.isroutine(function) else function.__call__
-            model = function_schema(plain, use_docstring_info=False, strict_json_schema=False).params_pydantic_model
+            model = function_schema(
+                plain, use_docstring_info=False, strict_json_schema=False
+            ).params_pydantic_model
             with contextlib.suppress(ValueError):
                 arguments = dict(model(**copy.deepcopy(arguments)))
         return arguments
 
-    async def _result(self, context: ToolContext[Any], data: dict[str, Any], live: list[Any]) -> Any:
-        """Return the tool's value if the model reads it as recorded, and otherwise the recorded text or parts."""
+    async def _result(
+        self, context: ToolContext[Any], data: dict[str, Any], live: list[Any]
+    ) -> Any:
+        """Return the tool's value if the model reads it as recorded, and otherwise the recorded
+        text or parts.
+        """
         shown = data["shown"]
         if "value" not in data:
             return shown
         if data["value"] is None and callable(getattr(context.agent, "tool_use_behavior", None)):
-            message = f"The result of tool {self._name!r} must be data, because a tool_use_behavior function reads it again on replay."
-            await self._run.journal.fail(NonRetryableError(f"{message} Return text, containers or data classes."))
+            message = (
+                f"The result of tool {self._name!r} must be data, because a tool_use_behavior "
+                "function reads it again on replay."
+            )
+            await self._run.journal.fail(
+                NonRetryableError(f"{message} Return text, containers or data classes.")
+            )
         value = live[0] if live else load_value(data["value"], shown)
         if self._shown(context, value) == shown:
             return value
-        return shown if isinstance(shown, str) else [{**part, "type": part["type"].removeprefix("input_")} for part in shown]
+        return (
+            shown
+            if isinstance(shown, str)
+            else [{**part, "type": part["type"].removeprefix("input_")} for part in shown]
+        )
 
     async def _invoke(self, context: ToolContext[Any], arguments: str) -> Any:
         """Run the tool with its timeout, and let its exceptions propagate."""
@@ -244,8 +297,13 @@ class JournaledTool:
         if not self._handles_errors:
             tool.on_invoke_tool = self.original.on_invoke_tool
         try:
-            with self._run.in_tool(context) as needs_span, function_span(self._name) if needs_span else contextlib.nullcontext():
-                return await invoke_function_tool(function_tool=tool, context=context, arguments=arguments)
+            with (
+                self._run.in_tool(context) as needs_span,
+                function_span(self._name) if needs_span else contextlib.nullcontext(),
+            ):
+                return await invoke_function_tool(
+                    function_tool=tool, context=context, arguments=arguments
+                )
         except Exception as error:
             await self._run.check_tool_error(error)
             raise
@@ -253,33 +311,56 @@ class JournaledTool:
     def _shown(self, context: ToolContext[Any], value: Any) -> Any:
         tool = self.original
         try:
-            schema = {"output_json_schema": tool.output_json_schema, "output_type_adapter": tool._output_type_adapter}
+            schema = {
+                "output_json_schema": tool.output_json_schema,
+                "output_type_adapter": tool._output_type_adapter,
+            }
             return ItemHelpers.tool_call_output_item(context.tool_call, value, **schema)["output"]
-        except UserError:  # the value violates the tool's output schema; the SDK raises this again when it receives the value
+        except UserError:
+            # The value violates the tool's output schema; the SDK raises this again when it
+            # receives the value.
             return str(value)
 
     def _is_timeout(self, error: Exception) -> bool:
-        return isinstance(error, ToolTimeoutError) and self.original.timeout_seconds is not None and error.tool_name == self.original.name
+        return (
+            isinstance(error, ToolTimeoutError)
+            and self.original.timeout_seconds is not None
+            and error.tool_name == self.original.name
+        )
 
     def _is_handled(self, context: ToolContext[Any], error: Exception) -> bool:
         if self._is_timeout(error):
             return bool(self.original.timeout_behavior != "raise_exception")
-        return self._handles_errors and resolve_function_tool_failure_error_function(self.original, context) is not None
+        return (
+            self._handles_errors
+            and resolve_function_tool_failure_error_function(self.original, context) is not None
+        )
 
-    async def _describe(self, context: ToolContext[Any], error: Exception) -> tuple[str | None, bool]:
+    async def _describe(
+        self, context: ToolContext[Any], error: Exception
+    ) -> tuple[str | None, bool]:
         """Return the text for an error, and whether it is the SDK's default text."""
         tool = self.original
         if self._is_timeout(error) and tool.timeout_error_function is None:
-            return default_tool_timeout_error_message(tool_name=tool.name, timeout_seconds=tool.timeout_seconds), True
+            return default_tool_timeout_error_message(
+                tool_name=tool.name, timeout_seconds=tool.timeout_seconds
+            ), True
         if self._is_timeout(error):
             return await awaited(tool.timeout_error_function(context, error)), False
-        text = await maybe_invoke_function_tool_failure_error_function(function_tool=tool, context=context, error=error)
+        text = await maybe_invoke_function_tool_failure_error_function(
+            function_tool=tool, context=context, error=error
+        )
         if text is not None and hasattr(tool.on_invoke_tool, "_on_handled_error"):
-            tool.on_invoke_tool._on_handled_error(tool, error, context.tool_arguments, context)  # logs the error
+            # Logs the error.
+            tool.on_invoke_tool._on_handled_error(tool, error, context.tool_arguments, context)
         return text, getattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, False)
 
-    async def _describe_cancellation(self, context: ToolContext[Any], error: Exception) -> str | None:
-        """Return the text for a cancelled tool. The end of the attempt also cancels tools, and must not look like their failure."""
+    async def _describe_cancellation(
+        self, context: ToolContext[Any], error: Exception
+    ) -> str | None:
+        """Return the text for a cancelled tool. The end of the attempt also cancels tools, and must
+        not look like their failure.
+        """
         function = resolve_function_tool_failure_error_function(self.original, context)
         if function is None or self._run.journal.journal.execution.is_closed:
             return None
@@ -291,10 +372,20 @@ class JournaledTool:
         call = self._run.calls[call_id]
 
         async def evaluate() -> bool:
-            # The SDK also requires an approval if validation changes the arguments, since the function would then see other values.
-            return bool((await evaluate_function_tool_approval(self.original, context, call.raw_arguments, call_id)).outcome != "invoke")
+            # The SDK also requires an approval if validation changes the arguments, since the
+            # function would then see other values.
+            return bool(
+                (
+                    await evaluate_function_tool_approval(
+                        self.original, context, call.raw_arguments, call_id
+                    )
+                ).outcome
+                != "invoke"
+            )
 
-        call.needs_approval = await self._run.callback(f"needs_approval of {self._name} {call.index}", evaluate, bool, bool)()
+        call.needs_approval = await self._run.callback(
+            f"needs_approval of {self._name} {call.index}", evaluate, bool, bool
+        )()
         return call.needs_approval
 
     def _guardrail(self, guardrail: Any) -> Any:
@@ -305,13 +396,17 @@ class JournaledTool:
             return ToolGuardrailFunctionOutput(load_value(data[0], None), data[1])
 
         made = copy.copy(guardrail)
-        made.run = self._run.callback(f"{type(guardrail).__name__} {guardrail.get_name()}", guardrail.run, dump, load)
+        made.run = self._run.callback(
+            f"{type(guardrail).__name__} {guardrail.get_name()}", guardrail.run, dump, load
+        )
         return made
 
 
 def _interruptions(context: ToolContext[Any]) -> list[ToolApprovalItem]:
     """Return the approvals that the sub-agent of a tool call is waiting for."""
-    result = peek_agent_tool_run_result(context.tool_call, scope_id=get_agent_tool_state_scope(context))
+    result = peek_agent_tool_run_result(
+        context.tool_call, scope_id=get_agent_tool_state_scope(context)
+    )
     return list(getattr(result, "interruptions", ()))
 
 
@@ -324,7 +419,9 @@ def dump_value(value: Any) -> bytes | None:
 
 
 def load_value(data: bytes | None, default: Any) -> Any:
-    """Decode the result of `dump_value`. Return `default` if there is none, or if one of its classes is not loaded."""
+    """Decode the result of `dump_value`. Return `default` if there is none, or if one of its
+    classes is not loaded.
+    """
     try:
         return default if data is None else Codec(LoadedClasses(())).decode(data)
     except Misfit:

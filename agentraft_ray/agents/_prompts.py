@@ -1,4 +1,6 @@
-"""The default prompt of an agent: the task's goal, its inputs and the outputs of earlier steps, with binary values as files."""
+"""The default prompt of an agent: the task's goal, its inputs and the outputs of earlier steps,
+with binary values as files.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,11 @@ _ARCHIVES = {  # media type: (extension, a member of the ZIP archive)
     f"{_OFFICE}.spreadsheetml.sheet": ("xlsx", "xl/workbook.xml"),
     f"{_OFFICE}.presentationml.presentation": ("pptx", "ppt/presentation.xml"),
 }
-_EXTENSIONS = {media_type: known[0] for table in (_SIGNATURES, _ARCHIVES) for media_type, known in table.items()}
+_EXTENSIONS = {
+    media_type: known[0]
+    for table in (_SIGNATURES, _ARCHIVES)
+    for media_type, known in table.items()
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +54,8 @@ class File:
     """A file in a prompt.
 
     Attributes:
-        name: The name by which the prompt's text refers to the file, such as ``invoice`` or ``ticket.scans[0]``.
+        name: The name by which the prompt's text refers to the file, such as
+            ``invoice`` or ``ticket.scans[0]``.
         data: The content.
         media_type: The IANA media type, such as ``application/pdf``.
     """
@@ -70,7 +77,8 @@ def prompt_parts(ctx: StepContext) -> list[str | File]:
         ctx: The context of the agent's step.
 
     Returns:
-        The text, followed by a label and a `File` for each bytes value within the task's inputs and the earlier outputs.
+        The text, followed by a label and a `File` for each bytes value within the task's inputs and
+        the earlier outputs.
 
     Raises:
         NonRetryableError: The type of a file is not recognized.
@@ -81,15 +89,17 @@ def prompt_parts(ctx: StepContext) -> list[str | File]:
         media_type = _media_type(data)
         if media_type is None:
             raise NonRetryableError(
-                f"{name!r} must be a file of a known type ({', '.join(_EXTENSIONS.values())}), got {len(data):,} bytes of another type. "
-                "Decode it to str if it is text, or pass prompt= to the adapter to build the prompt yourself."
+                f"{name!r} must be a file of a known type ({', '.join(_EXTENSIONS.values())}), "
+                f"got {len(data):,} bytes of another type. Decode it to str if it is text, or "
+                "pass prompt= to the adapter to build the prompt yourself."
             )
         parts += [f"File {name}:", File(name, data, media_type)]
     return parts
 
 
 def prompt_of(ctx: StepContext) -> str:
-    """Return the default prompt as text: the task's goal, then one line per input and per earlier output. Nothing is truncated.
+    """Return the default prompt as text: the task's goal, then one line per input and per earlier
+    output. Nothing is truncated.
 
     Args:
         ctx: The context of the agent's step.
@@ -111,12 +121,17 @@ def _render(ctx: StepContext) -> tuple[str, dict[str, bytes]]:
     lines = [ctx.task.goal]
     for name, value in (*ctx.task.inputs.items(), *ctx.outputs.items()):
         data = _extract_files(value, str(name), files)
-        lines.append(f"{name}: {data if isinstance(data, str) else json.dumps(json_value(data), ensure_ascii=False)}")
+        lines.append(
+            f"{name}: "
+            f"{data if isinstance(data, str) else json.dumps(json_value(data), ensure_ascii=False)}"
+        )
     return "\n".join(lines), files
 
 
 def _extract_files(value: Any, path: str, files: dict[str, bytes]) -> Any:
-    """Return `value` as plain containers, with each bytes value moved to `files` and replaced by a reference."""
+    """Return `value` as plain containers, with each bytes value moved to `files` and replaced by a
+    reference.
+    """
     if isinstance(value, enum.Enum):
         return _extract_files(value.value, path, files)
     if isinstance(value, (bytes, bytearray, memoryview)):
@@ -127,7 +142,10 @@ def _extract_files(value: Any, path: str, files: dict[str, bytes]) -> Any:
     fields = fields_of(value)
     if fields is not None:
         if any(isinstance(key, bytes) for key in fields):
-            raise NonRetryableError(f"The keys of {path!r} must be text to appear in a prompt, got bytes. Decode them to str.")
+            raise NonRetryableError(
+                f"The keys of {path!r} must be text to appear in a prompt, got bytes. Decode them "
+                "to str."
+            )
         return {key: _extract_files(item, f"{path}.{key}", files) for key, item in fields.items()}
     if isinstance(value, (list, tuple, Set, deque)):
         items = json_like(value) if isinstance(value, Set) else value
@@ -142,5 +160,14 @@ def _media_type(data: bytes) -> str | None:
                 members = archive.namelist()
         except (zipfile.BadZipFile, NotImplementedError, ValueError):
             return None
-        return next((media_type for media_type, (_, member) in _ARCHIVES.items() if member in members), None)
-    return next((media_type for media_type, (_, pattern) in _SIGNATURES.items() if re.match(pattern, data, re.DOTALL)), None)
+        return next(
+            (media_type for media_type, (_, member) in _ARCHIVES.items() if member in members), None
+        )
+    return next(
+        (
+            media_type
+            for media_type, (_, pattern) in _SIGNATURES.items()
+            if re.match(pattern, data, re.DOTALL)
+        ),
+        None,
+    )

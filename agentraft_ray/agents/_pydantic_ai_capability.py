@@ -1,7 +1,9 @@
-"""The PydanticAI capability that sends an agent's calls through the journal, and the hook that adds it to sub-agents.
+"""The PydanticAI capability that sends an agent's calls through the journal, and the hook that adds
+it to sub-agents.
 
-Private extension point: `Agent._prepare_run` is wrapped, because PydanticAI does not pass capabilities on to an agent that a tool or a hook
-starts. The wrapper is installed by the first call of `pydantic_ai()`, and changes nothing outside a step that this adapter runs.
+Private extension point: `Agent._prepare_run` is wrapped, because PydanticAI does not pass
+capabilities on to an agent that a tool or a hook starts. The wrapper is installed by the first call
+of `pydantic_ai()`, and changes nothing outside a step that this adapter runs.
 """
 
 from __future__ import annotations
@@ -46,7 +48,8 @@ from agentraft_ray.errors import ActionBlocked, AgentRaftError, InvalidConfig, N
 __all__ = ["Journaled", "check_capability", "install_sub_agent_hook"]
 
 _RESULTS: TypeAdapter[DeferredToolResults | None] = TypeAdapter(
-    DeferredToolResults | None, config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", defer_build=True)
+    DeferredToolResults | None,
+    config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", defer_build=True),
 )
 _Record = dict[str, Any]
 _Journal = Callable[[Callable[[], Awaitable[_Record]]], Awaitable[_Record | str]]
@@ -69,8 +72,10 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         run: The journal of the run.
         state: The dependencies of the step's main agent.
         output_spec: The run's `output_type`.
-        foreign_deps: The dependencies of a sub-agent if they are not part of `state`. Its tools must not change them.
-        returns_deferred: Whether deferred tool calls are left to the code that started the agent, instead of a human.
+        foreign_deps: The dependencies of a sub-agent if they are not part of `state`. Its tools
+            must not change them.
+        returns_deferred: Whether deferred tool calls are left to the code that started the agent,
+            instead of a human.
         check_tools: Receives the names of the tools of each request.
     """
 
@@ -106,16 +111,27 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             _main.reset(token)
 
     def for_sub_agent(self, name: str, deps: Any, output_spec: Any) -> Journaled | None:
-        """Return the capability for an agent that starts during this run, or None if that agent belongs to another step."""
+        """Return the capability for an agent that starts during this run, or None if that agent
+        belongs to another step.
+        """
         if self._run.ctx is not running_step():
             return None
-        foreign_deps = None if deps is None or self._state.contains(deps) else AgentState(deps, "deps", None)
+        foreign_deps = (
+            None if deps is None or self._state.contains(deps) else AgentState(deps, "deps", None)
+        )
         returns_deferred = DeferredToolRequests in possible_outputs(output_spec)
-        return Journaled(self._run.nested(name), self._state, output_spec, foreign_deps, returns_deferred=returns_deferred)
+        return Journaled(
+            self._run.nested(name),
+            self._state,
+            output_spec,
+            foreign_deps,
+            returns_deferred=returns_deferred,
+        )
 
     @property
     def _turn(self) -> Turn:
-        if self._current_turn is None:  # a run that resumes a conversation calls tools before its first request
+        # A run that resumes a conversation calls tools before its first request.
+        if self._current_turn is None:
             self._current_turn = self._run.next_turn()
         return self._current_turn
 
@@ -125,20 +141,24 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         return changes is not None and changes.owner is self
 
     def get_ordering(self) -> CapabilityOrdering:
-        """Wrap all other capabilities, so that their tool and output hooks are part of the journaled call."""
+        """Wrap all other capabilities, so that their tool and output hooks are part of the
+        journaled call.
+        """
         return CapabilityOrdering(position="outermost", wraps=[_is_other])
 
     async def before_run(self, ctx: RunContext[Any]) -> None:
         """Check the capabilities of the run."""
         capabilities: list[AbstractCapability[Any]] = []
         ctx.root_capability.apply(capabilities.append)
-        self._has_fallback = any(isinstance(capability, ModelFallback) for capability in capabilities)
+        self._has_fallback = any(
+            isinstance(capability, ModelFallback) for capability in capabilities
+        )
         try:
             ctx.root_capability.apply(check_capability)
         except InvalidConfig as error:
             await self._run.fail(NonRetryableError(str(error)))
 
-    # --- model calls ---------------------------------------------------------------------------------------------------------
+    # --- model calls ---
 
     async def wrap_model_request(
         self,
@@ -150,15 +170,20 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         """Start a turn, and add its hint to the request, which is already in the history."""
         self._current_turn = self._run.next_turn()
         request = request_context.messages[-1]
-        if isinstance(request, ModelRequest) and (hint := await self._current_turn.hint()) is not None:
+        if (
+            isinstance(request, ModelRequest)
+            and (hint := await self._current_turn.hint()) is not None
+        ):
             request.parts = [*request.parts, UserPromptPart(hint)]
         return await handler(request_context)
 
     def get_wrapper_model(self, model: Model) -> Model:
-        """Journal the request itself, so that history processors and model hooks also run in a replay."""
+        """Journal the request itself, so that history processors and model hooks also run in a
+        replay.
+        """
         return JournaledModel(model, self._turn, waits_for_outage=not self._has_fallback)
 
-    # --- tool calls ----------------------------------------------------------------------------------------------------------
+    # --- tool calls ---
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """See `IsolatingToolset`."""
@@ -170,15 +195,25 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             self._check_tools(names)
 
     async def wrap_tool_execute(
-        self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: Any, handler: Callable[[Any], Awaitable[Any]]
+        self,
+        ctx: RunContext[Any],
+        *,
+        call: ToolCallPart,
+        tool_def: ToolDefinition,
+        args: Any,
+        handler: Callable[[Any], Awaitable[Any]],
     ) -> Any:
         """Return the recorded result of a tool call, or run the tool and record its result."""
         if (error := self._run.check_unguarded(call.tool_name)) is not None:
             await self._run.fail(error)
-        if self._is_in_own_call:  # a tool that calls other tools through the tool manager is one call
+        # A tool that calls other tools through the tool manager is one call.
+        if self._is_in_own_call:
             if call.tool_name in self._run.effects:
                 kind = "guarded tool" if self._run.is_guarded(call.tool_name) else "effect"
-                message = f"The {kind} {call.tool_name!r} must be called by the model, not by another tool."
+                message = (
+                    f"The {kind} {call.tool_name!r} must be called by the model, not by another "
+                    "tool."
+                )
                 await self._run.fail(NonRetryableError(message))
             return await handler(args)
 
@@ -207,8 +242,15 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         except ActionBlocked as blocked:
             raise ToolFailed(str(blocked)) from None
 
-    async def _call(self, ctx: RunContext[Any], journal: _Journal, execute: Callable[[RunChanges], Awaitable[_Record]]) -> _Record:
-        """Journal user code that can change the run, and apply its changes. Raises the signal with which that code ended, if any."""
+    async def _call(
+        self,
+        ctx: RunContext[Any],
+        journal: _Journal,
+        execute: Callable[[RunChanges], Awaitable[_Record]],
+    ) -> _Record:
+        """Journal user code that can change the run, and apply its changes. Raises the signal with
+        which that code ended, if any.
+        """
 
         async def call() -> _Record:
             changes = RunChanges(self)
@@ -238,15 +280,21 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
                 self._foreign_deps.capture()
         except NonRetryableError:
             message = (
-                "A tool of a sub-agent changed deps that are not part of the main agent's deps, so a replay cannot restore the change. "
-                "Create that object in the deps factory of pydantic_ai(), and pass ctx.deps or one of its attributes to the sub-agent."
+                "A tool of a sub-agent changed deps that are not part of the main agent's deps, "
+                "so a replay cannot restore the change. Create that object in the deps factory of "
+                "pydantic_ai(), and pass ctx.deps or one of its attributes to the sub-agent."
             )
             await self._run.fail(NonRetryableError(message))
 
-    # --- output functions and validators -------------------------------------------------------------------------------------
+    # --- output functions and validators ---
 
     async def wrap_output_process(
-        self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Callable[[Any], Awaitable[Any]]
+        self,
+        ctx: RunContext[Any],
+        *,
+        output_context: Any,
+        output: Any,
+        handler: Callable[[Any], Awaitable[Any]],
     ) -> Any:
         """Journal the output function and the output validators as one call."""
         if ctx.partial_output or self._is_in_own_call:
@@ -258,14 +306,21 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
                 result = await handler(output)
             if result is output and _fingerprint(output) == before:
                 return {}
-            with contextlib.suppress(AgentRaftError, TypeError, ValueError):  # `==` of arrays has no truth value
+            # `==` of arrays has no truth value.
+            with contextlib.suppress(AgentRaftError, TypeError, ValueError):
                 data = self._output_type.encode(result)
                 if self._output_type.decode(data) == result:
                     return {"output": data}
             raise _NotRecordable(result, changes.encode())
 
         try:
-            record = await self._call(ctx, functools.partial(self._turn.call, "output processing", passthrough=(_NotRecordable,)), process)
+            record = await self._call(
+                ctx,
+                functools.partial(
+                    self._turn.call, "output processing", passthrough=(_NotRecordable,)
+                ),
+                process,
+            )
         except _NotRecordable as unrecorded:
             self._applied.apply(unrecorded.changes, ctx)
             return unrecorded.output
@@ -278,14 +333,19 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         output.__annotations__["return"] = annotation_of(self._output_spec)
         return OutputType(output, self._run.ctx.step_name)
 
-    # --- approvals and external tools ----------------------------------------------------------------------------------------
+    # --- approvals and external tools ---
 
-    async def handle_deferred_tool_calls(self, ctx: RunContext[Any], *, requests: DeferredToolRequests) -> DeferredToolResults | None:
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
         """Resolve deferred calls with the agent's own handlers, and ask a human about the rest."""
         if self._is_consulting_handlers:
             return None
         if self._is_in_own_call:
-            message = "A tool that needs approval or an external result must be called by the model, not by another tool."
+            message = (
+                "A tool that needs approval or an external result must be called by the model, "
+                "not by another tool."
+            )
             await self._run.fail(NonRetryableError(message))
         results = await self._consult_handlers(ctx, requests) or DeferredToolResults()
         remaining = requests.remaining(results)
@@ -294,11 +354,19 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         turn, step = self._turn, self._run.ctx
         schemas = {name: tool.parameters_json_schema for name, tool in ctx.tools.items()}
         approvals = [
-            turn.approve(_index_of(call, ctx), call.tool_name, call.args_as_dict(), schemas.get(call.tool_name))
+            turn.approve(
+                _index_of(call, ctx),
+                call.tool_name,
+                call.args_as_dict(),
+                schemas.get(call.tool_name),
+            )
             for call in remaining.approvals
         ]
         questions = [
-            step.ask(f"What does {call.tool_name} return for {json.dumps(call.args_as_dict(), ensure_ascii=False)}?")
+            step.ask(
+                f"What does {call.tool_name} return for "
+                f"{json.dumps(call.args_as_dict(), ensure_ascii=False)}?"
+            )
             for call in remaining.calls
         ]
         answers = iter(await asyncio.gather(*approvals, *questions))
@@ -306,19 +374,31 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         results.calls.update({call.tool_call_id: next(answers) for call in remaining.calls})
         return results
 
-    async def _consult_handlers(self, ctx: RunContext[Any], requests: DeferredToolRequests) -> DeferredToolResults | None:
-        """Return the decisions of the other capabilities. They are journaled, so that a replay cannot decide differently."""
+    async def _consult_handlers(
+        self, ctx: RunContext[Any], requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        """Return the decisions of the other capabilities. They are journaled, so that a replay
+        cannot decide differently.
+        """
 
         async def consult(changes: RunChanges) -> _Record:
             self._is_consulting_handlers = True
             try:
                 with changes.collecting(ctx, self._applied):
-                    results = await ctx.root_capability.handle_deferred_tool_calls(ctx, requests=requests)
+                    results = await ctx.root_capability.handle_deferred_tool_calls(
+                        ctx, requests=requests
+                    )
             finally:
                 self._is_consulting_handlers = False
-            return {"results": _RESULTS.dump_python(results, mode="json", by_alias=True, fallback=str, warnings=False)}
+            return {
+                "results": _RESULTS.dump_python(
+                    results, mode="json", by_alias=True, fallback=str, warnings=False
+                )
+            }
 
-        record = await self._call(ctx, functools.partial(self._turn.call, "deferred tool handlers"), consult)
+        record = await self._call(
+            ctx, functools.partial(self._turn.call, "deferred tool handlers"), consult
+        )
         return _RESULTS.validate_python(record["results"])
 
 
@@ -327,9 +407,20 @@ def _is_other(capability: AbstractCapability[Any]) -> bool:
 
 
 def _index_of(call: ToolCallPart, ctx: RunContext[Any]) -> int:
-    """Return the position of a call in the latest response, or -1 if a hook made the call. Ids are unique within one response."""
-    calls = next((message.tool_calls for message in reversed(ctx.messages) if isinstance(message, ModelResponse)), ())
-    return next((index for index, other in enumerate(calls) if other.tool_call_id == call.tool_call_id), -1)
+    """Return the position of a call in the latest response, or -1 if a hook made the call. Ids are
+    unique within one response.
+    """
+    calls = next(
+        (
+            message.tool_calls
+            for message in reversed(ctx.messages)
+            if isinstance(message, ModelResponse)
+        ),
+        (),
+    )
+    return next(
+        (index for index, other in enumerate(calls) if other.tool_call_id == call.tool_call_id), -1
+    )
 
 
 def _fingerprint(output: Any) -> Any:
@@ -344,23 +435,35 @@ def check_capability(capability: AbstractCapability[Any]) -> None:
     """Raise InvalidConfig for a capability that calls a model in a way that cannot be journaled."""
     if type(capability).__name__ == "OpenAICompaction" and capability.stateless:
         raise InvalidConfig(
-            "OpenAICompaction must be stateful, got stateless=True, whose requests cannot be journaled or charged. "
-            "Use OpenAICompaction(token_threshold=...), or summarize with another agent in a history processor."
+            "OpenAICompaction must be stateful, got stateless=True, whose requests cannot be "
+            "journaled or charged. Use OpenAICompaction(token_threshold=...), or summarize with "
+            "another agent in a history processor."
         )
 
 
 @functools.cache
 def install_sub_agent_hook() -> None:
-    """Make agents that start inside a step of this adapter use the journal. Raises InvalidConfig if PydanticAI has changed the hook."""
+    """Make agents that start inside a step of this adapter use the journal. Raises InvalidConfig if
+    PydanticAI has changed the hook.
+    """
     prepare_run = getattr(Agent, "_prepare_run", None)
-    if prepare_run is None or not {"capabilities", "deps", "output_type"} <= inspect.signature(prepare_run).parameters.keys():
-        raise InvalidConfig("This release of PydanticAI lacks the hook that journals sub-agents. Install an older pydantic-ai-slim.")
+    if (
+        prepare_run is None
+        or not {"capabilities", "deps", "output_type"}
+        <= inspect.signature(prepare_run).parameters.keys()
+    ):
+        raise InvalidConfig(
+            "This release of PydanticAI lacks the hook that journals sub-agents. Install an older "
+            "pydantic-ai-slim."
+        )
 
     @functools.wraps(prepare_run)
     async def with_journal(agent: Agent[Any, Any], *args: Any, **kwargs: Any) -> Any:
         main, given = _main.get(), kwargs.get("capabilities") or ()
         if main is not None and all(map(_is_other, given)):
-            journaled = main.for_sub_agent(agent.name or "", kwargs.get("deps"), kwargs.get("output_type") or agent.output_type)
+            journaled = main.for_sub_agent(
+                agent.name or "", kwargs.get("deps"), kwargs.get("output_type") or agent.output_type
+            )
             kwargs["capabilities"] = given if journaled is None else [*given, journaled]
         return await prepare_run(agent, *args, **kwargs)
 

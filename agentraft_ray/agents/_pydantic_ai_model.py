@@ -1,4 +1,6 @@
-"""The model calls of a PydanticAI agent: journaled, charged, and checked for responses that were cut off."""
+"""The model calls of a PydanticAI agent: journaled, charged, and checked for responses that were
+cut off.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,19 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from pydantic_ai.exceptions import FallbackExceptionGroup
-from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelRequestAttempt, ModelResponse, ModelResponseStreamEvent
-from pydantic_ai.models import CompletedStreamedResponse, Model, ModelRequestParameters, StreamedResponse
+from pydantic_ai.messages import (
+    ModelMessage,
+    ModelMessagesTypeAdapter,
+    ModelRequestAttempt,
+    ModelResponse,
+    ModelResponseStreamEvent,
+)
+from pydantic_ai.models import (
+    CompletedStreamedResponse,
+    Model,
+    ModelRequestParameters,
+    StreamedResponse,
+)
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
@@ -24,7 +37,8 @@ from agentraft_ray.agents.transcript import Message, ModelView, Response, text_o
 
 __all__ = ["JournaledModel"]
 
-# The model classes whose protocol ends every response with a finish reason. Snowflake's uses OpenAI's protocol, but omits the reason.
+# The model classes whose protocol ends every response with a finish reason. Snowflake's uses
+# OpenAI's protocol, but omits the reason.
 _HAS_FINISH_REASON = frozenset(
     {
         "AnthropicModel",
@@ -45,7 +59,8 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
     Args:
         wrapped: The model that sends the requests.
         turn: The current turn.
-        waits_for_outage: Whether to wait for an unavailable provider. If not, the error is raised so that the agent can fall back.
+        waits_for_outage: Whether to wait for an unavailable provider. If not, the error is raised
+            so that the agent can fall back.
     """
 
     def __init__(self, wrapped: Model, turn: Turn, *, waits_for_outage: bool) -> None:
@@ -54,11 +69,17 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
         self._waits_for_outage = waits_for_outage
 
     async def request(
-        self, messages: list[ModelMessage], model_settings: ModelSettings | None, model_request_parameters: ModelRequestParameters
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
     ) -> ModelResponse:
         """Return the recorded response, or request and record it."""
         return await self._journaled(
-            messages, lambda: _with_limits(self.wrapped).request(messages, model_settings, model_request_parameters)
+            messages,
+            lambda: _with_limits(self.wrapped).request(
+                messages, model_settings, model_request_parameters
+            ),
         )
 
     @asynccontextmanager
@@ -69,11 +90,15 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
         model_request_parameters: ModelRequestParameters,
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
-        """Read the whole stream and record the response before any event is delivered. A replay has no delta events."""
+        """Read the whole stream and record the response before any event is delivered. A replay has
+        no delta events.
+        """
         events: list[ModelResponseStreamEvent] = []
 
         async def read() -> ModelResponse:
-            async with _with_limits(self.wrapped).request_stream(messages, model_settings, model_request_parameters, run_context) as stream:
+            async with _with_limits(self.wrapped).request_stream(
+                messages, model_settings, model_request_parameters, run_context
+            ) as stream:
                 try:
                     events[:] = [event async for event in stream]
                 except BaseException:
@@ -83,9 +108,15 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
             return stream.get()
 
         response = await self._journaled(messages, read)
-        yield CompletedStreamedResponse(response, model_request_parameters=model_request_parameters, replay_events=events or True)
+        yield CompletedStreamedResponse(
+            response,
+            model_request_parameters=model_request_parameters,
+            replay_events=events or True,
+        )
 
-    async def _journaled(self, messages: list[ModelMessage], send: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
+    async def _journaled(
+        self, messages: list[ModelMessage], send: Callable[[], Awaitable[ModelResponse]]
+    ) -> ModelResponse:
         async def request() -> Any:
             try:
                 response = await send()
@@ -96,13 +127,20 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
             _check_finished(response, self._served_by(response))
             return ModelMessagesTypeAdapter.dump_python([response], mode="json")[0]
 
-        view = ModelView([getattr(message, "instructions", None) for message in messages[-1:]], _latest_first(messages), _response_of)
-        data = await self._turn.model(self.model_name, request, view, waits_for_outage=self._waits_for_outage)
+        view = ModelView(
+            [getattr(message, "instructions", None) for message in messages[-1:]],
+            _latest_first(messages),
+            _response_of,
+        )
+        data = await self._turn.model(
+            self.model_name, request, view, waits_for_outage=self._waits_for_outage
+        )
         return ModelMessagesTypeAdapter.validate_python([data])[0]
 
     def _charge(self, response: ModelResponse) -> None:
         self._charge_attempts(response.failed_attempts or ())
-        if response.state != "suspended" or response.usage.total_tokens:  # polling a background job is free
+        # Polling a background job is free.
+        if response.state != "suspended" or response.usage.total_tokens:
             tier = (response.provider_details or {}).get("service_tier")
             _charge(self._served_by(response), response.model_name, response.usage, tier)
 
@@ -113,12 +151,18 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
                 _charge(self._served_by(attempt), attempt.model_name, attempt.usage, None)
 
     def _served_by(self, response: ModelResponse | ModelRequestAttempt) -> Model:
-        """Return the model, among those in a `FallbackModel`, that best matches a response. Providers append versions to names."""
+        """Return the model, among those in a `FallbackModel`, that best matches a response.
+        Providers append versions to names.
+        """
         name, url = response.model_name or "", getattr(response, "provider_url", None)
 
         def match(model: Model) -> tuple[bool, bool, int]:
             prefix = len(model.model_name) if name.startswith(model.model_name) else 0
-            return url is not None and model.base_url == url, model.system == response.provider_name, prefix
+            return (
+                url is not None and model.base_url == url,
+                model.system == response.provider_name,
+                prefix,
+            )
 
         return max(_leaves(self.wrapped), key=match)
 
@@ -134,13 +178,18 @@ class _LimitedModel(WrapperModel):  # type: ignore[misc]
 
     @asynccontextmanager
     async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncIterator[StreamedResponse]:
-        async with limited(_limit_names(self.wrapped)) as call, self.wrapped.request_stream(*args, **kwargs) as stream:
+        async with (
+            limited(_limit_names(self.wrapped)) as call,
+            self.wrapped.request_stream(*args, **kwargs) as stream,
+        ):
             yield stream
             call.tokens = stream.usage.total_tokens
 
 
 def _with_limits(model: Model) -> Model:
-    """Return a model like `model` in which each member, such as a fallback, has its own rate limits."""
+    """Return a model like `model` in which each member, such as a fallback, has its own rate
+    limits.
+    """
     if not any(limits_for(_limit_names(leaf)) for leaf in _leaves(model)):
         return model
     if not isinstance(model, (WrapperModel, FallbackModel)):
@@ -166,7 +215,12 @@ def _latest_first(messages: list[ModelMessage]) -> Iterator[Message]:
             if part.part_kind == "system-prompt":
                 yield "system", part.content
             elif part.part_kind == "user-prompt":
-                yield "user", part.content if isinstance(part.content, str) else text_of([_text_in(item) for item in part.content])
+                yield (
+                    "user",
+                    part.content
+                    if isinstance(part.content, str)
+                    else text_of([_text_in(item) for item in part.content]),
+                )
             elif part.part_kind == "retry-prompt" and part.tool_name is None:
                 yield "user", part.model_response()
 
@@ -178,7 +232,9 @@ def _text_in(item: Any) -> Any:
 def _response_of(data: dict[str, Any]) -> Response:
     parts = data["parts"]
     text = "".join(part["content"] for part in parts if part["part_kind"] == "text")
-    return text, [(part["tool_name"], part["args"]) for part in parts if part["part_kind"] == "tool-call"]
+    return text, [
+        (part["tool_name"], part["args"]) for part in parts if part["part_kind"] == "tool-call"
+    ]
 
 
 def _leaves(model: Model) -> Iterator[Model]:
@@ -213,11 +269,22 @@ def _check_finished(response: ModelResponse, model: Model) -> None:
         return
     reason = response.finish_reason
     if reason in ("length", "content_filter", "error"):
-        advice = " If this repeats, raise max_tokens or shorten the prompt." if reason == "length" else ""
-        raise AgentUnfinished(f"The response of {model.model_name!r} was cut off (finish reason {reason!r}).{advice}")
+        advice = (
+            " If this repeats, raise max_tokens or shorten the prompt."
+            if reason == "length"
+            else ""
+        )
+        raise AgentUnfinished(
+            f"The response of {model.model_name!r} was cut off (finish reason {reason!r}).{advice}"
+        )
     classes = {kind.__name__ for kind in type(model).__mro__}
     if "OpenAIChatModel" in classes:  # it substitutes "stop" for a missing reason
         reason = reason if "SnowflakeModel" in classes else None
-    is_missing = not (reason or (response.provider_details or {}).get("finish_reason")) and not classes.isdisjoint(_HAS_FINISH_REASON)
+    is_missing = not (
+        reason or (response.provider_details or {}).get("finish_reason")
+    ) and not classes.isdisjoint(_HAS_FINISH_REASON)
     if is_missing or response.state != "complete":
-        raise AgentUnfinished(f"The response of {model.model_name!r} ended without a finish reason, so it may be cut off.")
+        raise AgentUnfinished(
+            f"The response of {model.model_name!r} ended without a finish reason, so it may be "
+            "cut off."
+        )

@@ -9,7 +9,13 @@ import typing
 from collections.abc import Iterator
 from typing import Any
 
-from pydantic_ai.output import NativeOutput, PendingModelResponse, PromptedOutput, TextOutput, ToolOutput
+from pydantic_ai.output import (
+    NativeOutput,
+    PendingModelResponse,
+    PromptedOutput,
+    TextOutput,
+    ToolOutput,
+)
 from pydantic_ai.tools import DeferredToolRequests
 
 from agentraft_ray._values.annotations import return_type
@@ -18,7 +24,9 @@ __all__ = ["annotation_of", "possible_outputs"]
 
 
 def possible_outputs(spec: Any) -> Iterator[Any]:
-    """Yield the types in an `output_type` argument, without markers, and with each output function replaced by its return type."""
+    """Yield the types in an `output_type` argument, without markers, and with each output function
+    replaced by its return type.
+    """
     if isinstance(spec, (list, tuple)):
         for member in spec:
             yield from possible_outputs(member)
@@ -27,13 +35,21 @@ def possible_outputs(spec: Any) -> Iterator[Any]:
     elif isinstance(spec, (NativeOutput, PromptedOutput)):
         yield from possible_outputs(spec.outputs)
     elif isinstance(spec, (ToolOutput, TextOutput)):
-        yield from possible_outputs(spec.output if isinstance(spec, ToolOutput) else spec.output_function)
+        yield from possible_outputs(
+            spec.output if isinstance(spec, ToolOutput) else spec.output_function
+        )
     elif isinstance(spec, functools.partial):
         yield from possible_outputs(spec.func)
     elif inspect.isroutine(spec):
         yield from possible_outputs(return_type(spec)[0])
-    elif isinstance(spec, type) and spec.__module__ == "pydantic_ai.output" and spec is not PendingModelResponse:
-        yield Any  # `StructuredDict` and `Choices` create classes that describe a schema and have no instances
+    elif (
+        isinstance(spec, type)
+        and spec.__module__ == "pydantic_ai.output"
+        and spec is not PendingModelResponse
+    ):
+        # `StructuredDict` and `Choices` create classes that describe a schema and have no
+        # instances.
+        yield Any
     else:
         yield spec
 

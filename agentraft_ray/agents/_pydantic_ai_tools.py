@@ -1,6 +1,8 @@
-"""Records of PydanticAI tool calls: the result or signal, and the changes that the tool made to the run's usage and message queue.
+"""Records of PydanticAI tool calls: the result or signal, and the changes that the tool made to the
+run's usage and message queue.
 
-Private extension point: `PendingMessage`, the type of the entries of the public `RunContext.pending_messages`.
+Private extension point: `PendingMessage`, the type of the entries of the public
+`RunContext.pending_messages`.
 """
 
 from __future__ import annotations
@@ -15,7 +17,14 @@ from typing import Any, NoReturn
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic_ai._enqueue import PendingMessage
-from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelRetry, ToolFailed, ToolFailedError, ToolRetryError
+from pydantic_ai.exceptions import (
+    ApprovalRequired,
+    CallDeferred,
+    ModelRetry,
+    ToolFailed,
+    ToolFailedError,
+    ToolRetryError,
+)
 from pydantic_ai.messages import ToolReturn
 from pydantic_ai.tools import RunContext
 from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
@@ -37,7 +46,14 @@ __all__ = [
     "result_view",
 ]
 
-SIGNALS = (ModelRetry, ToolFailed, ToolRetryError, ToolFailedError, ValidationError, ApprovalRequired)
+SIGNALS = (
+    ModelRetry,
+    ToolFailed,
+    ToolRetryError,
+    ToolFailedError,
+    ValidationError,
+    ApprovalRequired,
+)
 """The exceptions with which a tool reports a failure to the model or requests an approval."""
 
 _BASE64 = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", defer_build=True)
@@ -48,14 +64,17 @@ _USAGE: TypeAdapter[RunUsage] = TypeAdapter(RunUsage)
 
 @dataclass
 class RunChanges:
-    """The changes that one call makes to its agent run. They are recorded with its outcome, and applied when that outcome is delivered.
+    """The changes that one call makes to its agent run. They are recorded with its outcome, and
+    applied when that outcome is delivered.
 
     Attributes:
         owner: The capability of the agent run.
-        usage: The usage to add: the tool call itself, and that of agents which the tool ran with ``usage=ctx.usage``.
+        usage: The usage to add: the tool call itself, and that of agents which the tool ran with
+            ``usage=ctx.usage``.
         enqueued: The messages that the tool passed to ``ctx.enqueue``.
         unsupported: The error about an unsupported feature that the tool used.
-        checked_arguments: The arguments that a guard has passed, as plain data, or None if the tool has no guard.
+        checked_arguments: The arguments that a guard has passed, as plain data, or None if the tool
+            has no guard.
     """
 
     owner: object
@@ -65,7 +84,9 @@ class RunChanges:
     checked_arguments: Any = None
 
     def encode(self) -> dict[str, Any]:
-        """Return the fields for the call's record. There are none for an ordinary successful tool call."""
+        """Return the fields for the call's record. There are none for an ordinary successful tool
+        call.
+        """
         record: dict[str, Any] = {}
         if self.usage != RunUsage(tool_calls=1):
             record["usage"] = _USAGE.dump_python(self.usage, mode="json", exclude_defaults=True)
@@ -75,7 +96,9 @@ class RunChanges:
 
     def apply(self, record: dict[str, Any], ctx: RunContext[Any]) -> None:
         """Apply the changes in a record to the run, and add them to this total."""
-        usage = _USAGE.validate_python(record["usage"]) if "usage" in record else RunUsage(tool_calls=1)
+        usage = (
+            _USAGE.validate_python(record["usage"]) if "usage" in record else RunUsage(tool_calls=1)
+        )
         ctx.usage.incr(usage)
         self.usage.incr(usage)
         for pending in _PENDING.validate_python(record["enqueued"]) if "enqueued" in record else ():
@@ -84,19 +107,27 @@ class RunChanges:
 
     @contextlib.contextmanager
     def collecting(self, ctx: RunContext[Any], applied: RunChanges) -> Iterator[None]:
-        """Take the changes that the enclosed code makes out of the run. `applied` totals the other calls, which may end meanwhile."""
+        """Take the changes that the enclosed code makes out of the run. `applied` totals the other
+        calls, which may end meanwhile.
+        """
         usage, queued = ctx.usage - applied.usage, list(ctx.pending_messages)
         try:
             yield
         finally:
             self.usage = ctx.usage - applied.usage - usage
             ctx.usage.incr(RunUsage() - self.usage)
-            self.enqueued = [pending for pending in ctx.pending_messages if pending not in queued and pending not in applied.enqueued]
+            self.enqueued = [
+                pending
+                for pending in ctx.pending_messages
+                if pending not in queued and pending not in applied.enqueued
+            ]
             for pending in self.enqueued:
                 ctx.dequeue(pending.enqueue_id)
 
 
-current_changes: ContextVar[RunChanges | None] = ContextVar("agentraft_pydantic_ai_changes", default=None)
+current_changes: ContextVar[RunChanges | None] = ContextVar(
+    "agentraft_pydantic_ai_changes", default=None
+)
 """The changes of the innermost tool call that is running."""
 
 
@@ -123,7 +154,9 @@ def _fail(message: str) -> NoReturn:
 
 @dataclass
 class IsolatingToolset(WrapperToolset[Any]):  # type: ignore[misc]
-    """Gives each tool call its own copy of the usage and its own message queue, so that parallel calls' changes can be told apart."""
+    """Gives each tool call its own copy of the usage and its own message queue, so that parallel
+    calls' changes can be told apart.
+    """
 
     check_tools: Callable[[Collection[str]], None]
 
@@ -133,21 +166,32 @@ class IsolatingToolset(WrapperToolset[Any]):  # type: ignore[misc]
         self.check_tools(tools)
         return tools
 
-    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]) -> Any:
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
         """Run a tool, and collect its changes in `current_changes`."""
         changes = current_changes.get()
         assert changes is not None
-        if changes.checked_arguments is not None and plain_data(tool_args) != changes.checked_arguments:
-            _fail(f"A hook changed the arguments of {name!r} after its guard had checked them. Change them in after_tool_validate.")
+        if (
+            changes.checked_arguments is not None
+            and plain_data(tool_args) != changes.checked_arguments
+        ):
+            _fail(
+                f"A hook changed the arguments of {name!r} after its guard had checked them. "
+                "Change them in after_tool_validate."
+            )
         before = copy.copy(ctx.usage)
         values = {one.name: getattr(ctx, one.name) for one in fields(ctx) if one.init}
-        own = _ToolContext(**values | {"usage": copy.copy(before), "pending_messages": changes.enqueued})
+        own = _ToolContext(
+            **values | {"usage": copy.copy(before), "pending_messages": changes.enqueued}
+        )
         try:
             result = await self.wrapped.call_tool(name, tool_args, own, tool)
         finally:
             if own.usage != before:
                 changes.usage.incr(own.usage - before)
-        # PydanticAI counts this call next, which it does not do in a replay. Move that count into the record.
+        # PydanticAI counts this call next, which it does not do in a replay. Move that count into
+        # the record.
         ctx.usage.tool_calls -= 1
         changes.usage.tool_calls += 1
         return result
@@ -159,26 +203,42 @@ def plain_data(value: Any) -> Any:
 
 
 def encode_result(result: Any) -> dict[str, Any]:
-    """Return the record of a tool's result or `CallDeferred` exception. It keeps what the model reads: JSON data and files."""
+    """Return the record of a tool's result or `CallDeferred` exception. It keeps what the model
+    reads: JSON data and files.
+    """
     if type(result) is str:
         return {"result": result}
     if isinstance(result, CallDeferred):
         return {"deferred": result.kind, "metadata": plain_data(result.metadata)}
     returned = result if isinstance(result, ToolReturn) else ToolReturn(result)
-    [data] = _RETURNS.dump_python([returned], mode="json", by_alias=True, fallback=str, warnings=False)
+    [data] = _RETURNS.dump_python(
+        [returned], mode="json", by_alias=True, fallback=str, warnings=False
+    )
     value = data.pop("return_value")
-    return {"result": value} | {name: item for name, item in data.items() if item not in (None, []) and name != "kind"}
+    return {"result": value} | {
+        name: item for name, item in data.items() if item not in (None, []) and name != "kind"
+    }
 
 
 def decode_result(record: dict[str, Any]) -> Any:
-    """Return the result in a record of `encode_result`. Raises CallDeferred if that was the outcome."""
+    """Return the result in a record of `encode_result`. Raises CallDeferred if that was the
+    outcome.
+    """
     if "deferred" in record:
         raise CallDeferred(record["metadata"], kind=record["deferred"])
-    details = {name: item for name, item in record.items() if name not in ("result", "usage", "enqueued")}
+    details = {
+        name: item for name, item in record.items() if name not in ("result", "usage", "enqueued")
+    }
     if not details and isinstance(record["result"], str):
         return record["result"]
-    [returned] = _RETURNS.validate_python([{"return_value": record["result"], "content_file_digests": [], **details}])
-    return returned.return_value if (returned.content, returned.metadata, returned.tools) == (None, None, None) else returned
+    [returned] = _RETURNS.validate_python(
+        [{"return_value": record["result"], "content_file_digests": [], **details}]
+    )
+    return (
+        returned.return_value
+        if (returned.content, returned.metadata, returned.tools) == (None, None, None)
+        else returned
+    )
 
 
 def result_view(record: dict[str, Any]) -> Any:
@@ -193,17 +253,26 @@ class ToolSignal(ToolReport):
     def of(cls, error: Exception, changes: RunChanges, *, is_effect: bool) -> ToolSignal:
         """Return the signal for an exception.
 
-        A tool that turns an outage or a timeout into a signal has handled it, so the cause is dropped. An effect keeps the cause, because
-        its outcome may be unknown.
+        A tool that turns an outage or a timeout into a signal has handled it, so the cause is
+        dropped. An effect keeps the cause, because its outcome may be unknown.
         """
-        if isinstance(error, (ToolRetryError, ToolFailedError)) and isinstance(error.__cause__, SIGNALS):
+        if isinstance(error, (ToolRetryError, ToolFailedError)) and isinstance(
+            error.__cause__, SIGNALS
+        ):
             error = error.__cause__
         if isinstance(error, ApprovalRequired):
             record = {"approval_required": plain_data(error.metadata)}
         elif isinstance(error, ValidationError):
-            record = {"invalid": plain_data(error.errors(include_url=False, include_context=False)), "title": error.title}
+            record = {
+                "invalid": plain_data(error.errors(include_url=False, include_context=False)),
+                "title": error.title,
+            }
         else:
-            record = {"failed" if isinstance(error, (ToolFailed, ToolFailedError)) else "retry": getattr(error, "message", str(error))}
+            record = {
+                "failed" if isinstance(error, (ToolFailed, ToolFailedError)) else "retry": getattr(
+                    error, "message", str(error)
+                )
+            }
         signal = cls(json.dumps(record | changes.encode()))
         signal.__cause__ = (error.__cause__ or error.__context__) if is_effect else None
         return signal
@@ -212,11 +281,19 @@ class ToolSignal(ToolReport):
         """See `ToolReport.text`."""
         record = json.loads(str(self))
         if "invalid" in record:
-            return "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in record["invalid"])
-        return None if "approval_required" in record else str(record.get("failed", record.get("retry")))
+            return "; ".join(
+                f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in record["invalid"]
+            )
+        return (
+            None
+            if "approval_required" in record
+            else str(record.get("failed", record.get("retry")))
+        )
 
     def restore(self, ctx: RunContext[Any], applied: RunChanges) -> Exception:
-        """Apply the call's changes to the run through `applied`, and return the exception for PydanticAI."""
+        """Apply the call's changes to the run through `applied`, and return the exception for
+        PydanticAI.
+        """
         record = json.loads(str(self))
         applied.apply(record, ctx)
         error: Exception
@@ -224,10 +301,16 @@ class ToolSignal(ToolReport):
             error = ApprovalRequired(record["approval_required"])
         elif "invalid" in record:
             details: list[Any] = [
-                {"type": PydanticCustomError(one["type"], one["msg"]), "loc": tuple(one["loc"]), "input": one["input"]}
+                {
+                    "type": PydanticCustomError(one["type"], one["msg"]),
+                    "loc": tuple(one["loc"]),
+                    "input": one["input"],
+                }
                 for one in record["invalid"]
             ]
             error = ValidationError.from_exception_data(record["title"], details)
         else:
-            error = ToolFailed(record["failed"]) if "failed" in record else ModelRetry(record["retry"])
+            error = (
+                ToolFailed(record["failed"]) if "failed" in record else ModelRetry(record["retry"])
+            )
         return error

@@ -14,7 +14,8 @@ __all__ = ["check_release"]
 
 @cache
 def check_release(package: str, first: str, below: str) -> None:
-    """Check the installed release of a package, and warn once if it is newer than the tested releases.
+    """Check the installed release of a package, and warn once if it is newer than the tested
+    releases.
 
     Args:
         package: The name of the distribution.
@@ -27,9 +28,14 @@ def check_release(package: str, first: str, below: str) -> None:
     try:
         found = version(package)
     except PackageNotFoundError:
-        raise InvalidConfig(f"{package} is not installed. Run: pip install '{package}>={first}'") from None
+        raise InvalidConfig(
+            f"{package} is not installed. Run: pip install '{package}>={first}'"
+        ) from None
     if _numbers(found) < _numbers(first):
-        raise InvalidConfig(f"{package} must be {first} or newer, got {found}. Run: pip install --upgrade '{package}>={first}'")
+        raise InvalidConfig(
+            f"{package} must be {first} or newer, got {found}. Run: pip install --upgrade "
+            f"'{package}>={first}'"
+        )
     if _numbers(found) >= _numbers(below):
         warnings.warn(
             f"{package} {found} is newer than the releases that this adapter was tested with. "

@@ -1,11 +1,14 @@
-"""Per-run state that an agent's tools can mutate, such as PydanticAI's `deps`, captured after tool calls and restored on replay.
+"""Per-run state that an agent's tools can mutate, such as PydanticAI's `deps`, captured after tool
+calls and restored on replay.
 
-The state is a graph of objects. A snapshot holds the differences from the graph that the factory returned, so it keeps aliases and cycles,
-and leaves alone whatever the tools did not change. It refers to the factory's objects by their paths, which are the same in every process.
+The state is a graph of objects. A snapshot holds the differences from the graph that the factory
+returned, so it keeps aliases and cycles, and leaves alone whatever the tools did not change. It
+refers to the factory's objects by their paths, which are the same in every process.
 
-Tracked are containers, instances of the application's own classes, and data classes of libraries that hold only data. Everything else is
-opaque, and changes inside it are neither detected nor restored: clients, locks, connections, functions, arrays, other library objects, and
-service objects that the factory takes from its enclosing scope.
+Tracked are containers, instances of the application's own classes, and data classes of libraries
+that hold only data. Everything else is opaque, and changes inside it are neither detected nor
+restored: clients, locks, connections, functions, arrays, other library objects, and service objects
+that the factory takes from its enclosing scope.
 """
 
 from __future__ import annotations
@@ -26,7 +29,15 @@ from typing import Any, NoReturn, Self
 
 import msgspec
 
-from agentraft_ray._values.instances import OF_TEXT, Misfit, builder_of, family_of, is_data_class, is_url, python_scalar
+from agentraft_ray._values.instances import (
+    OF_TEXT,
+    Misfit,
+    builder_of,
+    family_of,
+    is_data_class,
+    is_url,
+    python_scalar,
+)
 from agentraft_ray.checkpoint._codec import Codec
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
@@ -40,9 +51,28 @@ _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _IMMUTABLE = (*_SCALARS, enum.Enum, frozenset, dt.date, dt.time, dt.timedelta, *OF_TEXT)
 _SEQUENCES = (list, deque, bytearray)
 _CONTAINERS = (dict, set, *_SEQUENCES)
-_FACTORIES = (type, types.FunctionType, types.MethodType, types.BuiltinFunctionType, functools.partial)
-_BASE_PACKAGES = frozenset({"abc", "collections", "contextlib", "msgspec", "pydantic", "pydantic_settings", "typing", "typing_extensions"})
-_DEFAULT_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (int, float, str, list, dict, set)}
+_FACTORIES = (
+    type,
+    types.FunctionType,
+    types.MethodType,
+    types.BuiltinFunctionType,
+    functools.partial,
+)
+_BASE_PACKAGES = frozenset(
+    {
+        "abc",
+        "collections",
+        "contextlib",
+        "msgspec",
+        "pydantic",
+        "pydantic_settings",
+        "typing",
+        "typing_extensions",
+    }
+)
+_DEFAULT_FACTORIES: dict[str, Any] = {
+    kind.__name__: kind for kind in (int, float, str, list, dict, set)
+}
 _MISSING: Any = object()
 
 
@@ -51,10 +81,17 @@ class AgentState:
 
     Attributes:
         value: The object to pass to the framework.
-        is_mutable: True if tools may change the value: it came from a factory and is not frozen. Tools must then run one at a time.
+        is_mutable: True if tools may change the value: it came from a factory and is not frozen.
+            Tools must then run one at a time.
     """
 
-    def __init__(self, value: Any, option: str, factory: Callable[..., Any] | None, shared: Iterable[Any] = ()) -> None:
+    def __init__(
+        self,
+        value: Any,
+        option: str,
+        factory: Callable[..., Any] | None,
+        shared: Iterable[Any] = (),
+    ) -> None:
         self.value = value
         self.is_mutable = factory is not None and not _is_frozen(value)
         self._option = option
@@ -68,7 +105,8 @@ class AgentState:
         """Create the state for one attempt of a step.
 
         Args:
-            source: The state object, None, or a factory: a function, class or partial that takes the step context or no argument.
+            source: The state object, None, or a factory: a function, class or partial that takes
+                the step context or no argument.
             ctx: The context of the step.
             option: The adapter's name for the state, such as "deps". It appears in error messages.
 
@@ -78,21 +116,30 @@ class AgentState:
         if not isinstance(source, _FACTORIES):
             return cls(source, option, None)
         if inspect.iscoroutinefunction(source):
-            raise NonRetryableError(f"The {option} factory must be a regular function, got an async function. Remove 'async'.")
-        shared = _Graph(_enclosed(source), source, ()).objects.values()  # before the call, which may add the new value to them
-        return cls(source(ctx) if takes_context(source, option) else source(), option, source, shared)
+            raise NonRetryableError(
+                f"The {option} factory must be a regular function, got an async function. Remove "
+                "'async'."
+            )
+        # Before the call, which may add the new value to them.
+        shared = _Graph(_enclosed(source), source, ()).objects.values()
+        return cls(
+            source(ctx) if takes_context(source, option) else source(), option, source, shared
+        )
 
     def contains(self, value: Any) -> bool:
         """Return True if `value` is the state object, or was part of it when it was created."""
         return id(value) in self._graph.paths
 
     def capture(self) -> bytes | None:
-        """Return a snapshot, or None if the value has not changed since it was created, captured or restored.
+        """Return a snapshot, or None if the value has not changed since it was created, captured or
+        restored.
 
-        A snapshot holds all changes since the value was created, so restoring the latest one is enough.
+        A snapshot holds all changes since the value was created, so restoring the latest one is
+        enough.
 
         Raises:
-            NonRetryableError: The value is shared or frozen and has changed, or the change cannot be restored.
+            NonRetryableError: The value is shared or frozen and has changed, or the change cannot
+                be restored.
         """
         data = self._snapshot()
         if data == self._last:
@@ -107,14 +154,22 @@ class AgentState:
             NonRetryableError: The factory's objects or classes no longer match the snapshot.
         """
         if not self.is_mutable:
-            raise NonRetryableError(f"{self._option} must be a factory of mutable objects, because this run has recorded changes to it.")
+            raise NonRetryableError(
+                f"{self._option} must be a factory of mutable objects, because this run has "
+                "recorded changes to it."
+            )
         try:
             _Reader(self._graph).apply(self._codec.decode(data))
         except (_Unsupported, Misfit) as error:
-            problem = f"{self._name(error.path)} {error}" if isinstance(error, _Unsupported) else str(error)
+            problem = (
+                f"{self._name(error.path)} {error}"
+                if isinstance(error, _Unsupported)
+                else str(error)
+            )
             raise NonRetryableError(
-                f"The recorded changes to {self._option} cannot be restored: {problem}. The factory must build the same structure for "
-                "every attempt of a run, and classes that tools instantiate must be imported before the agent starts."
+                f"The recorded changes to {self._option} cannot be restored: {problem}. The "
+                "factory must build the same structure for every attempt of a run, and classes "
+                "that tools instantiate must be imported before the agent starts."
             ) from None
         self._last = self._snapshot()
 
@@ -131,24 +186,29 @@ class AgentState:
         except (RecursionError, OutputNotEncodable):
             problem = f"{self._option} is nested too deeply"
         raise NonRetryableError(
-            f"A tool's change to {self._option} cannot be restored on replay: {problem}. Let tools store only data, and create clients "
-            f"and other resources in a factory such as {self._option}=lambda ctx: {type(self.value).__name__}(...)."
+            f"A tool's change to {self._option} cannot be restored on replay: {problem}. Let "
+            "tools store only data, and create clients and other resources in a factory such as "
+            f"{self._option}=lambda ctx: {type(self.value).__name__}(...)."
         )
 
     def _reject_change(self, node: _Node) -> NoReturn:
         name, kind = self._name(node.changed_path()), type(self.value).__name__
         if self._has_factory and not self.is_mutable:
             raise NonRetryableError(
-                f"A tool changed {name}, but {self._option} must not change, because {kind} is immutable and its tools run concurrently. "
-                f"Pass a factory that returns a mutable object, such as {self._option}=lambda ctx: Cart()."
+                f"A tool changed {name}, but {self._option} must not change, because {kind} is "
+                "immutable and its tools run concurrently. Pass a factory that returns a mutable "
+                f"object, such as {self._option}=lambda ctx: Cart()."
             )
         raise NonRetryableError(
-            f"A tool changed {name}, which is shared by all runs, so the change would leak between runs and be lost on replay. "
-            f"Pass a factory that creates a new object for each run, such as {self._option}=lambda ctx: {kind}()."
+            f"A tool changed {name}, which is shared by all runs, so the change would leak "
+            "between runs and be lost on replay. Pass a factory that creates a new object for "
+            f"each run, such as {self._option}=lambda ctx: {kind}()."
         )
 
     def _name(self, path: _Path) -> str:
-        name = self._option + "".join(f".{key}" if step == "." else f"[{key!r:.50}]" for step, key in path)
+        name = self._option + "".join(
+            f".{key}" if step == "." else f"[{key!r:.50}]" for step, key in path
+        )
         return name.replace(".__pydantic_private__", "").replace(".__pydantic_extra__", "")
 
 
@@ -160,26 +220,36 @@ class _Unsupported(Exception):
         self.path = path
 
 
-# --- factories ---------------------------------------------------------------------------------------------------------------
+# --- factories ---
 
 
 def takes_context(factory: Callable[..., Any], option: str) -> bool:
-    """Return True if a factory takes the step context. Raises NonRetryableError if it needs other arguments."""
+    """Return True if a factory takes the step context. Raises NonRetryableError if it needs other
+    arguments.
+    """
     try:
         signature = inspect.signature(factory)
     except ValueError:  # a built-in class such as dict
         return False
-    named = [one for one in signature.parameters.values() if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}]
+    named = [
+        one
+        for one in signature.parameters.values()
+        if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}
+    ]
     required = [one for one in named if one.default is one.empty]
     first = named[0] if named and named[0].kind is not inspect.Parameter.KEYWORD_ONLY else None
-    is_context = first is not None and (first.name == "ctx" or "StepContext" in str(first.annotation))
+    is_context = first is not None and (
+        first.name == "ctx" or "StepContext" in str(first.annotation)
+    )
     if not required:
         return is_context
-    if required == [first] and (is_context or required[0].annotation in (inspect.Parameter.empty, Any, "Any")):
+    if required == [first] and (
+        is_context or required[0].annotation in (inspect.Parameter.empty, Any, "Any")
+    ):
         return True
     raise NonRetryableError(
-        f"The {option} factory must take the step context or no argument, got the parameters {signature}. "
-        f"Wrap it in a function: {option}=lambda ctx: ..."
+        f"The {option} factory must take the step context or no argument, got the parameters "
+        f"{signature}. Wrap it in a function: {option}=lambda ctx: ..."
     )
 
 
@@ -193,7 +263,11 @@ def _enclosed(factory: Any) -> list[Any]:
         return _enclosed(inspect.getattr_static(factory, "__init__"))
     if not isinstance(factory, types.FunctionType):
         return []
-    found = [factory.__globals__[name] for name in factory.__code__.co_names if name in factory.__globals__]
+    found = [
+        factory.__globals__[name]
+        for name in factory.__code__.co_names
+        if name in factory.__globals__
+    ]
     for cell in factory.__closure__ or ():
         with contextlib.suppress(ValueError):  # the variable is not assigned yet
             found.append(cell.cell_contents)
@@ -202,12 +276,16 @@ def _enclosed(factory: Any) -> list[Any]:
 
 def _is_frozen(value: Any) -> bool:
     kind = type(value)
-    options = getattr(kind, "__dataclass_params__", None) or getattr(kind, "__struct_config__", None)
-    is_frozen = getattr(options, "frozen", False) or (family_of(kind) and getattr(kind, "model_config", {}).get("frozen"))
+    options = getattr(kind, "__dataclass_params__", None) or getattr(
+        kind, "__struct_config__", None
+    )
+    is_frozen = getattr(options, "frozen", False) or (
+        family_of(kind) and getattr(kind, "model_config", {}).get("frozen")
+    )
     return bool(is_frozen) or isinstance(value, tuple) or _is_immutable(value)
 
 
-# --- reading and writing one object, without running any code of its class --------------------------------------------------
+# --- reading and writing one object, without running any code of its class ---
 
 
 def _is_immutable(value: Any) -> bool:
@@ -220,7 +298,11 @@ def _same(old: Any, new: Any) -> bool:
         return old is new
     if isinstance(old, tuple):
         return len(old) == len(new) and all(map(_same, old, new))
-    return _is_immutable(old) and old == new and (type(old) in {str, bytes, int} or repr(old) == repr(new))
+    return (
+        _is_immutable(old)
+        and old == new
+        and (type(old) in {str, bytes, int} or repr(old) == repr(new))
+    )
 
 
 def _all_same(old: list[Any], new: list[Any]) -> bool:
@@ -229,7 +311,12 @@ def _all_same(old: list[Any], new: list[Any]) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _descriptors(kind: Any, descriptor_type: Any) -> dict[str, Any]:
-    found = {name: one for base in reversed(kind.__mro__) for name, one in vars(base).items() if isinstance(one, descriptor_type)}
+    found = {
+        name: one
+        for base in reversed(kind.__mro__)
+        for name, one in vars(base).items()
+        if isinstance(one, descriptor_type)
+    }
     return {name: one for name, one in found.items() if name not in {"__dict__", "__weakref__"}}
 
 
@@ -246,7 +333,8 @@ def _attributes(value: Any) -> dict[str, Any]:
     kind: Any = type(value)
     found = dict(_instance_dict(value))
     for name in _descriptors(kind, functools.cached_property):
-        if not isinstance(found.get(name), _CONTAINERS):  # computed again on demand; a container may have been mutated since
+        # Computed again on demand; a container may have been mutated since.
+        if not isinstance(found.get(name), _CONTAINERS):
             found.pop(name, None)
     for name, slot in _slots(value).items():
         with contextlib.suppress(AttributeError):
@@ -275,8 +363,12 @@ def _items(value: Any) -> dict[Any, Any] | list[Any]:
 
 
 def _standard_type(value: Any) -> Any:
-    """Return the standard container class that `value` is an instance of, whose methods bypass a subclass's overrides."""
-    return next(base for base in type(value).__mro__ if base.__module__ in {"builtins", "collections"})
+    """Return the standard container class that `value` is an instance of, whose methods bypass a
+    subclass's overrides.
+    """
+    return next(
+        base for base in type(value).__mro__ if base.__module__ in {"builtins", "collections"}
+    )
 
 
 def _set_item(value: Any, key: Any, item: Any) -> None:
@@ -301,7 +393,9 @@ def _replace_items(value: Any, items: dict[Any, Any] | list[Any]) -> None:
 
 def _differences(old: dict[Any, Any], new: dict[Any, Any]) -> list[Any]:
     """Return the keys that were removed, added or assigned another value."""
-    return [key for key in old if key not in new] + [key for key, item in new.items() if not _same(old.get(key, _MISSING), item)]
+    return [key for key in old if key not in new] + [
+        key for key, item in new.items() if not _same(old.get(key, _MISSING), item)
+    ]
 
 
 def _keeps_order(old: dict[Any, Any], new: dict[Any, Any]) -> bool:
@@ -309,7 +403,7 @@ def _keeps_order(old: dict[Any, Any], new: dict[Any, Any]) -> bool:
     return [key for key in old if key in new] + [key for key in new if key not in old] == list(new)
 
 
-# --- the graph that the factory returned -------------------------------------------------------------------------------------
+# --- the graph that the factory returned ---
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,7 +424,11 @@ class _Node:
         old, new = self.items, _items(self.value)
         if isinstance(self.value, set):
             return old == new
-        if isinstance(old, dict) and isinstance(new, dict) and not _all_same(list(old.values()), list(new.values())):
+        if (
+            isinstance(old, dict)
+            and isinstance(new, dict)
+            and not _all_same(list(old.values()), list(new.values()))
+        ):
             return False
         return _all_same(list(old), list(new))
 
@@ -372,7 +470,11 @@ class _Graph:
 
     def changed(self) -> list[_Node]:
         nodes = self.nodes.values()
-        return [node for node in nodes if not node.has_same_items() or _differences(node.attributes, _attributes(node.value))]
+        return [
+            node
+            for node in nodes
+            if not node.has_same_items() or _differences(node.attributes, _attributes(node.value))
+        ]
 
     def is_opaque(self, value: Any) -> bool:
         return id(value) in self.paths and id(value) not in self.nodes
@@ -380,9 +482,15 @@ class _Graph:
     def is_tracked(self, value: Any) -> bool:
         kind = type(value)
         if isinstance(value, (tuple, *_CONTAINERS)):
-            return kind.__module__ in {"builtins", "collections"} or family_of(kind) is not None or self._is_own(kind)
+            return (
+                kind.__module__ in {"builtins", "collections"}
+                or family_of(kind) is not None
+                or self._is_own(kind)
+            )
         if family_of(kind) is not None:
-            return kind is not StepContext and (value is self._root or self._is_own(kind) or _is_data(value))
+            return kind is not StepContext and (
+                value is self._root or self._is_own(kind) or _is_data(value)
+            )
         is_service = id(value) in self.shared and value is not self._root
         return kind is types.SimpleNamespace or (self._is_own(kind) and not is_service)
 
@@ -393,7 +501,10 @@ class _Graph:
             return _package(base) in self._packages or not _is_library(base.__module__)
 
         plain = (object, tuple, *_CONTAINERS)
-        return is_application(kind) and all(one in plain or _package(one) in _BASE_PACKAGES or is_application(one) for one in kind.__mro__)
+        return is_application(kind) and all(
+            one in plain or _package(one) in _BASE_PACKAGES or is_application(one)
+            for one in kind.__mro__
+        )
 
     def _walk(self) -> Iterator[tuple[_Path, Any, _Node | None]]:
         queue: deque[tuple[_Path, Any]] = deque([((), self._root)])
@@ -403,7 +514,11 @@ class _Graph:
             if id(value) in seen or _is_immutable(value):
                 continue
             seen.add(id(value))
-            node = _Node(value, path, _attributes(value), _items(value)) if self.is_tracked(value) else None
+            node = (
+                _Node(value, path, _attributes(value), _items(value))
+                if self.is_tracked(value)
+                else None
+            )
             yield path, value, node
             if node is not None:
                 queue.extend(((*path, step), child) for step, child in node.children())
@@ -419,7 +534,9 @@ def _is_library(module: str) -> bool:
     if package == "agentraft_ray" or package in sys.stdlib_module_names:
         return True
     file = getattr(sys.modules.get(module) or sys.modules.get(package), "__file__", None) or ""
-    return package != "__main__" and not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
+    return package != "__main__" and not {"site-packages", "dist-packages"}.isdisjoint(
+        PurePath(file).parts
+    )
 
 
 def _is_data(value: Any) -> bool:
@@ -431,7 +548,9 @@ def _is_data(value: Any) -> bool:
 
 
 class LoadedClasses:
-    """Finds classes by module and qualified name among those that are already loaded. It never imports anything."""
+    """Finds classes by module and qualified name among those that are already loaded. It never
+    imports anything.
+    """
 
     def __init__(self, known: Iterable[type]) -> None:
         self._found: dict[str, type | None] = {self.name(kind): kind for kind in known}
@@ -449,12 +568,16 @@ class LoadedClasses:
             found: Any = sys.modules.get(module)
             for part in qualified.split("."):
                 found = getattr(found, "__dict__", {}).get(part)
-            self._found[name] = found if isinstance(found, type) else self._search(module, qualified)
+            self._found[name] = (
+                found if isinstance(found, type) else self._search(module, qualified)
+            )
         return self._found[name]
 
     @staticmethod
     def _search(module: str, qualified: str) -> type | None:
-        """Return the newest class of this name. Local classes, and those that were sent to a worker, are not in their modules."""
+        """Return the newest class of this name. Local classes, and those that were sent to a
+        worker, are not in their modules.
+        """
         found, queue, seen = None, deque[type]([object]), set[int]()
         while queue:
             subclasses: list[type] = type.__subclasses__(queue.popleft())
@@ -462,14 +585,19 @@ class LoadedClasses:
                 if id(kind) not in seen:
                     seen.add(id(kind))
                     queue.append(kind)
-                    found = kind if kind.__qualname__ == qualified and kind.__module__ == module else found
+                    found = (
+                        kind
+                        if kind.__qualname__ == qualified and kind.__module__ == module
+                        else found
+                    )
         return found
 
 
-# --- snapshots ---------------------------------------------------------------------------------------------------------------
+# --- snapshots ---
 #
-# A snapshot is a list of changes [path, attribute edits, mode, items]. An edit is [key, value], or [key] for a removal. The mode is
-# "edit" (items are edits), "extend" or "replace". An immutable value stands for itself, and any other value is a tagged list.
+# A snapshot is a list of changes [path, attribute edits, mode, items]. An edit is [key, value], or
+# [key] for a removal. The mode is "edit" (items are edits), "extend" or "replace". An immutable
+# value stands for itself, and any other value is a tagged list.
 
 
 class _Writer:
@@ -485,7 +613,11 @@ class _Writer:
         head = [self._path(path), self._edits(node.attributes, _attributes(node.value), path, ".")]
         if isinstance(old, list) and isinstance(new, list):
             kept = len(old) if _all_same(old, new[: len(old)]) else None
-            return [*head, "replace" if kept is None else "extend", self._sequence(new, path, kept or 0)]
+            return [
+                *head,
+                "replace" if kept is None else "extend",
+                self._sequence(new, path, kept or 0),
+            ]
         assert isinstance(old, dict)
         assert isinstance(new, dict)
         if isinstance(node.value, set) or _keeps_order(old, new):
@@ -501,15 +633,29 @@ class _Writer:
             place = (*path, (step, key))
             if key in old and self._graph.is_opaque(old[key]):
                 raise _Unsupported(place, f"held a {type(old[key]).__name__}, which was replaced")
-            edits.append([self._key(key, path), self._value(new[key], place)] if key in new else [self._key(key, path)])
+            edits.append(
+                [self._key(key, path), self._value(new[key], place)]
+                if key in new
+                else [self._key(key, path)]
+            )
         return edits
 
     def _sequence(self, items: list[Any], path: _Path, start: int = 0) -> list[Any]:
-        return [self._value(item, (*path, ("[", index))) for index, item in enumerate(items[start:], start)]
+        return [
+            self._value(item, (*path, ("[", index)))
+            for index, item in enumerate(items[start:], start)
+        ]
 
     def _key(self, key: Any, path: _Path) -> Any:
-        if inspect.getattr_static(type(key), "__hash__") is object.__hash__ and key is not None and id(key) not in self._graph.paths:
-            raise _Unsupported(path, f"has a {type(key).__name__} as a key or member, which is compared by identity")
+        if (
+            inspect.getattr_static(type(key), "__hash__") is object.__hash__
+            and key is not None
+            and id(key) not in self._graph.paths
+        ):
+            raise _Unsupported(
+                path,
+                f"has a {type(key).__name__} as a key or member, which is compared by identity",
+            )
         return self._value(key, path)
 
     def _value(self, value: Any, path: _Path) -> Any:
@@ -535,7 +681,9 @@ class _Writer:
             try:
                 self._codec.encode(value)
             except OutputNotEncodable:
-                raise _Unsupported(path, f"is a {type(value).__name__} that cannot be stored") from None
+                raise _Unsupported(
+                    path, f"is a {type(value).__name__} that cannot be stored"
+                ) from None
         return value
 
     def _class_name(self, kind: type, path: _Path) -> str:
@@ -548,12 +696,24 @@ class _Writer:
         name, items = self._class_name(type(value), path), _items(value)
         self._numbers[id(value)] = len(self._numbers)
         attributes = self._edits({}, _attributes(value), path, ".")
-        content = self._sequence(items, path) if isinstance(items, list) else self._edits({}, items, path, "[")
-        return ["new", name, value.maxlen if isinstance(value, deque) else None, attributes, content]
+        content = (
+            self._sequence(items, path)
+            if isinstance(items, list)
+            else self._edits({}, items, path, "[")
+        )
+        return [
+            "new",
+            name,
+            value.maxlen if isinstance(value, deque) else None,
+            attributes,
+            content,
+        ]
 
 
 class _Reader:
-    """Applies the changes that a `_Writer` described, reading them in the order in which they were written."""
+    """Applies the changes that a `_Writer` described, reading them in the order in which they were
+    written.
+    """
 
     def __init__(self, graph: _Graph) -> None:
         self._graph = graph
@@ -620,7 +780,9 @@ def _blank(kind: Any, maxlen: int | None) -> Any:
     family = family_of(kind)
     if family is not None and issubclass(kind, msgspec.Struct):
         return builder_of(kind)(dict.fromkeys(family.names(kind)), ())
-    base: Any = next(one for one in kind.__mro__ if one.__module__ in {"builtins", "collections", "types"})
+    base: Any = next(
+        one for one in kind.__mro__ if one.__module__ in {"builtins", "collections", "types"}
+    )
     value = base.__new__(kind)
     if isinstance(value, deque):
         deque.__init__(value, (), maxlen)

@@ -15,9 +15,21 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, NoReturn
 
 from strands import Agent
-from strands.hooks import BeforeInvocationEvent, BeforeModelCallEvent, BeforeToolCallEvent, BeforeToolsEvent, HookOrder
+from strands.hooks import (
+    BeforeInvocationEvent,
+    BeforeModelCallEvent,
+    BeforeToolCallEvent,
+    BeforeToolsEvent,
+    HookOrder,
+)
 from strands.interrupt import Interrupt, InterruptException
-from strands.middleware import ExecuteToolContext, ExecuteToolStage, InvokeModelContext, InvokeModelStage, ToolResultEvent
+from strands.middleware import (
+    ExecuteToolContext,
+    ExecuteToolStage,
+    InvokeModelContext,
+    InvokeModelStage,
+    ToolResultEvent,
+)
 from strands.tools.decorator import DecoratedFunctionTool
 from strands.tools.mcp import MCPAgentTool
 from strands.vended_interventions.hitl import HumanInTheLoop
@@ -92,15 +104,23 @@ class _Member:
     conversation: Conversation | None = None
 
 
-_handled_call: ContextVar[_ToolCall | None] = ContextVar("agentraft_strands_handled_call", default=None)
+_handled_call: ContextVar[_ToolCall | None] = ContextVar(
+    "agentraft_strands_handled_call", default=None
+)
 """The tool call whose hooks, middleware or tool the current task runs."""
 
-_open_calls: ContextVar[tuple[_ToolCall, ...]] = ContextVar("agentraft_strands_open_calls", default=())
-"""The journaled tool calls that enclose the calling code, outermost first. A replay does not enter them once they have finished."""
+_open_calls: ContextVar[tuple[_ToolCall, ...]] = ContextVar(
+    "agentraft_strands_open_calls", default=()
+)
+"""The journaled tool calls that enclose the calling code, outermost first. A replay does not enter
+them once they have finished.
+"""
 
 
 class ToolFailed(ToolReport):
-    """A tool raised its cause, or an MCP server reported that an effect failed. The text is the content of the error result, as JSON."""
+    """A tool raised its cause, or an MCP server reported that an effect failed. The text is the
+    content of the error result, as JSON.
+    """
 
     def text(self) -> str:
         """See `ToolReport.text`."""
@@ -110,7 +130,8 @@ class ToolFailed(ToolReport):
 class ToolInterrupted(ToolReport):
     """A tool stopped to wait for an answer. The text is the interrupt, as JSON.
 
-    It is recorded as a failure, so that a replay does not enter the tool again, and so that an effect may run once it has the answer.
+    It is recorded as a failure, so that a replay does not enter the tool again, and so that an
+    effect may run once it has the answer.
     """
 
     def text(self) -> None:
@@ -118,7 +139,9 @@ class ToolInterrupted(ToolReport):
 
 
 class _Refusal(str):
-    """A negative answer. It is falsy, so that `if event.interrupt(...)` does not take it for an approval."""
+    """A negative answer. It is falsy, so that `if event.interrupt(...)` does not take it for an
+    approval.
+    """
 
     __slots__ = ()
 
@@ -158,34 +181,52 @@ class Team:
             self.permanent.append(agent)
 
     def appoint(self, agent: object) -> None:
-        """Make the factory's result the leader. Raises NonRetryableError if it is not an agent or lacks a declared effect."""
+        """Make the factory's result the leader. Raises NonRetryableError if it is not an agent or
+        lacks a declared effect.
+        """
         if not isinstance(agent, Agent):
             raise NonRetryableError(
-                f"make_agent must return an Agent, got {type(agent).__name__}. Make each node of a Graph a step, or run the Graph in a "
-                "tool. Replace a Swarm with agent.as_tool()."
+                f"make_agent must return an Agent, got {type(agent).__name__}. Make each node of "
+                "a Graph a step, or run the Graph in a tool. Replace a Swarm with agent.as_tool()."
             )
         self.leader = agent
         self._member(agent)
-        tools = [tool for member in self.permanent for tool in member.tool_registry.registry.values()]
+        tools = [
+            tool for member in self.permanent for tool in member.tool_registry.registry.values()
+        ]
         for tool in tools:
             if _is_sub_agent(tool):
                 self._member(tool.agent)
         advice = "In an agent that make_agent does not create, use current_step().once()."
         try:
-            check_tool_names(self.settings.effects, self.settings.repeatable, {tool.tool_name for tool in tools}, advice)
-            check_guard(self.settings.guard, {tool.tool_name: tool for tool in tools}, is_complete=True, advice=advice)
+            check_tool_names(
+                self.settings.effects,
+                self.settings.repeatable,
+                {tool.tool_name for tool in tools},
+                advice,
+            )
+            check_guard(
+                self.settings.guard,
+                {tool.tool_name: tool for tool in tools},
+                is_complete=True,
+                advice=advice,
+            )
         except InvalidConfig as error:
             raise NonRetryableError(str(error)) from None
 
     async def close(self) -> None:
-        """Release the tool providers of the factory's agents, such as MCP clients, unless a tool still needs them."""
+        """Release the tool providers of the factory's agents, such as MCP clients, unless a tool
+        still needs them.
+        """
         self._is_over = True
         if not self._running_tools:
             await user_threads.run(self._clean_up)
 
     @contextlib.contextmanager
     def running(self, call: _ToolCall) -> Iterator[None]:
-        """Mark a tool as running. An effect can outlive its attempt, and the last one then releases the tool providers."""
+        """Mark a tool as running. An effect can outlive its attempt, and the last one then releases
+        the tool providers.
+        """
         token = _open_calls.set((*_open_calls.get(), call))
         self._running_tools.add(call)
         try:
@@ -208,7 +249,9 @@ class Team:
             return False
 
     def reject(self, message: str) -> NoReturn:
-        """Fail the step, even if Strands or a tool catches the exception. This does not block, so any thread may call it."""
+        """Fail the step, even if Strands or a tool catches the exception. This does not block, so
+        any thread may call it.
+        """
         error = NonRetryableError(message)
         if self.is_on_host_loop():
             self._execution.abort(error)
@@ -226,12 +269,21 @@ class Team:
         return journaled_model(model, record, self.reject, is_auxiliary=True)
 
     async def stream(
-        self, agent: Agent, invoke: Callable[..., AsyncIterator[Any]], prompt: Any, options: dict[str, Any]
+        self,
+        agent: Agent,
+        invoke: Callable[..., AsyncIterator[Any]],
+        prompt: Any,
+        options: dict[str, Any],
     ) -> AsyncIterator[Any]:
-        """Yield the events of one invocation. A human answers its interrupts, so the caller never receives one."""
+        """Yield the events of one invocation. A human answers its interrupts, so the caller never
+        receives one.
+        """
         member = self._member(agent)
         if member.conversation is not None:
-            self.reject(f"Agent {agent.name!r} was invoked while it was running. Create a separate agent for each concurrent call.")
+            self.reject(
+                f"Agent {agent.name!r} was invoked while it was running. Create a separate agent "
+                "for each concurrent call."
+            )
         self._check_invocation(agent, member, options)
         if options.get("invocation_state") is None:
             options["invocation_state"] = {}
@@ -257,31 +309,42 @@ class Team:
     def _member(self, agent: Agent) -> _Member:
         if agent not in self._members:
             self.reject(
-                f"Agent {agent.name!r} must be created in make_agent or in the tool that calls it, got an agent that outlives the step. "
-                "Its conversation would leak between runs and replays."
+                f"Agent {agent.name!r} must be created in make_agent or in the tool that calls "
+                "it, got an agent that outlives the step. Its conversation would leak between "
+                "runs and replays."
             )
         return self._members[agent]
 
     def _check_invocation(self, agent: Agent, member: _Member, options: dict[str, Any]) -> None:
-        """Make sure that nothing is lost if a replay skips the tool calls that enclose this invocation."""
+        """Make sure that nothing is lost if a replay skips the tool calls that enclose this
+        invocation.
+        """
         if "handoff_to_agent" in agent.tool_registry.registry:
-            self.reject("Swarm is not supported in a step, because its handoffs cannot be restored on replay. Use agent.as_tool().")
+            self.reject(
+                "Swarm is not supported in a step, because its handoffs cannot be restored on "
+                "replay. Use agent.as_tool()."
+            )
         calls = _open_calls.get()
         if calls and self.settings.has_limits and options.get("invocation_context") is not None:
             self.reject(
-                f"Agent {agent.name!r} shares the limits of its caller from inside a tool, so a replay would not count its usage. "
-                "Use agent.as_tool() without declaring it an effect, give it its own limits, or use a Budget."
+                f"Agent {agent.name!r} shares the limits of its caller from inside a tool, so a "
+                "replay would not count its usage. Use agent.as_tool() without declaring it an "
+                "effect, give it its own limits, or use a Budget."
             )
         for call in calls:
             if call not in member.origin:
                 if not call.uses_state or agent not in self.permanent:
                     self.reject(
-                        f"Tool {call.tool_use['name']!r} invoked agent {agent.name!r}, whose conversation cannot be restored on replay. "
-                        "Create the agent inside the tool, or create it in make_agent and declare the tool with @tool(context=True)."
+                        f"Tool {call.tool_use['name']!r} invoked agent {agent.name!r}, whose "
+                        "conversation cannot be restored on replay. Create the agent inside the "
+                        "tool, or create it in make_agent and declare the tool with "
+                        "@tool(context=True)."
                     )
                 call.conversation.state.helpers.add(self.permanent.index(agent))
 
-    def _start(self, agent: Agent, member: _Member, invocation_state: dict[str, Any]) -> Conversation:
+    def _start(
+        self, agent: Agent, member: _Member, invocation_state: dict[str, Any]
+    ) -> Conversation:
         if not member.has_hooks:
             member.has_hooks = True
             _add_hooks(agent, member)
@@ -290,8 +353,11 @@ class Team:
             self.main = Conversation(self, agent, "main", state, ToolLock())
             return self.main
         is_mutable = self.main is None or self.values.is_mutable
-        values = AgentState(own_values(invocation_state), "invocation_state", dict if is_mutable else None)
-        position = self.permanent.index(agent) if agent in self.permanent else ""  # parallel nodes of a graph may share a name
+        values = AgentState(
+            own_values(invocation_state), "invocation_state", dict if is_mutable else None
+        )
+        # Parallel nodes of a graph may share a name.
+        position = self.permanent.index(agent) if agent in self.permanent else ""
         state = ConversationState(agent, invocation_state, values, self.permanent)
         may_share_values = is_mutable and values.value.keys() - {"request_state"}
         lock = self._sub_agent_locks.of(self._journal.scope) if may_share_values else ToolLock()
@@ -302,12 +368,20 @@ def _add_hooks(agent: Agent, member: _Member) -> None:
     """Connect an agent to its current conversation. Added last, the middleware is innermost."""
 
     def hook(method: Callable[[Conversation, Any], None]) -> Callable[[Any], None]:
-        return lambda event: None if member.conversation is None else method(member.conversation, event)
+        return lambda event: (
+            None if member.conversation is None else method(member.conversation, event)
+        )
 
     def middleware(method: Callable[[Conversation, Any, _Next], AsyncIterator[Any]]) -> Any:
-        return lambda context, proceed: proceed(context) if member.conversation is None else method(member.conversation, context, proceed)
+        return lambda context, proceed: (
+            proceed(context)
+            if member.conversation is None
+            else method(member.conversation, context, proceed)
+        )
 
-    agent.add_hook(hook(Conversation.note_denial), [BeforeInvocationEvent, BeforeModelCallEvent], order=_LAST)
+    agent.add_hook(
+        hook(Conversation.note_denial), [BeforeInvocationEvent, BeforeModelCallEvent], order=_LAST
+    )
     agent.add_hook(hook(Conversation.start_tools), BeforeToolsEvent, order=_FIRST)
     agent.add_hook(hook(Conversation.identify_call), BeforeToolCallEvent, order=_FIRST)
     agent.add_hook(hook(Conversation.note_arguments), BeforeToolCallEvent, order=_LAST)
@@ -317,7 +391,9 @@ def _add_hooks(agent: Agent, member: _Member) -> None:
 
 
 async def _keep_cancellation(context: ExecuteToolContext, proceed: _Next) -> AsyncIterator[Any]:
-    """Let a cancellation pass while an effect continues. Strands fails to close its generator, and would report that as a tool error."""
+    """Let a cancellation pass while an effect continues. Strands fails to close its generator, and
+    would report that as a tool error.
+    """
     try:
         async for event in proceed(context):
             yield event
@@ -336,40 +412,63 @@ class Conversation:
         was_denied: Whether a hook cancelled the invocation or its latest model call.
     """
 
-    def __init__(self, team: Team, agent: Agent, name: str, state: ConversationState, state_lock: ToolLock) -> None:
+    def __init__(
+        self, team: Team, agent: Agent, name: str, state: ConversationState, state_lock: ToolLock
+    ) -> None:
         self.state = state
         self.last_response: list[Chunk] = []
         self.was_denied = False
         self._team = team
         self._agent = agent
         settings = team.settings
-        self._run = AgentRun(team.ctx, name, state=state, effects=settings.effects, repeatable=settings.repeatable, guard=settings.guard)
+        self._run = AgentRun(
+            team.ctx,
+            name,
+            state=state,
+            effects=settings.effects,
+            repeatable=settings.repeatable,
+            guard=settings.guard,
+        )
         self._turn: Turn | None = None
         self._batch: Any = None
         self._calls: list[_ToolCall] = []
         self._state_lock = state_lock
 
-    # --- hooks ---------------------------------------------------------------------------------------------------------------
+    # --- hooks ---
 
     def note_denial(self, event: BeforeInvocationEvent | BeforeModelCallEvent) -> None:
         """Note whether a hook has cancelled the request."""
         self.was_denied = bool(event.cancel)
 
     def start_tools(self, event: BeforeToolsEvent) -> None:
-        """Number the tool calls of a response. After an interrupt, the event repeats with the same message."""
+        """Number the tool calls of a response. After an interrupt, the event repeats with the same
+        message.
+        """
         if event.message is self._batch:
             return
-        if self._turn is None or self._calls:  # the response came from the history or from other middleware
+        # The response came from the history or from other middleware.
+        if self._turn is None or self._calls:
             self._turn = self._run.next_turn()
         self._batch = event.message
         tool_uses = [block["toolUse"] for block in event.message["content"] if "toolUse" in block]
-        self._calls = [_ToolCall(self, index, tool_use, tool_use) for index, tool_use in enumerate(tool_uses)]
+        self._calls = [
+            _ToolCall(self, index, tool_use, tool_use) for index, tool_use in enumerate(tool_uses)
+        ]
 
     def identify_call(self, event: BeforeToolCallEvent) -> None:
-        """Find the tool call before another hook can replace it. A direct call such as `agent.tool.name()` has none."""
+        """Find the tool call before another hook can replace it. A direct call such as
+        `agent.tool.name()` has none.
+        """
         call = next((call for call in self._calls if call.requested is event.tool_use), None)
         if call is None:  # a hook is repeating the call, or has replaced it in the message
-            call = next((call for call in self._calls if call.requested["toolUseId"] == event.tool_use["toolUseId"]), None)
+            call = next(
+                (
+                    call
+                    for call in self._calls
+                    if call.requested["toolUseId"] == event.tool_use["toolUseId"]
+                ),
+                None,
+            )
         _handled_call.set(call)
 
     def note_arguments(self, event: BeforeToolCallEvent) -> None:
@@ -377,36 +476,48 @@ class Conversation:
         if (call := _handled_call.get()) is not None:
             call.tool_use = event.tool_use
 
-    # --- model calls ---------------------------------------------------------------------------------------------------------
+    # --- model calls ---
 
     async def invoke_model(self, context: InvokeModelContext, proceed: _Next) -> AsyncIterator[Any]:
         """Start a turn and journal its model call."""
         if _is_stack_nearly_full():
             self._team.reject(
-                "Strands nests its turns on the call stack, which is nearly full. Split the work, or call sys.setrecursionlimit()."
+                "Strands nests its turns on the call stack, which is nearly full. Split the work, "
+                "or call sys.setrecursionlimit()."
             )
         turn = self._turn = self._run.next_turn()
         self._calls, is_main = [], self is self._team.main
         if is_main and (hint := await turn.hint()) is not None:
             self._agent.messages.append({"role": "user", "content": [{"text": hint}]})
-            context = context.replace(messages=[*context.messages, {"role": "user", "content": [{"text": hint}]}])
+            context = context.replace(
+                messages=[*context.messages, {"role": "user", "content": [{"text": hint}]}]
+            )
 
         async def record(name: str, request: Request, view: ModelView) -> dict[str, Any]:
-            response = await _call_model(self._run, turn, name, request, view, is_nested=not is_main)
+            response = await _call_model(
+                self._run, turn, name, request, view, is_nested=not is_main
+            )
             self.last_response = response["chunks"]
             return response
 
-        async for event in proceed(context.replace(model=journaled_model(context.model, record, self._team.reject, is_auxiliary=False))):
+        async for event in proceed(
+            context.replace(
+                model=journaled_model(context.model, record, self._team.reject, is_auxiliary=False)
+            )
+        ):
             yield event
 
-    # --- tool calls ----------------------------------------------------------------------------------------------------------
+    # --- tool calls ---
 
     async def execute_tool(self, context: ExecuteToolContext, proceed: _Next) -> AsyncIterator[Any]:
         """Journal a tool call. The events of a streaming tool follow when the tool has finished."""
         call, name = _handled_call.get(), context.tool_use["name"]
         is_declared = name in self._run.effects
         if call is None and is_declared:
-            self._team.reject(f"The effect {name!r} must be called by the model, got a direct call. Use current_step().once() instead.")
+            self._team.reject(
+                f"The effect {name!r} must be called by the model, got a direct call. Use "
+                "current_step().once() instead."
+            )
         if call is None or context.tool is None or context.tool.tool_type == "structured_output":
             async for event in proceed(context):
                 yield event
@@ -414,29 +525,44 @@ class Conversation:
         if not call.events:
             call.sub_agent = context.tool.agent if _is_sub_agent(context.tool) else None
             is_effect = is_declared or call.is_approved or call.answers
-            call.events = await (self._run_tool if call.sub_agent is None or is_effect else self._run_sub_agent)(call, context, proceed)
-        if call.pauses:  # In Strands, a sub-agent's interrupt also pauses its caller, which changes the order of the tool results.
+            call.events = await (
+                self._run_tool if call.sub_agent is None or is_effect else self._run_sub_agent
+            )(call, context, proceed)
+        # In Strands, a sub-agent's interrupt also pauses its caller, which changes the order of the
+        # tool results.
+        if call.pauses:
             call.pauses -= 1
             raise InterruptException(Interrupt(f"{_PAUSE}:{call.index}:{call.pauses}", _PAUSE))
         events, call.events = call.events, []
         for event in events:
             yield event
 
-    async def _run_sub_agent(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next) -> list[Any]:
-        """Enter a sub-agent in every replay, which rebuilds its conversation and its share of the limits from its own calls."""
+    async def _run_sub_agent(
+        self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next
+    ) -> list[Any]:
+        """Enter a sub-agent in every replay, which rebuilds its conversation and its share of the
+        limits from its own calls.
+        """
         assert self._turn is not None
         shares_values = own_values(context.invocation_state).keys() - {"request_state"}
         async with self._state_lock.held() if shares_values else contextlib.nullcontext():
             with self._turn.scope(f"sub-agent {call.index}"):
                 return [event async for event in proceed(context)]
 
-    async def _run_tool(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next) -> list[Any]:
+    async def _run_tool(
+        self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next
+    ) -> list[Any]:
         assert self._turn is not None
-        name, arguments, tool_use_id = context.tool_use["name"], context.tool_use["input"], context.tool_use["toolUseId"]
+        name, arguments, tool_use_id = (
+            context.tool_use["name"],
+            context.tool_use["input"],
+            context.tool_use["toolUseId"],
+        )
         schema = _schema_of(context.tool)
         if call.answers and name not in self._run.effects:
             schema = {"properties": {"input": schema, "answers": {}}, "$defs": schema.get("$defs")}
-            arguments = {"input": arguments, "answers": call.answers}  # a refused call must not answer for one that is allowed later
+            # A refused call must not answer for one that is allowed later.
+            arguments = {"input": arguments, "answers": call.answers}
         call.uses_state = len(self._calls) == 1 or _may_use_state(context.tool)
         events: list[Any] = []
         exception: Any = None
@@ -464,15 +590,26 @@ class Conversation:
         except InjectedError as error:  # Strands reports the exception of a real tool to the model
             result, exception = {"status": "error", "content": [{"text": f"Error: {error}"}]}, error
         except ToolFailed as failure:
-            result, exception = {"status": "error", "content": json.loads(str(failure))}, failure.__cause__
+            result, exception = (
+                {"status": "error", "content": json.loads(str(failure))},
+                failure.__cause__,
+            )
         except Exception as error:  # noqa: BLE001 - the result cannot be recorded, and Strands would show that to the model
             await self._run.fail(error)
-        fields: Any = {"status": "success", "content": [{"text": result}]} if isinstance(result, str) else result
+        fields: Any = (
+            {"status": "success", "content": [{"text": result}]}
+            if isinstance(result, str)
+            else result
+        )
         call.pauses = fields.pop(_PAUSE, 0)
         return [*events, ToolResultEvent({"toolUseId": tool_use_id, **fields}, exception=exception)]
 
-    async def _execute(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next, events: list[Any]) -> dict[str, Any]:
-        """Run a tool and return its result without the id, which differs if an effect is requested again."""
+    async def _execute(
+        self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next, events: list[Any]
+    ) -> dict[str, Any]:
+        """Run a tool and return its result without the id, which differs if an effect is requested
+        again.
+        """
         call.pauses = 0  # an earlier run may have ended in an outage
         if call.uses_state:
             self.state.mark()
@@ -484,13 +621,24 @@ class Conversation:
         if not isinstance(last, ToolResultEvent):
             raise _interrupted(last.interrupts[0])
         events += progress
-        if last.exception is not None or (last.tool_result.get("isError") and self._run.journal.scope.is_effect):
-            raise ToolFailed(json.dumps(last.tool_result["content"], default=str)) from last.exception
-        content = [{"text": str(block["text"])} if set(block) == {"text"} else block for block in last.tool_result["content"]]
-        result = {**last.tool_result, "content": content, **({_PAUSE: call.pauses} if call.pauses else {})}
+        if last.exception is not None or (
+            last.tool_result.get("isError") and self._run.journal.scope.is_effect
+        ):
+            raise ToolFailed(
+                json.dumps(last.tool_result["content"], default=str)
+            ) from last.exception
+        content = [
+            {"text": str(block["text"])} if set(block) == {"text"} else block
+            for block in last.tool_result["content"]
+        ]
+        result = {
+            **last.tool_result,
+            "content": content,
+            **({_PAUSE: call.pauses} if call.pauses else {}),
+        }
         return {key: value for key, value in result.items() if key != "toolUseId"}
 
-    # --- interrupts ----------------------------------------------------------------------------------------------------------
+    # --- interrupts ---
 
     async def answer(self, interrupt: Interrupt) -> dict[str, Any]:
         """Ask a human about an interrupt and return the content block that resumes it."""
@@ -503,7 +651,9 @@ class Conversation:
             [call] = calls
             name, registry = call.tool_use["name"], call.conversation._agent.tool_registry
             tool = registry.dynamic_tools.get(name) or registry.registry.get(name)
-            call.is_approved = await turn.approve(call.index, name, call.tool_use["input"], _schema_of(tool))
+            call.is_approved = await turn.approve(
+                call.index, name, call.tool_use["input"], _schema_of(tool)
+            )
             response = "yes" if call.is_approved else _Refusal("no")
         else:
             with turn.scope(f"interrupt {[call.index for call in calls]}"):
@@ -515,31 +665,44 @@ class Conversation:
         return {"interruptResponse": {"interruptId": interrupt.id, "response": response}}
 
     def _calls_of(self, interrupt: Interrupt) -> list[_ToolCall]:
-        """Return the tool calls that wait for an interrupt. Its id is ``v1:<source>:<tool-call id>:<uuid>``."""
+        """Return the tool calls that wait for an interrupt. Its id is
+        ``v1:<source>:<tool-call id>:<uuid>``.
+        """
         source, _, rest = interrupt.id.removeprefix("v1:").partition(":")
         ids = [call.requested["toolUseId"] for call in self._calls]
         if source in ("before_model_call", "middleware_agent_stream"):
             return []
         if len(set(ids)) < len(ids):
             self._team.reject(
-                f"The tool calls of one response must have distinct ids when one of them is interrupted, got {ids}. "
-                "Strands would apply one answer to several calls."
+                "The tool calls of one response must have distinct ids when one of them is "
+                f"interrupted, got {ids}. Strands would apply one answer to several calls."
             )
-        return [call for call in self._calls if source == "before_tools" or rest.rpartition(":")[0] == call.tool_use["toolUseId"]]
+        return [
+            call
+            for call in self._calls
+            if source == "before_tools" or rest.rpartition(":")[0] == call.tool_use["toolUseId"]
+        ]
 
 
-async def _call_model(run: AgentRun, turn: Turn, name: str, request: Request, view: ModelView, *, is_nested: bool) -> dict[str, Any]:
+async def _call_model(
+    run: AgentRun, turn: Turn, name: str, request: Request, view: ModelView, *, is_nested: bool
+) -> dict[str, Any]:
     try:
         return await turn.model(name, request, view)
     except Exception as error:
-        # Strands would turn these into a tool error or continue without a summary, and that would be recorded for good.
-        if is_nested and (isinstance(error, AgentUnfinished) or run.journal.execution.outage_in(error) is not None):
+        # Strands would turn these into a tool error or continue without a summary, and that would
+        # be recorded for good.
+        if is_nested and (
+            isinstance(error, AgentUnfinished) or run.journal.execution.outage_in(error) is not None
+        ):
             await run.fail(error)
         raise
 
 
 def _result_view(result: dict[str, Any]) -> Any:
-    """Return the content of a tool's result as the model sees it: text, JSON data, or a list of its blocks."""
+    """Return the content of a tool's result as the model sees it: text, JSON data, or a list of its
+    blocks.
+    """
     if result.get("status") == "error":
         return ErrorResult(text_of(result["content"]))
     values = [block.get("text", block.get("json", block)) for block in result["content"]]
@@ -547,7 +710,9 @@ def _result_view(result: dict[str, Any]) -> Any:
 
 
 def _received(tool: Any, arguments: Any) -> Any:
-    """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
+    """Return the arguments as the tool validates them. Invalid arguments stay as they are, since
+    the tool rejects them itself.
+    """
     if isinstance(tool, DecoratedFunctionTool):
         with contextlib.suppress(ValueError):
             arguments = tool._metadata.validate_input(arguments)
@@ -568,7 +733,9 @@ def _is_stack_nearly_full() -> bool:
 
 
 def _place() -> str:
-    """Return a label that tells apart the agents and model calls that the hooks of parallel tool calls start."""
+    """Return a label that tells apart the agents and model calls that the hooks of parallel tool
+    calls start.
+    """
     call = _handled_call.get()
     return "" if call is None else str(call.index)
 
@@ -579,10 +746,24 @@ def _interrupted(interrupt: Interrupt) -> ToolInterrupted:
 
 def _question(interrupt: Interrupt, calls: list[_ToolCall]) -> str:
     def as_text(value: Any) -> str:
-        return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
+        return (
+            value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
+        )
 
-    lines = [interrupt.name if interrupt.reason is None else f"{interrupt.name}: {as_text(interrupt.reason)}"]
-    return "\n".join([*lines, *(f"Tool call: {call.tool_use['name']} with {as_text(call.tool_use['input'])}" for call in calls)])
+    lines = [
+        interrupt.name
+        if interrupt.reason is None
+        else f"{interrupt.name}: {as_text(interrupt.reason)}"
+    ]
+    return "\n".join(
+        [
+            *lines,
+            *(
+                f"Tool call: {call.tool_use['name']} with {as_text(call.tool_use['input'])}"
+                for call in calls
+            ),
+        ]
+    )
 
 
 def _is_sub_agent(tool: Any) -> bool:
@@ -590,13 +771,18 @@ def _is_sub_agent(tool: Any) -> bool:
 
 
 def _may_use_state(tool: Any) -> bool:
-    """Return False for MCP tools, and for plain functions that receive only the model's arguments and enclose no agent."""
+    """Return False for MCP tools, and for plain functions that receive only the model's arguments
+    and enclose no agent.
+    """
     if not isinstance(tool, DecoratedFunctionTool):
         return not isinstance(tool, MCPAgentTool)
     function = inspect.unwrap(tool)
     if not inspect.isfunction(function):
         return True
-    is_injected = inspect.signature(function).parameters.keys() - tool.tool_spec["inputSchema"]["json"].get("properties", {}).keys()
+    is_injected = (
+        inspect.signature(function).parameters.keys()
+        - tool.tool_spec["inputSchema"]["json"].get("properties", {}).keys()
+    )
     return bool(is_injected) or any(map(_holds_agent, function.__closure__ or ()))
 
 

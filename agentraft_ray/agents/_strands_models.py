@@ -36,13 +36,16 @@ def journaled_model(
 ) -> Any:
     """Return a copy of a model whose responses come from `record`.
 
-    The raw chunks are recorded, so that Strands derives the message, its limits and a guardrail's redactions from them in each replay.
+    The raw chunks are recorded, so that Strands derives the message, its limits and a guardrail's
+    redactions from them in each replay.
 
     Args:
         model: The Strands model. It is not changed.
-        record: Takes the model's name, the request and its view for the trace, and returns the response.
+        record: Takes the model's name, the request and its view for the trace, and returns the
+            response.
         reject: Fails the step with a message.
-        is_auxiliary: Whether the caller is a part of Strands, such as a summarizer, that judges the stop reason itself.
+        is_auxiliary: Whether the caller is a part of Strands, such as a summarizer, that judges the
+            stop reason itself.
     """
 
     async def stream(*args: Any, **kwargs: Any) -> AsyncIterator[Chunk]:
@@ -55,14 +58,18 @@ def journaled_model(
                 return await _request(model, args, kwargs, is_auxiliary=is_auxiliary)
 
         response = await record(_model_id(model), request, view)
-        if kwargs.get("model_state") is not None:  # such as the id of a conversation that the provider stores
+        # Such as the id of a conversation that the provider stores.
+        if kwargs.get("model_state") is not None:
             kwargs["model_state"].clear()
             kwargs["model_state"].update(response["model_state"])
         for chunk in response["chunks"]:
             yield chunk
 
     def structured_output(*_: Any, **__: Any) -> NoReturn:
-        reject("structured_output() is not supported in a step, because it reports no usage. Pass structured_output_model= instead.")
+        reject(
+            "structured_output() is not supported in a step, because it reports no usage. Pass "
+            "structured_output_model= instead."
+        )
 
     journaled = copy.copy(model)
     vars(journaled).update(stream=stream, structured_output=structured_output)
@@ -71,7 +78,11 @@ def journaled_model(
 
 def _latest_first(messages: list[Any]) -> Iterator[Message]:
     for message in reversed(messages):
-        yield ("assistant", "") if message["role"] == "assistant" else ("user", text_of(message["content"]))
+        yield (
+            ("assistant", "")
+            if message["role"] == "assistant"
+            else ("user", text_of(message["content"]))
+        )
 
 
 def _response_of(data: dict[str, Any]) -> Response:
@@ -88,18 +99,26 @@ def _response_of(data: dict[str, Any]) -> Response:
 
 
 def was_blocked(chunks: list[Chunk]) -> bool:
-    """Return False if the trace of a Bedrock guardrail shows that its intervention only masked text."""
-    actions = set(_actions([chunk["metadata"].get("trace") for chunk in chunks if "metadata" in chunk]))
+    """Return False if the trace of a Bedrock guardrail shows that its intervention only masked
+    text.
+    """
+    actions = set(
+        _actions([chunk["metadata"].get("trace") for chunk in chunks if "metadata" in chunk])
+    )
     return "BLOCKED" in actions or "ANONYMIZED" not in actions
 
 
 def _actions(trace: Any) -> list[str]:
     if isinstance(trace, dict):
         return [str(trace.get("action")), *_actions(list(trace.values()))]
-    return [action for item in trace for action in _actions(item)] if isinstance(trace, list) else []
+    return (
+        [action for item in trace for action in _actions(item)] if isinstance(trace, list) else []
+    )
 
 
-async def _request(model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_auxiliary: bool) -> dict[str, Any]:
+async def _request(
+    model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_auxiliary: bool
+) -> dict[str, Any]:
     chunks: list[Chunk] = []
     model_state = copy.deepcopy(kwargs.get("model_state"))  # a failed request must leave no trace
     options = kwargs if model_state is None else {**kwargs, "model_state": model_state}
@@ -113,7 +132,14 @@ async def _request(model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *,
             vars(error)["status_code"] = 429  # throttling within a stream has no HTTP status
         raise
     charge(_usage(model, chunks))
-    reason = next((chunk["messageStop"].get("stopReason") for chunk in reversed(chunks) if "messageStop" in chunk), None)
+    reason = next(
+        (
+            chunk["messageStop"].get("stopReason")
+            for chunk in reversed(chunks)
+            if "messageStop" in chunk
+        ),
+        None,
+    )
     is_cancelled = kwargs.get("cancel_signal") is not None and kwargs["cancel_signal"].is_set()
     if reason is None and _strands_module(model) and not is_cancelled:
         raise AgentUnfinished(f"The response of {_model_id(model)} ended without a stop reason.")
@@ -123,13 +149,20 @@ async def _request(model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *,
 
 
 def _with_strict_stop(model: Any) -> Any:
-    """Return a model that reports no stop reason if a Chat Completions stream ends early. `OpenAIModel` reports "end_turn"."""
+    """Return a model that reports no stop reason if a Chat Completions stream ends early.
+    `OpenAIModel` reports "end_turn".
+    """
     if _strands_module(model) not in ("openai", "litellm"):
         return model
 
     def format_chunk(event: dict[str, Any], **kwargs: Any) -> Any:
-        is_missing = event.get("chunk_type") == "message_stop" and event.get("data") == "end_turn"  # the API's own term is "stop"
-        return {"messageStop": {"stopReason": None}} if is_missing else model.format_chunk(event, **kwargs)
+        # The API's own term is "stop".
+        is_missing = event.get("chunk_type") == "message_stop" and event.get("data") == "end_turn"
+        return (
+            {"messageStop": {"stopReason": None}}
+            if is_missing
+            else model.format_chunk(event, **kwargs)
+        )
 
     strict = copy.copy(model)
     vars(strict).update(format_chunk=format_chunk)
@@ -145,16 +178,23 @@ def _merged(chunks: list[Chunk]) -> list[Chunk]:
         if not key or not groups or groups[-1][0] != key:
             groups.append((key, chunk, []))
         groups[-1][2].append(text)
-    return [chunk if len(texts) == 1 else _with_delta(chunk, key[0], "".join(texts)) for key, chunk, texts in groups]
+    return [
+        chunk if len(texts) == 1 else _with_delta(chunk, key[0], "".join(texts))
+        for key, chunk, texts in groups
+    ]
 
 
 def _delta(chunk: Chunk) -> tuple[tuple[str, ...], str]:
-    """Return the path and text of a delta that holds nothing but one text. The path is empty for other chunks."""
+    """Return the path and text of a delta that holds nothing but one text. The path is empty for
+    other chunks.
+    """
     value, path = chunk.get("contentBlockDelta", {}).get("delta"), []
     while isinstance(value, dict) and len(value) == 1:
         [(key, value)] = value.items()
         path.append(key)
-    return (tuple(path), value) if tuple(path) in _DELTA_PATHS and isinstance(value, str) else ((), "")
+    return (
+        (tuple(path), value) if tuple(path) in _DELTA_PATHS and isinstance(value, str) else ((), "")
+    )
 
 
 def _with_delta(chunk: Chunk, path: tuple[str, ...], text: str) -> Chunk:
@@ -165,15 +205,29 @@ def _with_delta(chunk: Chunk, path: tuple[str, ...], text: str) -> Chunk:
 
 
 def _usage(model: Any, chunks: list[Chunk]) -> ModelUsage:
-    metadata: dict[str, Any] = next((chunk["metadata"] for chunk in reversed(chunks) if "metadata" in chunk), {})
+    metadata: dict[str, Any] = next(
+        (chunk["metadata"] for chunk in reversed(chunks) if "metadata" in chunk), {}
+    )
     usage, module = metadata.get("usage") or {}, _strands_module(model)
     fields = ("inputTokens", "outputTokens", "cacheReadInputTokens", "cacheWriteInputTokens")
     input_tokens, output_tokens, reads, writes = (usage.get(field) or 0 for field in fields)
-    if input_tokens + output_tokens != usage.get("totalTokens") or input_tokens < reads + writes:  # Bedrock counts the cache separately
+    # Bedrock counts the cache separately.
+    if input_tokens + output_tokens != usage.get("totalTokens") or input_tokens < reads + writes:
         input_tokens += reads + writes
-    requested_tier = _setting(model, "service_tier") or (_setting(model, "params") or {}).get("service_tier")
+    requested_tier = _setting(model, "service_tier") or (_setting(model, "params") or {}).get(
+        "service_tier"
+    )
     tier = (metadata.get("serviceTier") or {}).get("type") or requested_tier
-    return ModelUsage(_PROVIDERS.get(module, module), _model_id(model), input_tokens, output_tokens, reads, writes, tier, _base_url(model))
+    return ModelUsage(
+        _PROVIDERS.get(module, module),
+        _model_id(model),
+        input_tokens,
+        output_tokens,
+        reads,
+        writes,
+        tier,
+        _base_url(model),
+    )
 
 
 def _limit_names(model: Any) -> Iterator[str]:
@@ -184,7 +238,9 @@ def _limit_names(model: Any) -> Iterator[str]:
 def _base_url(model: Any) -> str | None:
     client = getattr(model, "client", None) or getattr(model, "_custom_client", None)
     arguments = getattr(model, "client_args", None) or {}
-    url = getattr(getattr(client, "meta", None), "endpoint_url", None) or getattr(client, "base_url", None)
+    url = getattr(getattr(client, "meta", None), "endpoint_url", None) or getattr(
+        client, "base_url", None
+    )
     url = url or arguments.get("base_url") or arguments.get("api_base")
     if not url and _strands_module(model).startswith("openai"):
         url = os.environ.get("OPENAI_BASE_URL")
@@ -192,9 +248,14 @@ def _base_url(model: Any) -> str | None:
 
 
 def _strands_module(model: Any) -> str:
-    """Return the name of the module in `strands.models` that implements a model, or "" for a custom model."""
+    """Return the name of the module in `strands.models` that implements a model, or "" for a custom
+    model.
+    """
     modules = (kind.__module__ for kind in type(model).__mro__)
-    name = next((module.rpartition(".")[2] for module in modules if module.startswith("strands.models.")), "model")
+    name = next(
+        (module.rpartition(".")[2] for module in modules if module.startswith("strands.models.")),
+        "model",
+    )
     return "" if name == "model" else name
 
 

@@ -1,4 +1,6 @@
-"""The parts of a Strands agent that its tools can change, captured with a tool's result and restored on replay."""
+"""The parts of a Strands agent that its tools can change, captured with a tool's result and
+restored on replay.
+"""
 
 from __future__ import annotations
 
@@ -20,27 +22,38 @@ _MISSING: Any = object()
 
 def own_values(invocation_state: dict[str, Any]) -> dict[str, Any]:
     """Return an invocation state without the entries that Strands' event loop maintains."""
-    return {key: value for key, value in invocation_state.items() if key not in _LOOP_KEYS and not str(key).startswith("event_loop_")}
+    return {
+        key: value
+        for key, value in invocation_state.items()
+        if key not in _LOOP_KEYS and not str(key).startswith("event_loop_")
+    }
 
 
 class ConversationState:
-    """The state of one invocation of an agent. The caller runs the tools that can reach it one at a time.
+    """The state of one invocation of an agent. The caller runs the tools that can reach it one at a
+    time.
 
     Args:
         agent: The agent. It is per-run, and its `cancel` method is wrapped until `close`.
         invocation_state: The dict that the agent's tools receive.
-        values: Tracks the entries that `invocation_state` had at the start. Later entries are stored by value.
+        values: Tracks the entries that `invocation_state` had at the start. Later entries are
+            stored by value.
         team: The agents that the step's factory created, in order.
 
     Attributes:
         cancels: The arguments of each call of `agent.cancel`.
-        helpers: The positions in `team` of the agents that tools have invoked by hand. Their conversations are part of the state.
-        is_abandoned: Whether the invocation was cancelled. Strands then edits the conversation while an effect may still be running.
+        helpers: The positions in `team` of the agents that tools have invoked by hand. Their
+            conversations are part of the state.
+        is_abandoned: Whether the invocation was cancelled. Strands then edits the conversation
+            while an effect may still be running.
     """
 
-    is_mutable = False  # `AgentRun` would serialize all tools, including those that cannot reach the state
+    # `AgentRun` would serialize all tools, including those that cannot reach the state.
+    is_mutable = False
 
-    def __init__(self, agent: Agent, invocation_state: dict[str, Any], values: AgentState, team: list[Agent]) -> None:
+    def __init__(
+        self, agent: Agent, invocation_state: dict[str, Any], values: AgentState, team: list[Agent]
+    ) -> None:
         self.cancels: list[dict[str, Any]] = []
         self.helpers: set[int] = set()
         self.is_abandoned = False
@@ -59,12 +72,16 @@ class ConversationState:
         vars(self._agent).pop("cancel", None)
 
     def mark(self) -> None:
-        """Note the state before a tool runs. Hooks may have changed it, and they run again on replay."""
+        """Note the state before a tool runs. Hooks may have changed it, and they run again on
+        replay.
+        """
         self._untouchable = (list(self._agent.messages), self._tool_names())
         self._before = self._snapshot()
 
     def capture(self) -> bytes | None:
-        """Return a snapshot, or None if nothing changed since `mark`. Raises NonRetryableError if a change cannot be restored."""
+        """Return a snapshot, or None if nothing changed since `mark`. Raises NonRetryableError if a
+        change cannot be restored.
+        """
         if not self.is_abandoned:
             self._check_untouched()
         before, objects_before = self._before
@@ -72,8 +89,9 @@ class ConversationState:
         for key, value in objects.items():
             if objects_before.get(key, _MISSING) is not value:
                 raise NonRetryableError(
-                    f"invocation_state[{key!r}] must be data to be restored on replay, got {type(value).__name__}. "
-                    "Create it in the function that you pass as invocation_state=."
+                    f"invocation_state[{key!r}] must be data to be restored on replay, got "
+                    f"{type(value).__name__}. Create it in the function that you pass as "
+                    "invocation_state=."
                 )
         return None if snapshot == before else snapshot
 
@@ -97,29 +115,51 @@ class ConversationState:
 
     def _check_untouched(self) -> None:
         messages, tool_names = self._untouchable
-        if len(messages) != len(self._agent.messages) or not all(map(operator.is_, messages, self._agent.messages)):
-            raise NonRetryableError("A tool changed agent.messages, which cannot be restored on replay. Edit the conversation in a hook.")
+        if len(messages) != len(self._agent.messages) or not all(
+            map(operator.is_, messages, self._agent.messages)
+        ):
+            raise NonRetryableError(
+                "A tool changed agent.messages, which cannot be restored on replay. Edit the "
+                "conversation in a hook."
+            )
         if tool_names != self._tool_names():
-            raise NonRetryableError("A tool added or removed tools, which cannot be restored on replay. Change the tools in a hook.")
+            raise NonRetryableError(
+                "A tool added or removed tools, which cannot be restored on replay. Change the "
+                "tools in a hook."
+            )
 
     def _snapshot(self) -> tuple[bytes, dict[str, Any]]:
         self._collect_values()
         self._changes = self._values.capture() or self._changes
         added, objects = self._added()
-        helpers = [[at, {**_describe_agent(self._team[at]), "messages": self._team[at].messages}] for at in sorted(self.helpers)]
+        helpers = [
+            [at, {**_describe_agent(self._team[at]), "messages": self._team[at].messages}]
+            for at in sorted(self.helpers)
+        ]
         agent = _describe_agent(self._agent)
-        data = encode_output({"changes": self._changes, "added": added, "agent": agent, "helpers": helpers, "cancels": self.cancels})
+        data = encode_output(
+            {
+                "changes": self._changes,
+                "added": added,
+                "agent": agent,
+                "helpers": helpers,
+                "cancels": self.cancels,
+            }
+        )
         return data, objects
 
     def _collect_values(self) -> None:
-        """Copy assignments and removals to the tracked dict. A dict that all runs share only has them detected."""
+        """Copy assignments and removals to the tracked dict. A dict that all runs share only has
+        them detected.
+        """
         for key in self._initial_keys:
             value = self._live.get(key, _MISSING)
             if value is self._values.value.get(key, _MISSING):
                 continue
             if not self._values.is_mutable:
                 raise NonRetryableError(
-                    f"invocation_state[{key!r}] was replaced, but all runs share invocation_state. Pass a function that returns a new dict."
+                    f"invocation_state[{key!r}] was replaced, but all runs share "
+                    "invocation_state. Pass a function that returns a new dict."
                 )
             if value is _MISSING:
                 del self._values.value[key]
@@ -127,7 +167,9 @@ class ConversationState:
                 self._values.value[key] = value
 
     def _added(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the entries that were added to the invocation state: those that are data, and the others."""
+        """Return the entries that were added to the invocation state: those that are data, and the
+        others.
+        """
         data, objects = {}, {}
         for key, value in own_values(self._live).items():
             if key not in self._initial_keys:

@@ -1,8 +1,10 @@
-"""Support for whole-agent steps, whose model and tool calls are not recorded: Google ADK, CrewAI, LlamaIndex and smolagents.
+"""Support for whole-agent steps, whose model and tool calls are not recorded: Google ADK, CrewAI,
+LlamaIndex and smolagents.
 
-After any interruption such an agent runs again from the start, and its model may then decide differently. An answer could therefore be
-applied to an action that the human never saw, so questions are rejected. These frameworks also show exceptions to the model and carry on,
-so an `AgentAttempt` remembers the first fatal error and raises it again when the agent returns.
+After any interruption such an agent runs again from the start, and its model may then decide
+differently. An answer could therefore be applied to an action that the human never saw, so
+questions are rejected. These frameworks also show exceptions to the model and carry on, so an
+`AgentAttempt` remembers the first fatal error and raises it again when the agent returns.
 """
 
 from __future__ import annotations
@@ -21,16 +23,37 @@ from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["AgentAttempt", "ModelCall", "attempt_of", "human_input_error", "limit_error", "reject_guard"]
+__all__ = [
+    "AgentAttempt",
+    "ModelCall",
+    "attempt_of",
+    "human_input_error",
+    "limit_error",
+    "reject_guard",
+]
 
 _log = logging.getLogger("agentraft_ray")
 
-_STOP_REASONS = ("choices.0.finish_reason", "candidates.0.finish_reason", "finish_reason", "stop_reason", "delta.stop_reason", "stopReason")
+_STOP_REASONS = (
+    "choices.0.finish_reason",
+    "candidates.0.finish_reason",
+    "finish_reason",
+    "stop_reason",
+    "delta.stop_reason",
+    "stopReason",
+)
 _COUNTS = {  # where OpenAI (both APIs), Anthropic, Bedrock and Gemini report each count
     "input": ("prompt_tokens", "input_tokens", "inputTokens", "prompt_token_count"),
     "output": ("completion_tokens", "output_tokens", "outputTokens", "candidates_token_count"),
-    "read": ("prompt_tokens_details.cached_tokens", "input_tokens_details.cached_tokens", "cached_content_token_count"),
-    "write": ("prompt_tokens_details.cache_write_tokens", "input_tokens_details.cache_write_tokens"),
+    "read": (
+        "prompt_tokens_details.cached_tokens",
+        "input_tokens_details.cached_tokens",
+        "cached_content_token_count",
+    ),
+    "write": (
+        "prompt_tokens_details.cache_write_tokens",
+        "input_tokens_details.cache_write_tokens",
+    ),
     "separate read": ("cache_read_input_tokens", "cacheReadInputTokens"),
     "separate write": ("cache_creation_input_tokens", "cacheWriteInputTokens"),
     "tool input": ("tool_use_prompt_token_count",),
@@ -51,14 +74,19 @@ def reject_guard(guard: None, adapter: str) -> None:
 def human_input_error(feature: str) -> NonRetryableError:
     """Return the error for a feature that would wait for a human inside a whole-agent step."""
     return NonRetryableError(
-        f"{feature} is not supported in a whole-agent step, because the agent would start again after the answer and could act "
-        "differently. Ask in a separate step, use Step(needs_approval=True), or use an adapter that replays calls, such as pydantic_ai()."
+        f"{feature} is not supported in a whole-agent step, because the agent would start again "
+        "after the answer and could act differently. Ask in a separate step, use "
+        "Step(needs_approval=True), or use an adapter that replays calls, such as pydantic_ai()."
     )
 
 
 def limit_error(agent: str, setting: str) -> NonRetryableError:
-    """Return the error for an agent that has used up its turns. A retry would pay for all of them again."""
-    return NonRetryableError(f"{agent} reached its limit on turns. Raise {setting} if it needs more.")
+    """Return the error for an agent that has used up its turns. A retry would pay for all of them
+    again.
+    """
+    return NonRetryableError(
+        f"{agent} reached its limit on turns. Raise {setting} if it needs more."
+    )
 
 
 class AgentAttempt:
@@ -68,7 +96,9 @@ class AgentAttempt:
         self.failure: Exception | None = None
 
     def fail(self, error: Exception) -> Exception:
-        """Make the step fail with `error`, even if the framework catches it, and return `error`. The first error wins."""
+        """Make the step fail with `error`, even if the framework catches it, and return `error`.
+        The first error wins.
+        """
         self.failure = self.failure or error
         return error
 
@@ -79,7 +109,9 @@ class AgentAttempt:
 
     @contextmanager
     def watching_model(self) -> Iterator[None]:
-        """Fail the attempt if a model is unavailable. The caller of a sub-agent would take that for a tool error and answer without it."""
+        """Fail the attempt if a model is unavailable. The caller of a sub-agent would take that for
+        a tool error and answer without it.
+        """
         try:
             yield
         except Exception as error:
@@ -89,11 +121,16 @@ class AgentAttempt:
 
     @contextmanager
     def watching_tool(self) -> Iterator[None]:
-        """Fail the step if a tool raises `NonRetryableError`, which the framework would show to its model."""
+        """Fail the step if a tool raises `NonRetryableError`, which the framework would show to its
+        model.
+        """
         try:
             yield
         except Exception as error:
-            if final := next((cause for cause in explicit_causes(error) if isinstance(cause, NonRetryableError)), None):
+            if final := next(
+                (cause for cause in explicit_causes(error) if isinstance(cause, NonRetryableError)),
+                None,
+            ):
                 self.fail(final)
             raise
 
@@ -107,7 +144,8 @@ class _AgentContext:
 
     def __getattr__(self, name: str) -> Any:
         if name in {"call", "once", "run"}:
-            self._attempt.check()  # a tool that caught the error of `ask` must not go on to its effect
+            # A tool that caught the error of `ask` must not go on to its effect.
+            self._attempt.check()
         return getattr(self._ctx, name)
 
     def ask(self, *args: Any, **kwargs: Any) -> NoReturn:
@@ -117,15 +155,18 @@ class _AgentContext:
 @functools.lru_cache(maxsize=256)
 def _warn_not_limited(step: str) -> None:
     _log.warning(
-        "rate_limits= does not apply to the model calls of step %r, because its adapter does not intercept them. Limit the number of "
-        "concurrent runs, or use an adapter that replays calls, such as pydantic_ai().",
+        "rate_limits= does not apply to the model calls of step %r, because its adapter does not "
+        "intercept them. Limit the number of concurrent runs, or use an adapter that replays "
+        "calls, such as pydantic_ai().",
         step,
     )
 
 
 @contextmanager
 def attempt_of(ctx: StepContext) -> Iterator[AgentAttempt]:
-    """Run an agent as an attempt of the step. On exit, the attempt's failure replaces whatever the framework made of it."""
+    """Run an agent as an attempt of the step. On exit, the attempt's failure replaces whatever the
+    framework made of it.
+    """
     attempt, scope = AgentAttempt(), current_limits.get()
     if scope is not None and scope.limits:
         _warn_not_limited(ctx.step_name)
@@ -145,12 +186,16 @@ class ModelCall:
         stop_reason: The provider's reason for ending the response, or None if there was none.
     """
 
-    def __init__(self, provider: str, model: str, base_url: object = None, service_tier: str | None = None) -> None:
+    def __init__(
+        self, provider: str, model: str, base_url: object = None, service_tier: str | None = None
+    ) -> None:
         """An empty `provider` is taken from a model name of the form ``provider/model``."""
         if not provider and "/" in model and not model.startswith(("arn:", "models/")):
             provider, _, model = model.partition("/")
         self.stop_reason: str | None = None
-        self._usage = ModelUsage(provider, model, 0, 0, 0, 0, service_tier, str(base_url) if base_url else None, model)
+        self._usage = ModelUsage(
+            provider, model, 0, 0, 0, 0, service_tier, str(base_url) if base_url else None, model
+        )
         self._counts = dict.fromkeys(_COUNTS, 0)
         self._needs_stop_reason = False
 
@@ -160,44 +205,95 @@ class ModelCall:
         return any(self._counts.values())
 
     def observe(self, raw: object) -> None:
-        """Read a response or a chunk, given as an object or a dict. The counts in a stream are cumulative."""
-        for part in (raw, _find(raw, "response"), _find(raw, "message"), _find(raw, "metadata"), _find(raw, "messageStop")):
+        """Read a response or a chunk, given as an object or a dict. The counts in a stream are
+        cumulative.
+        """
+        for part in (
+            raw,
+            _find(raw, "response"),
+            _find(raw, "message"),
+            _find(raw, "metadata"),
+            _find(raw, "messageStop"),
+        ):
             if part is None:
                 continue
             usage = _find(part, "usage", "usage_metadata")
             for name, paths in _COUNTS.items() if usage is not None else ():
                 self._counts[name] = max(self._counts[name], _find(usage, *paths) or 0)
-            self._counts["write"] = max(self._counts["write"], _find(part, "cache_creation_token_count") or 0)
-            if _find(usage, "prompt_tokens") is not None:  # LiteLLM adds Anthropic's fields to counts that already include them
+            self._counts["write"] = max(
+                self._counts["write"], _find(part, "cache_creation_token_count") or 0
+            )
+            # LiteLLM adds Anthropic's fields to counts that already include them.
+            if _find(usage, "prompt_tokens") is not None:
                 self._counts["write"] = max(self._counts["write"], self._counts["separate write"])
                 self._counts["separate read"] = self._counts["separate write"] = 0
-            model, tier = _find(part, "model", "model_version"), _find(part, "service_tier") or _find(usage, "service_tier")
-            self._usage = replace(self._usage, model=model or self._usage.model, service_tier=tier or self._usage.service_tier)
-            self.stop_reason = _find(part, *_STOP_REASONS, "incomplete_details.reason") or self.stop_reason
+            model, tier = (
+                _find(part, "model", "model_version"),
+                _find(part, "service_tier") or _find(usage, "service_tier"),
+            )
+            self._usage = replace(
+                self._usage,
+                model=model or self._usage.model,
+                service_tier=tier or self._usage.service_tier,
+            )
+            self.stop_reason = (
+                _find(part, *_STOP_REASONS, "incomplete_details.reason") or self.stop_reason
+            )
             self._needs_stop_reason |= _find(part, "choices") is not None
 
-    def count(self, input_tokens: int, output_tokens: int, cache_read_tokens: int = 0, cache_write_tokens: int = 0) -> None:
+    def count(
+        self,
+        input_tokens: int,
+        output_tokens: int,
+        cache_read_tokens: int = 0,
+        cache_write_tokens: int = 0,
+    ) -> None:
         """Use the framework's own counts if no raw response had any."""
         if not self.has_usage:
-            self._counts |= {"input": input_tokens, "output": output_tokens, "read": cache_read_tokens, "write": cache_write_tokens}
+            self._counts |= {
+                "input": input_tokens,
+                "output": output_tokens,
+                "read": cache_read_tokens,
+                "write": cache_write_tokens,
+            }
 
     def charge(self) -> None:
         """Charge the call to the running step."""
         counts = self._counts
         read, write = counts["separate read"], counts["separate write"]
         tokens_in = counts["input"] + counts["tool input"] + read + write
-        # Some of ADK's models include the thoughts in the output count and others do not, so the total decides.
-        tokens_out = max(0, counts["total"] - tokens_in) if counts["total"] else counts["output"] + counts["thoughts"]
+        # Some of ADK's models include the thoughts in the output count and others do not, so the
+        # total decides.
+        tokens_out = (
+            max(0, counts["total"] - tokens_in)
+            if counts["total"]
+            else counts["output"] + counts["thoughts"]
+        )
         read, write = counts["read"] + read, counts["write"] + write
-        charge(replace(self._usage, input_tokens=tokens_in, output_tokens=tokens_out, cache_read_tokens=read, cache_write_tokens=write))
+        charge(
+            replace(
+                self._usage,
+                input_tokens=tokens_in,
+                output_tokens=tokens_out,
+                cache_read_tokens=read,
+                cache_write_tokens=write,
+            )
+        )
 
     def finish(self, attempt: AgentAttempt) -> None:
         """Charge the call, and fail the attempt if the response was cut off."""
         self.charge()
         reason = str(getattr(self.stop_reason, "value", self.stop_reason) or "").lower()
         if reason in CUT_OFF_REASONS or (self._needs_stop_reason and not reason):
-            message = f"The response of model {self._usage.model!r} was cut off (finish reason: {reason or 'missing'})."
-            attempt.fail(AgentUnfinished(f"{message} Raise the limit on output tokens, or shorten the prompt."))
+            message = (
+                f"The response of model {self._usage.model!r} was cut off (finish reason: "
+                f"{reason or 'missing'})."
+            )
+            attempt.fail(
+                AgentUnfinished(
+                    f"{message} Raise the limit on output tokens, or shorten the prompt."
+                )
+            )
 
 
 def _find(value: Any, *paths: str) -> Any:
@@ -208,7 +304,9 @@ def _find(value: Any, *paths: str) -> Any:
             if isinstance(found, list):
                 found = found[0] if found and name == "0" else None
             else:
-                found = found.get(name) if isinstance(found, Mapping) else getattr(found, name, None)
+                found = (
+                    found.get(name) if isinstance(found, Mapping) else getattr(found, name, None)
+                )
         if found is not None:
             return found
     return None

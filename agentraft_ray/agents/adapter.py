@@ -1,4 +1,6 @@
-"""Turns the function that runs an agent into a step function, and gives the agent's tools access to that step."""
+"""Turns the function that runs an agent into a step function, and gives the agent's tools access to
+that step.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +31,15 @@ __all__ = [
 
 
 CUT_OFF_REASONS = frozenset(
-    "length max_tokens max_output_tokens model_length model_context_window_exceeded incomplete error "
-    "content_filter content_filtered refusal safety recitation prohibited_content".split()
+    (
+        "length max_tokens max_output_tokens model_length model_context_window_exceeded "
+        "incomplete error content_filter content_filtered refusal safety recitation "
+        "prohibited_content"
+    ).split()
 )
-"""The finish reasons, in lower case, with which providers end a response early. A gateway may pass on any provider's reason."""
+"""The finish reasons, in lower case, with which providers end a response early. A gateway may pass
+on any provider's reason.
+"""
 
 
 class AgentUnfinished(Exception):
@@ -44,14 +51,17 @@ def current_step(*, sync: Literal[False] = False) -> StepContext: ...
 @overload
 def current_step(*, sync: Literal[True]) -> SyncStepContext: ...
 def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
-    """Return the context of the step whose agent is running. Tools use this, because frameworks do not pass it to them.
+    """Return the context of the step whose agent is running. Tools use this, because frameworks do
+    not pass it to them.
 
     Args:
-        sync: Whether the caller is a `def` tool, in which the operations of the context block and return their value.
+        sync: Whether the caller is a `def` tool, in which the operations of the context block and
+            return their value.
 
     Raises:
         LookupError: The calling code is not part of an agent that runs as a step.
-        RuntimeError: `sync` is set, but the calling code runs on an event loop, which it must not block.
+        RuntimeError: `sync` is set, but the calling code runs on an event loop, which it must not
+            block.
 
     >>> async def book(hotel: str) -> str:  # a tool of the agent
     ...     return await current_step().once(f"book {hotel}", reserve, hotel)
@@ -60,7 +70,10 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
     if step is None:
         raise LookupError("current_step() must be called from an agent that runs as a step")
     if sync and _is_on_event_loop():
-        raise RuntimeError("current_step(sync=True) cannot block a running event loop. Make the tool async, and await its calls.")
+        raise RuntimeError(
+            "current_step(sync=True) cannot block a running event loop. Make the tool async, and "
+            "await its calls."
+        )
     return step
 
 
@@ -93,35 +106,47 @@ async def awaited(result: Any) -> Any:
 
 
 def correction(ctx: StepContext) -> str | None:
-    """Return the message about the step's latest rejection, or None. Errors and timeouts do not change it."""
+    """Return the message about the step's latest rejection, or None. Errors and timeouts do not
+    change it.
+    """
     feedback = None if ctx.host is None else journal_of(ctx).feedback
     return None if feedback is None else describe_rejection(feedback[1])
 
 
 def describe_rejection(hint: str) -> str:
-    """Return the message that tells an agent why its answer was rejected. The rejected text is left out."""
+    """Return the message that tells an agent why its answer was rejected. The rejected text is left
+    out.
+    """
     return f"{REJECTION_NOTICE} Do better this time: {hint}"
 
 
 class _Unpicklable:
-    """Holds an agent's function and rejects pickling, because its clients and locks would not work in another process."""
+    """Holds an agent's function and rejects pickling, because its clients and locks would not work
+    in another process.
+    """
 
     def __init__(self, run: StepFunction, what: str) -> None:
         self.run = run
         self._what = what
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError(f"{self._what} cannot travel to another process: define its pipeline in a module, which each worker imports")
+        raise TypeError(
+            f"{self._what} cannot travel to another process: define its pipeline in a module, "
+            "which each worker imports"
+        )
 
 
-def step_function(run: StepFunction, what: str, returns: Any = Any, undeclared_tools: Iterable[str] = ()) -> StepFunction:
+def step_function(
+    run: StepFunction, what: str, returns: Any = Any, undeclared_tools: Iterable[str] = ()
+) -> StepFunction:
     """Return a step function that runs an agent.
 
     Args:
         run: The sync or async function that takes the step context and runs the agent.
         what: A description of the agent for error messages.
         returns: The type of the step's output.
-        undeclared_tools: The names of the known tools that are not effects. An evaluation lists them before it starts.
+        undeclared_tools: The names of the known tools that are not effects. An evaluation lists
+            them before it starts.
     """
     module, line = _caller()
     here = _Unpicklable(run, what)
@@ -137,7 +162,8 @@ def step_function(run: StepFunction, what: str, returns: Any = Any, undeclared_t
 
     found = agent if inspect.iscoroutinefunction(run) else plain_agent
     found.__annotations__["return"] = returns
-    vars(found)["defined_at"] = (module, line)  # all agent steps share their code; see `ChildDefinitions`
+    # All agent steps share their code; see `ChildDefinitions`.
+    vars(found)["defined_at"] = (module, line)
     vars(found)["undeclared_tools"] = frozenset(undeclared_tools)
     found.__module__ = module  # a cluster looks for the pipeline in the modules of its steps
     return found
@@ -145,5 +171,11 @@ def step_function(run: StepFunction, what: str, returns: Any = Any, undeclared_t
 
 def _caller() -> tuple[str, int]:
     """Return the module and line of the innermost frame outside this package."""
-    frames = ((frame.f_globals.get("__name__", ""), line) for frame, line in traceback.walk_stack(inspect.currentframe()))
-    return next(((module, line) for module, line in frames if not module.startswith("agentraft_ray.")), (__name__, 0))
+    frames = (
+        (frame.f_globals.get("__name__", ""), line)
+        for frame, line in traceback.walk_stack(inspect.currentframe())
+    )
+    return next(
+        ((module, line) for module, line in frames if not module.startswith("agentraft_ray.")),
+        (__name__, 0),
+    )

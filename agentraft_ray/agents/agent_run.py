@@ -1,7 +1,9 @@
-"""The journal of an agent's conversation. Every adapter that supports replay sends model calls, tool calls and approvals through it.
+"""The journal of an agent's conversation. Every adapter that supports replay sends model calls,
+tool calls and approvals through it.
 
-A model call is identified by its position in the run, and a tool call by that position and its index in the response. The conversation is
-never digested, so a timestamp in the instructions does not invalidate the journal and each turn has a constant cost.
+A model call is identified by its position in the run, and a tool call by that position and its
+index in the response. The conversation is never digested, so a timestamp in the instructions does
+not invalidate the journal and each turn has a constant cost.
 
     run = AgentRun(ctx, "support")
     while ...:
@@ -29,7 +31,12 @@ from agentraft_ray._runtime.journal.failures import explicit_causes
 from agentraft_ray._runtime.journal.questions import approval_text, as_json, checked_question
 from agentraft_ray._runtime.journal.recording import TraceSpec
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
-from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments, journal_of
+from agentraft_ray._runtime.journal.step_journal import (
+    MAX_NAME_CHARS,
+    StepJournal,
+    digest_of_arguments,
+    journal_of,
+)
 from agentraft_ray.agents._arguments import Schema, normalized
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.adapter import describe_rejection, running_step
@@ -66,11 +73,14 @@ _enclosing: ContextVar[AgentRun | None] = ContextVar("agentraft_agent_run", defa
 def enclosing_run() -> AgentRun | None:
     """Return the agent run whose tool is executing the calling code, or None."""
     run = _enclosing.get()
-    return run if run is not None and run.ctx is running_step() else None  # a child run inherits its parent's context
+    # A child run inherits its parent's context.
+    return run if run is not None and run.ctx is running_step() else None
 
 
 class StateOfRun(TrackedState, Protocol):
-    """The per-run state of an agent, such as an `AgentState`. If `is_mutable` is set, tools execute one at a time."""
+    """The per-run state of an agent, such as an `AgentState`. If `is_mutable` is set, tools execute
+    one at a time.
+    """
 
     is_mutable: bool
 
@@ -79,7 +89,8 @@ class StateOfRun(TrackedState, Protocol):
 class _Shared:
     """The settings and state that an agent shares with its sub-agents.
 
-    `unmatched` has the guard's names that no tool has had so far, and `snapshot` is the latest snapshot of `state`.
+    `unmatched` has the guard's names that no tool has had so far, and `snapshot` is the latest
+    snapshot of `state`.
     """
 
     state: StateOfRun | None
@@ -91,7 +102,9 @@ class _Shared:
 
 
 class _StateOfCall:
-    """Records the state with a tool call if it changed during that call, including inside a sub-agent's tools."""
+    """Records the state with a tool call if it changed during that call, including inside a
+    sub-agent's tools.
+    """
 
     def __init__(self, shared: _Shared, state: StateOfRun) -> None:
         self._shared = shared
@@ -109,14 +122,19 @@ class _StateOfCall:
 
 
 class AgentRun:
-    """One run of one agent inside a step. Create it in the task that runs the agent, before the first model call.
+    """One run of one agent inside a step. Create it in the task that runs the agent, before the
+    first model call.
 
     Args:
         ctx: The context of the running step.
-        name: The agent's name. Runs with equal names in the same call are told apart by the order of their creation.
-        state: The per-run state that tools can reach. If it is mutable, the tools of this run execute one at a time.
-        effects: The names of the tools that must not run twice. A tool call that a human approved is always an effect.
-        repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        name: The agent's name. Runs with equal names in the same call are told apart by the order
+            of their creation.
+        state: The per-run state that tools can reach. If it is mutable, the tools of this run
+            execute one at a time.
+        effects: The names of the tools that must not run twice. A tool call that a human approved
+            is always an effect.
+        repeatable: The names of the effects that may run again when the model repeats a call with
+            equal arguments.
         guard: The guard of this agent and its sub-agents. Its tools are effects too.
 
     Raises:
@@ -138,7 +156,9 @@ class AgentRun:
         self.transcript = ConversationRecorder(self.journal.execution.arguments)
         self._scope = self.journal.scope.child(b"agent", name.encode())
         guarded = set(() if guard is None else guard.effects)
-        self._shared = _Shared(state, frozenset(effects) | guarded, frozenset(repeatable), guard, guarded)
+        self._shared = _Shared(
+            state, frozenset(effects) | guarded, frozenset(repeatable), guard, guarded
+        )
         self._tool_lock = ToolLock()
         self._nested_locks = SubAgentLocks()
         self._is_main = True
@@ -147,12 +167,17 @@ class AgentRun:
         self._feedback_number = -1  # of the latest rejection that is in the conversation
 
     def nested(self, name: str, state: StateOfRun | None = None) -> AgentRun:
-        """Return the run of another agent that the calling code starts, such as a sub-agent or a guardrail. It receives no hints.
+        """Return the run of another agent that the calling code starts, such as a sub-agent or a
+        guardrail. It receives no hints.
 
-        It shares this run's state unless it has a `state` of its own. Agents that one call starts share a lock for their tools.
+        It shares this run's state unless it has a `state` of its own. Agents that one call starts
+        share a lock for their tools.
         """
         run, shared = AgentRun(self.ctx, name), self._shared
-        run._shared, run._is_main = shared if state is None else replace(shared, state=state, snapshot=None), False
+        run._shared, run._is_main = (
+            shared if state is None else replace(shared, state=state, snapshot=None),
+            False,
+        )
         run._tool_lock = self._nested_locks.of(self.journal.scope)
         return run
 
@@ -170,36 +195,62 @@ class AgentRun:
         self._shared.unmatched.difference_update(names)
 
     def check_unguarded(self, tool: str) -> NonRetryableError | None:
-        """Return the error that must end the step if a tool may be one whose name the guard has misspelled, or else None.
+        """Return the error that must end the step if a tool may be one whose name the guard has
+        misspelled, or else None.
 
-        An adapter that cannot list all tools in advance passes the names that it learns to `note_tools`, and calls this before each tool.
+        An adapter that cannot list all tools in advance passes the names that it learns to
+        `note_tools`, and calls this before each tool.
         """
         guard, unmatched = self._shared.guard, sorted(self._shared.unmatched)
-        if guard is None or guard.shadow or not unmatched or tool in guard.effects or tool in guard.unguarded:
+        if (
+            guard is None
+            or guard.shadow
+            or not unmatched
+            or tool in guard.effects
+            or tool in guard.unguarded
+        ):
             return None
         return NonRetryableError(
-            f"The tool {tool!r} did not run, because the guard's effects {unmatched} are not among the agent's known tools and may be "
-            f"misspelled. Correct these names. If those tools appear only later, list the others in Guard(unguarded=[{tool!r}, ...])."
+            f"The tool {tool!r} did not run, because the guard's effects {unmatched} are not "
+            "among the agent's known tools and may be misspelled. Correct these names. If those "
+            f"tools appear only later, list the others in Guard(unguarded=[{tool!r}, ...])."
         )
 
     def exclusive(self) -> contextlib.AbstractAsyncContextManager[Any]:
-        """Return a context manager that keeps the tools of this run from executing, if its state is mutable."""
+        """Return a context manager that keeps the tools of this run from executing, if its state is
+        mutable.
+        """
         state = self._shared.state
-        return self._tool_lock.held() if state is not None and state.is_mutable else contextlib.nullcontext()
+        return (
+            self._tool_lock.held()
+            if state is not None and state.is_mutable
+            else contextlib.nullcontext()
+        )
 
     async def call(self, name: str, fn: Callable[[], Awaitable[T]], *, key: str = "") -> T:
-        """Return the result of a callback outside any turn, such as an input guardrail; see `Turn.call`."""
+        """Return the result of a callback outside any turn, such as an input guardrail; see
+        `Turn.call`.
+        """
         return await Turn(self, self._scope, is_first=False).call(name, fn, key=key)
 
     def next_turn(self) -> Turn:
-        """Start the next turn: one model call and the tool calls that it requests. The previous turn must be finished."""
-        # If a retry repeats a failed call and it succeeds, the conversation differs from there on, so later turns must not be replayed.
+        """Start the next turn: one model call and the tool calls that it requests. The previous
+        turn must be finished.
+        """
+        # If a retry repeats a failed call and it succeeds, the conversation differs from there on,
+        # so later turns must not be replayed.
         failures = digest_of_parts(*sorted(self._failures))
         self._turns += 1
-        return Turn(self, self._scope.child(b"turn %d" % self._turns, failures, is_turn=True), is_first=self._turns == 1)
+        return Turn(
+            self,
+            self._scope.child(b"turn %d" % self._turns, failures, is_turn=True),
+            is_first=self._turns == 1,
+        )
 
     def discard_answer(self) -> None:
-        """Make the retry continue from the last effect. Call this before raising the framework's own rejection of the final answer."""
+        """Make the retry continue from the last effect. Call this before raising the framework's
+        own rejection of the final answer.
+        """
         self.journal.execution.blame_results()
 
     async def fail(self, error: BaseException) -> NoReturn:
@@ -208,16 +259,24 @@ class AgentRun:
         await execution.host.enter(lambda bridge: bridge.on_host(execution.abort_with(error)))
         raise AssertionError("the attempt has ended")
 
-    # --- the rules behind `Turn`, for adapters whose calls do not form a sequence of turns -----------------------------------
+    # --- the rules behind `Turn`, for adapters whose calls do not form a sequence of turns ---
 
-    def request_approval(self, parent: Scope, key: bytes, tool: str, arguments: Any, schema: Schema | None) -> Any:
+    def request_approval(
+        self, parent: Scope, key: bytes, tool: str, arguments: Any, schema: Schema | None
+    ) -> Any:
         """Return "yes" or "no" like `StepJournal.question`; see `Turn.approve`."""
         journal = self.journal
         text = approval_text(tool, arguments)
-        question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.max_payload_bytes)
-        is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, schema, b""))
+        question = checked_question(
+            text, ("yes", "no"), None, None, None, journal.execution.limits.max_payload_bytes
+        )
+        is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(
+            self._effect_id(tool, arguments, schema, b"")
+        )
         call = tool_trace(label(tool), arguments, None, is_effect=True)
-        return journal.question(parent, question, None, key, known="yes" if is_repeat else None, approves=call)
+        return journal.question(
+            parent, question, None, key, known="yes" if is_repeat else None, approves=call
+        )
 
     def describe_effect(
         self,
@@ -229,14 +288,32 @@ class AgentRun:
         *,
         is_sub_agent: bool = False,
     ) -> tuple[str, EffectSpec]:
-        """Return the name and the description of a tool call that is an effect. For `schema` and `received`, see `Turn.tool`."""
+        """Return the name and the description of a tool call that is an effect. For `schema` and
+        `received`, see `Turn.tool`.
+        """
         guard, action = self._shared.guard, None
         if guard is not None and self.is_guarded(tool):
-            given, info = arguments if received is None else received(), describe_schema(tool, schema or {})
+            given, info = (
+                arguments if received is None else received(),
+                describe_schema(tool, schema or {}),
+            )
             named = {**info.defaults, **by_name(given)}
-            action = GuardedAction(guard, tool, named, None if info.parameters is None else info.parameters.union(named))
-        effect_id = self._effect_id(tool, arguments, schema, scope.path if tool in self._shared.repeatable else b"")
-        effect = EffectSpec(id=effect_id, is_idempotent=is_sub_agent, retries_failure=True, lost_result=LOST_RESULT, action=action)
+            action = GuardedAction(
+                guard,
+                tool,
+                named,
+                None if info.parameters is None else info.parameters.union(named),
+            )
+        effect_id = self._effect_id(
+            tool, arguments, schema, scope.path if tool in self._shared.repeatable else b""
+        )
+        effect = EffectSpec(
+            id=effect_id,
+            is_idempotent=is_sub_agent,
+            retries_failure=True,
+            lost_result=LOST_RESULT,
+            action=action,
+        )
         return label(f"{tool} {as_json(self.transcript.masked(tool, arguments))}"), effect
 
     def track_state(self) -> TrackedState | None:
@@ -244,13 +321,19 @@ class AgentRun:
         shared = self._shared
         return None if shared.state is None else _StateOfCall(shared, shared.state)
 
-    def _effect_id(self, tool: str, arguments: Any, schema: Schema | None, position: bytes) -> bytes:
+    def _effect_id(
+        self, tool: str, arguments: Any, schema: Schema | None, position: bytes
+    ) -> bytes:
         digest = digest_of_arguments(normalized(arguments, schema or {}), tool)
-        return digest_of_parts(b"tool", self.ctx.step_name.encode(), tool.encode(), digest, position)[:16]
+        return digest_of_parts(
+            b"tool", self.ctx.step_name.encode(), tool.encode(), digest, position
+        )[:16]
 
 
 class Turn:
-    """One turn of an agent. If a rejected step is retried, it continues after the turn that contains its last effect."""
+    """One turn of an agent. If a rejected step is retried, it continues after the turn that
+    contains its last effect.
+    """
 
     def __init__(self, run: AgentRun, scope: Scope, *, is_first: bool) -> None:
         self._run = run
@@ -261,42 +344,75 @@ class Turn:
         self._model_failures = 0
 
     async def hint(self) -> str | None:
-        """Return a user message to append to the conversation before this turn's model call, or None.
+        """Return a user message to append to the conversation before this turn's model call, or
+        None.
 
-        It carries the hint of a rejection, and lists the effects that stand after a rollback or fork. Call this once per turn.
+        It carries the hint of a rejection, and lists the effects that stand after a rollback or
+        fork. Call this once per turn.
         """
         hints: list[str] = []
-        while (hint := await self._next_hint(tells_effects=self._is_first and not hints)) is not None:
-            hints.append(hint)  # a turn whose model call was cancelled can outlive a rejection, and then has several
+        while (
+            hint := await self._next_hint(tells_effects=self._is_first and not hints)
+        ) is not None:
+            # A turn whose model call was cancelled can outlive a rejection, and then has several.
+            hints.append(hint)
         return "\n\n".join(hints) if hints else None
 
     async def _next_hint(self, *, tells_effects: bool) -> str | None:
         journal, run, execution = self._journal, self._run, self._journal.execution
-        feedback = journal.feedback if journal.feedback is not None and journal.feedback[0] != run._feedback_number else None
+        feedback = (
+            journal.feedback
+            if journal.feedback is not None and journal.feedback[0] != run._feedback_number
+            else None
+        )
         is_due = feedback is not None or (tells_effects and journal.has_earlier_effects)
         is_replayed = execution.is_recorded(self._scope.next_path(b"hint"))
-        if not run._is_main or not (is_replayed or (is_due and not execution.has_result(self._scope.next_path(b"model")))):
+        if not run._is_main or not (
+            is_replayed or (is_due and not execution.has_result(self._scope.next_path(b"model")))
+        ):
             return None
 
         async def compose() -> tuple[int, str]:
-            effects = await journal.execution.host.enter(journal.earlier_effects) if tells_effects else []
-            parts = [describe_effects(effects) if effects else "", "" if feedback is None else describe_rejection(feedback[1])]
-            return run._feedback_number if feedback is None else feedback[0], "\n\n".join(filter(None, parts))
+            effects = (
+                await journal.execution.host.enter(journal.earlier_effects) if tells_effects else []
+            )
+            parts = [
+                describe_effects(effects) if effects else "",
+                "" if feedback is None else describe_rejection(feedback[1]),
+            ]
+            return run._feedback_number if feedback is None else feedback[0], "\n\n".join(
+                filter(None, parts)
+            )
 
-        run._feedback_number, text = await journal.invoke(self._scope.child(b"hint"), CallSpec(name="hint", fn=compose))
+        run._feedback_number, text = await journal.invoke(
+            self._scope.child(b"hint"), CallSpec(name="hint", fn=compose)
+        )
         return str(text)
 
     async def model(
-        self, name: str, request: Callable[[], Awaitable[T]], view: ModelView | None = None, *, waits_for_outage: bool = True
+        self,
+        name: str,
+        request: Callable[[], Awaitable[T]],
+        view: ModelView | None = None,
+        *,
+        waits_for_outage: bool = True,
     ) -> T:
         """Return the model's response, from the journal or from `request`.
 
-        `request` returns plain data, charges its cost, and raises for a response that was cut off. It runs again after an outage, unless
-        `waits_for_outage` is false because the agent has a fallback. Other exceptions are recorded and then propagate with their own type.
-        `view` describes the call for the trace. Without it, the trace has no messages and shows the response as `request` returned it.
+        `request` returns plain data, charges its cost, and raises for a response that was cut off.
+        It runs again after an outage, unless `waits_for_outage` is false because the agent has a
+        fallback. Other exceptions are recorded and then propagate with their own type. `view`
+        describes the call for the trace. Without it, the trace has no messages and shows the
+        response as `request` returned it.
         """
-        trace = TraceSpec("model", label(name)) if view is None else self._run.transcript.model_trace(label(name), view)
-        spec = CallSpec(name=trace.name, fn=_as_async(request), waits_for_outage=waits_for_outage, trace=trace)
+        trace = (
+            TraceSpec("model", label(name))
+            if view is None
+            else self._run.transcript.model_trace(label(name), view)
+        )
+        spec = CallSpec(
+            name=trace.name, fn=_as_async(request), waits_for_outage=waits_for_outage, trace=trace
+        )
         try:
             response: T = await self._invoke(self._scope.child(b"model"), spec)
         except BaseException:
@@ -304,12 +420,19 @@ class Turn:
             raise
         return response
 
-    async def approve(self, index: int, tool: str, arguments: Any, schema: Schema | None = None) -> bool:
-        """Ask a human whether the tool call at `index` may run. The question shows all arguments, and the answer covers one execution.
+    async def approve(
+        self, index: int, tool: str, arguments: Any, schema: Schema | None = None
+    ) -> bool:
+        """Ask a human whether the tool call at `index` may run. The question shows all arguments,
+        and the answer covers one execution.
 
-        No one is asked about a repeat of an effect, because that only returns the first receipt. Pass the same `schema` as to `tool`.
+        No one is asked about a repeat of an effect, because that only returns the first receipt.
+        Pass the same `schema` as to `tool`.
         """
-        is_approved = await self._run.request_approval(self._scope, b"%d" % index, tool, arguments, schema) == "yes"
+        is_approved = (
+            await self._run.request_approval(self._scope, b"%d" % index, tool, arguments, schema)
+            == "yes"
+        )
         if is_approved:
             self._approved.add(index)
         return bool(is_approved)
@@ -335,26 +458,37 @@ class Turn:
             index: The position of the call in the model's response.
             tool: The tool's name.
             arguments: The arguments as JSON-compatible data.
-            call: Runs the tool and returns plain data. Its exceptions are recorded and then propagate with their own type.
-            is_effect: Whether to treat the call as an effect although it was not passed to `approve` or listed in `effects`.
-            is_sub_agent: Whether the tool only runs an agent whose calls are journaled, so that it is safe to enter again.
-            uses_state: Whether the tool can reach the run's state. If not, no state is recorded with its result.
-            view: Converts the result of `call` to the value that the model sees; see `TraceSpec.result`.
-            schema: The JSON Schema of the tool's parameters. It identifies a repeated effect whose arguments are spelled differently.
-            received: Returns the arguments for the guard, if the framework converts `arguments` before the tool receives them.
-            passthrough: Exceptions that are not outcomes. The tool runs again in each replay until it raises one.
+            call: Runs the tool and returns plain data. Its exceptions are recorded and then
+                propagate with their own type.
+            is_effect: Whether to treat the call as an effect although it was not passed to
+                `approve` or listed in `effects`.
+            is_sub_agent: Whether the tool only runs an agent whose calls are journaled, so that it
+                is safe to enter again.
+            uses_state: Whether the tool can reach the run's state. If not, no state is recorded
+                with its result.
+            view: Converts the result of `call` to the value that the model sees; see
+                `TraceSpec.result`.
+            schema: The JSON Schema of the tool's parameters. It identifies a repeated effect whose
+                arguments are spelled differently.
+            received: Returns the arguments for the guard, if the framework converts `arguments`
+                before the tool receives them.
+            passthrough: Exceptions that are not outcomes. The tool runs again in each replay until
+                it raises one.
 
         Returns:
             The value that `call` returned, or `LOST_RESULT`.
 
         Raises:
-            ActionBlocked: The guard blocked the call. Show its text to the model as the tool's error.
+            ActionBlocked: The guard blocked the call. Show its text to the model as the tool's
+                error.
         """
         run, shared = self._run, self._run._shared
         scope = self._scope.child(b"tool %d %d" % (index, self._model_failures), tool.encode())
         name, digest, effect = label(tool), b"", None
         if is_effect or index in self._approved or tool in shared.effects:
-            name, effect = run.describe_effect(scope, tool, arguments, schema, received, is_sub_agent=is_sub_agent)
+            name, effect = run.describe_effect(
+                scope, tool, arguments, schema, received, is_sub_agent=is_sub_agent
+            )
             digest = effect.id
 
         async def call_in_run() -> T:
@@ -367,27 +501,45 @@ class Turn:
         async with run.exclusive():
             state = run.track_state() if uses_state else None
             trace = tool_trace(label(tool), arguments, view, is_effect=effect is not None)
-            spec = CallSpec(name=name, fn=call_in_run, arguments=digest, passthrough=passthrough, state=state, trace=trace)
+            spec = CallSpec(
+                name=name,
+                fn=call_in_run,
+                arguments=digest,
+                passthrough=passthrough,
+                state=state,
+                trace=trace,
+            )
             result: T | str = await self._invoke(scope, spec, effect)
         return result
 
     async def call(
-        self, name: str, fn: Callable[[], Awaitable[T]], *, key: str = "", passthrough: tuple[type[BaseException], ...] = ()
+        self,
+        name: str,
+        fn: Callable[[], Awaitable[T]],
+        *,
+        key: str = "",
+        passthrough: tuple[type[BaseException], ...] = (),
     ) -> T:
-        """Return the result of a callback such as a hook or a guardrail, from the journal or from `fn`, which returns plain data.
+        """Return the result of a callback such as a hook or a guardrail, from the journal or from
+        `fn`, which returns plain data.
 
-        Its changes to the run's state are restored on replay. Concurrent calls with the same name need different keys. For
-        `passthrough`, see `tool`.
+        Its changes to the run's state are restored on replay. Concurrent calls with the same name
+        need different keys. For `passthrough`, see `tool`.
         """
         scope = self._scope.child(b"callback", name.encode(), key.encode())
         async with self._run.exclusive():
             state = self._run.track_state()
-            result: T = await self._invoke(scope, CallSpec(name=label(name), fn=_as_async(fn), passthrough=passthrough, state=state))
+            result: T = await self._invoke(
+                scope,
+                CallSpec(name=label(name), fn=_as_async(fn), passthrough=passthrough, state=state),
+            )
         return result
 
     @contextlib.contextmanager
     def scope(self, name: str) -> Iterator[None]:
-        """Make the calls, questions and agent runs inside the block part of this turn, without recording the block as a call."""
+        """Make the calls, questions and agent runs inside the block part of this turn, without
+        recording the block as a call.
+        """
         token = current_scope.set(self._scope.child(b"scope", name.encode()))
         try:
             yield
@@ -408,7 +560,12 @@ class Turn:
         raise error  # outside the handler, so that its own cause and context stay intact
 
 
-def check_tool_names(effects: Collection[str], repeatable: Collection[str], known: Collection[str] | None, advice: str = "") -> None:
+def check_tool_names(
+    effects: Collection[str],
+    repeatable: Collection[str],
+    known: Collection[str] | None,
+    advice: str = "",
+) -> None:
     """Check the `effects` and `repeatable` arguments of an adapter.
 
     Args:
@@ -422,15 +579,28 @@ def check_tool_names(effects: Collection[str], repeatable: Collection[str], know
     """
     for option, names in (("effects", effects), ("repeatable", repeatable)):
         if isinstance(names, str):
-            raise InvalidConfig(f"{option} must be a collection of tool names, got the string {names!r}. Write {option}=[{names!r}].")
+            raise InvalidConfig(
+                f"{option} must be a collection of tool names, got the string {names!r}. Write "
+                f"{option}=[{names!r}]."
+            )
         for name in names:
             if not isinstance(name, str):
-                raise InvalidConfig(f"{option} must be a collection of tool names, got a {type(name).__name__} in it. Pass the name.")
+                raise InvalidConfig(
+                    f"{option} must be a collection of tool names, got a {type(name).__name__} in "
+                    "it. Pass the name."
+                )
         if known is not None and (unknown := sorted(set(names) - set(known))):
-            raise InvalidConfig(f"{option} must name tools of the agent ({', '.join(sorted(known))}), got {unknown}. {advice}".rstrip())
+            raise InvalidConfig(
+                (
+                    f"{option} must name tools of the agent ({', '.join(sorted(known))}), got "
+                    f"{unknown}. {advice}"
+                ).rstrip()
+            )
 
 
-def check_guard(guard: object, tools: Mapping[str, object], *, is_complete: bool, advice: str = "") -> None:
+def check_guard(
+    guard: object, tools: Mapping[str, object], *, is_complete: bool, advice: str = ""
+) -> None:
     """Check the `guard` argument of an adapter.
 
     Args:
@@ -440,42 +610,69 @@ def check_guard(guard: object, tools: Mapping[str, object], *, is_complete: bool
         advice: A sentence that ends the error about an unknown name.
 
     Raises:
-        InvalidConfig: The value is not a guard, or it names a tool or a parameter that does not exist.
+        InvalidConfig: The value is not a guard, or it names a tool or a parameter that does not
+            exist.
     """
     if guard is None:
         return
     if not isinstance(guard, Guard):
-        raise InvalidConfig(f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one with guard.before().")
+        raise InvalidConfig(
+            f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one with "
+            "guard.before()."
+        )
     guard.check_tools(tools)
     if is_complete and (unknown := sorted(guard.effects - tools.keys())):
         raise InvalidConfig(
-            f"the guard's effects must be tools of the agent ({', '.join(sorted(tools))}), got {unknown}. {advice}".rstrip()
+            (
+                f"the guard's effects must be tools of the agent ({', '.join(sorted(tools))}), "
+                f"got {unknown}. {advice}"
+            ).rstrip()
         )
 
 
-def other_tools(tools: Mapping[str, object], effects: Collection[str], guard: Guard | None) -> set[str]:
-    """Return the names of the tools that are not effects and do not always need an approval, which would make them effects."""
-    approved = {name for name, tool in tools.items() if getattr(tool, "needs_approval", getattr(tool, "requires_approval", None)) is True}
+def other_tools(
+    tools: Mapping[str, object], effects: Collection[str], guard: Guard | None
+) -> set[str]:
+    """Return the names of the tools that are not effects and do not always need an approval, which
+    would make them effects.
+    """
+    approved = {
+        name
+        for name, tool in tools.items()
+        if getattr(tool, "needs_approval", getattr(tool, "requires_approval", None)) is True
+    }
     return set(tools) - set(effects) - approved - (frozenset() if guard is None else guard.effects)
 
 
 def unwrap_failure(failure: CallFailed | NonRetryableError) -> tuple[BaseException, bool]:
-    """Return the exception of a failed call as the framework expects it, and whether it must fail the step instead."""
+    """Return the exception of a failed call as the framework expects it, and whether it must fail
+    the step instead.
+    """
     error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
-    if isinstance(error, PayloadTooLarge):  # the call has succeeded, and a repeat would only pay for it again
+    # The call has succeeded, and a repeat would only pay for it again.
+    if isinstance(error, PayloadTooLarge):
         return NonRetryableError(f"PayloadTooLarge: {error}"), True
     return error, any(isinstance(cause, NonRetryableError) for cause in explicit_causes(error))
 
 
 def describe_effects(records: list[CallRecorded]) -> str:
     """Return the message that lists the effects that stand after a rollback or fork."""
-    lines = ["These actions were already carried out for this task. They stand, so do not repeat them:"]
+    lines = [
+        "These actions were already carried out for this task. They stand, so do not repeat them:"
+    ]
     for record in records:
         if record.stage != "ended" or record.output is None or record.output.data is None:
             outcome = "started, outcome unknown"
         else:
-            outcome = as_json(decode_output(record.output.data)) if record.error is None else record.error.message
-        lines.append(f"- {record.name}: {outcome[:_MAX_RECEIPT_CHARS]}" + (" [truncated]" if len(outcome) > _MAX_RECEIPT_CHARS else ""))
+            outcome = (
+                as_json(decode_output(record.output.data))
+                if record.error is None
+                else record.error.message
+            )
+        lines.append(
+            f"- {record.name}: {outcome[:_MAX_RECEIPT_CHARS]}"
+            + (" [truncated]" if len(outcome) > _MAX_RECEIPT_CHARS else "")
+        )
     return "\n".join(lines)
 
 

@@ -24,14 +24,20 @@ class McpToolFailed(Exception):
 
 
 def mcp_tool(
-    server: Any, tool: str, arguments: Callable[[StepContext], dict[str, Any]] = lambda ctx: ctx.task.inputs, timeout_s: float = _TIMEOUT_S
+    server: Any,
+    tool: str,
+    arguments: Callable[[StepContext], dict[str, Any]] = lambda ctx: ctx.task.inputs,
+    timeout_s: float = _TIMEOUT_S,
 ) -> StepFunction:
-    """Create a step that calls a tool of an MCP server: ``Step("find", mcp_tool("http://127.0.0.1:8000/mcp", "search"))``.
+    """Create a step that calls a tool of an MCP server: ``Step("find",
+    mcp_tool("http://127.0.0.1:8000/mcp", "search"))``.
 
     Args:
-        server: A URL, or the ``StdioServerParameters`` of a program. The program receives only the environment variables named there.
+        server: A URL, or the ``StdioServerParameters`` of a program. The program receives only the
+            environment variables named there.
         tool: The name of the tool.
-        arguments: Builds the tool's arguments from the step context. Defaults to the inputs of the task.
+        arguments: Builds the tool's arguments from the step context. Defaults to the inputs of the
+            task.
         timeout_s: How long to wait for the server's response, in seconds.
 
     Returns:
@@ -44,8 +50,11 @@ def mcp_tool(
     return step_function(run, f"the MCP tool {tool!r}", undeclared_tools=[f"mcp:{tool}"])
 
 
-async def call_tool(server: Any, tool: str, arguments: dict[str, Any], timeout_s: float = _TIMEOUT_S) -> Any:
-    """Call a tool of an MCP server. In a step: ``await ctx.call(call_tool, url, "search", {"for": "x"})``.
+async def call_tool(
+    server: Any, tool: str, arguments: dict[str, Any], timeout_s: float = _TIMEOUT_S
+) -> Any:
+    """Call a tool of an MCP server. In a step: ``await ctx.call(call_tool, url, "search", {"for":
+    "x"})``.
 
     Args:
         server: A URL, or the ``StdioServerParameters`` of a program.
@@ -54,16 +63,19 @@ async def call_tool(server: Any, tool: str, arguments: dict[str, Any], timeout_s
         timeout_s: How long to wait for the server's response, in seconds.
 
     Returns:
-        The text, if the result has only text. The structured content, if the result's text only repeats it. Otherwise
-        ``{"content": [...], "structured_content": ...}``, with one dict per content block. A block has its MCP ``type`` and those of
-        ``text``, ``data`` (bytes), ``mime_type``, ``uri``, ``name``, ``title``, ``description`` and ``size`` that the server sent.
+        The text, if the result has only text. The structured content, if the result's text only
+        repeats it. Otherwise ``{"content": [...], "structured_content": ...}``, with one dict per
+        content block. A block has its MCP
+        ``type`` and those of ``text``, ``data`` (bytes), ``mime_type``, ``uri``, ``name``, ``title``, ``description`` and ``size``
+        that the server sent.
 
     Raises:
         McpToolFailed: The tool reported an error.
         NonRetryableError: The result has an unknown type of content.
     """
     try:
-        async with Client(server, read_timeout_seconds=timeout_s) as client:  # each call has its own: one is bound to its task
+        # Each call has its own: one is bound to its task.
+        async with Client(server, read_timeout_seconds=timeout_s) as client:
             result = await client.call_tool(tool, arguments)
     except BaseExceptionGroup as group:  # which says nothing about what happened
         error: BaseException = group
@@ -73,7 +85,10 @@ async def call_tool(server: Any, tool: str, arguments: dict[str, Any], timeout_s
     blocks, structured = [_block(tool, part) for part in result.content], result.structured_content
     texts = [block["text"] for block in blocks if "text" in block]
     if result.is_error:
-        raise McpToolFailed(f"{tool}: " + ("\n".join(texts) or f"{structured or 'the tool failed without a message'}"))
+        raise McpToolFailed(
+            f"{tool}: "
+            + ("\n".join(texts) or f"{structured or 'the tool failed without a message'}")
+        )
     if all(block["type"] == "text" for block in blocks):
         if structured is None:
             return "\n".join(texts)
@@ -84,17 +99,35 @@ async def call_tool(server: Any, tool: str, arguments: dict[str, Any], timeout_s
 
 def _block(tool: str, part: Any) -> dict[str, Any]:
     if part.type not in {"text", "image", "audio", "resource", "resource_link"}:
-        raise NonRetryableError(f"The MCP tool {tool!r} must return text, images, audio, resources or links, got {part.type!r} content.")
-    fields = (part.resource if part.type == "resource" else part).model_dump(mode="json", include=_FIELDS, exclude_none=True)
+        raise NonRetryableError(
+            f"The MCP tool {tool!r} must return text, images, audio, resources or links, got "
+            f"{part.type!r} content."
+        )
+    fields = (part.resource if part.type == "resource" else part).model_dump(
+        mode="json", include=_FIELDS, exclude_none=True
+    )
     encoded = fields.pop("blob", fields.get("data"))
-    return {"type": part.type, **fields, **({} if encoded is None else {"data": base64.b64decode(encoded)})}
+    return {
+        "type": part.type,
+        **fields,
+        **({} if encoded is None else {"data": base64.b64decode(encoded)}),
+    }
 
 
 def _repeats(texts: list[str], structured: Any) -> bool:
-    """Return True if the texts only serialize the structured content, as the protocol recommends for older clients."""
-    result = structured["result"] if isinstance(structured, dict) and list(structured) == ["result"] else structured
-    candidates = [[structured], [result], result if isinstance(result, list) else []]  # the Python SDK sends one text per list item
-    return not texts or any(len(values) == len(texts) and all(map(_serializes, texts, values)) for values in candidates)
+    """Return True if the texts only serialize the structured content, as the protocol recommends
+    for older clients.
+    """
+    result = (
+        structured["result"]
+        if isinstance(structured, dict) and list(structured) == ["result"]
+        else structured
+    )
+    # The Python SDK sends one text per list item.
+    candidates = [[structured], [result], result if isinstance(result, list) else []]
+    return not texts or any(
+        len(values) == len(texts) and all(map(_serializes, texts, values)) for values in candidates
+    )
 
 
 def _serializes(text: str, value: Any) -> bool:

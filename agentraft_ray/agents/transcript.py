@@ -1,4 +1,6 @@
-"""Describes the model calls and tool calls of an agent for the trace of its step, in a form that is the same for every framework."""
+"""Describes the model calls and tool calls of an agent for the trace of its step, in a form that is
+the same for every framework.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,15 @@ from typing import Any, Literal, NamedTuple
 from agentraft_ray._runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
 from agentraft_ray.trace import TraceKind
 
-__all__ = ["ConversationRecorder", "Message", "ModelView", "Response", "by_name", "text_of", "tool_trace"]
+__all__ = [
+    "ConversationRecorder",
+    "Message",
+    "ModelView",
+    "Response",
+    "by_name",
+    "text_of",
+    "tool_trace",
+]
 
 Message = tuple[Literal["system", "user", "assistant"], str]
 """The role and text of a message. The text of an assistant's message is not read."""
@@ -23,7 +33,8 @@ class ModelView(NamedTuple):
 
     Attributes:
         instructions: The system prompts that are not part of `messages`.
-        messages: The conversation without tool results, latest message first. It should be lazy, since only the new part is read.
+        messages: The conversation without tool results, latest message first. It should be lazy,
+            since only the new part is read.
         response: Converts the recorded response.
     """
 
@@ -33,26 +44,33 @@ class ModelView(NamedTuple):
 
 
 class ConversationRecorder:
-    """Finds the messages that are new in each model call of one agent run, at a cost that does not grow with the conversation.
+    """Finds the messages that are new in each model call of one agent run, at a cost that does not
+    grow with the conversation.
 
     Attributes:
-        has_begun: Whether the run has made a model call. The first call also records the history that the run started with.
+        has_begun: Whether the run has made a model call. The first call also records the history
+            that the run started with.
     """
 
     def __init__(self, encoder: ArgumentEncoder) -> None:
         self.has_begun = False
         self._encoder = encoder
-        self._instructions: set[int] = set()  # hashes, because instructions can differ in every turn
+        # Hashes, because instructions can differ in every turn.
+        self._instructions: set[int] = set()
 
     def model_trace(self, name: str, view: ModelView) -> TraceSpec:
         """Return the description of the run's next model call. Call this for replayed calls too."""
         messages: list[dict[str, str]] = []
         with tolerating_errors(name):
-            messages = [{"role": role, "content": text} for role, text in self._new_messages(view) if text]
+            messages = [
+                {"role": role, "content": text} for role, text in self._new_messages(view) if text
+            ]
 
         def result(recorded: Any) -> dict[str, Any]:
             text, tool_calls = view.response(recorded)
-            calls = [{"name": tool, "arguments": self.masked(tool, given)} for tool, given in tool_calls]
+            calls = [
+                {"name": tool, "arguments": self.masked(tool, given)} for tool, given in tool_calls
+            ]
             return {"content": text, "tool_calls": calls}
 
         return TraceSpec("model", name, lambda: {"messages": messages}, result)
@@ -70,20 +88,30 @@ class ConversationRecorder:
             elif self.has_begun:
                 is_continued = True
                 break
-        instructions = [text for text in view.instructions if text and not (is_continued and hash(text) in self._instructions)]
+        instructions = [
+            text
+            for text in view.instructions
+            if text and not (is_continued and hash(text) in self._instructions)
+        ]
         self._instructions.update(map(hash, instructions))
         self.has_begun = True
         return [*(("system", text) for text in instructions), *reversed(new)]
 
 
-def tool_trace(tool: str, arguments: Any, result: Callable[[Any], Any] | None, *, is_effect: bool) -> TraceSpec:
-    """Return the description of a tool call. `result` converts the recorded result to the value that the model sees."""
+def tool_trace(
+    tool: str, arguments: Any, result: Callable[[Any], Any] | None, *, is_effect: bool
+) -> TraceSpec:
+    """Return the description of a tool call. `result` converts the recorded result to the value
+    that the model sees.
+    """
     kind: TraceKind = "effect" if is_effect else "tool"
     return TraceSpec(kind, tool, lambda: by_name(arguments), result)
 
 
 def text_of(content: Any) -> str:
-    """Return the text of a message's content: a string, or a list of strings and parts with a "text" key. Files are omitted."""
+    """Return the text of a message's content: a string, or a list of strings and parts with a
+    "text" key. Files are omitted.
+    """
     if isinstance(content, str):
         return content
     parts = content if isinstance(content, (list, tuple)) else ()
@@ -92,7 +120,9 @@ def text_of(content: Any) -> str:
 
 
 def by_name(arguments: Any) -> Mapping[str, Any]:
-    """Return the arguments of a tool call, which may be JSON text, by parameter name. Any other value has the name "input"."""
+    """Return the arguments of a tool call, which may be JSON text, by parameter name. Any other
+    value has the name "input".
+    """
     if isinstance(arguments, str) and arguments.lstrip().startswith("{"):
         try:
             arguments = json.loads(arguments)
@@ -100,4 +130,8 @@ def by_name(arguments: Any) -> Mapping[str, Any]:
             return {"input": arguments}
     if isinstance(arguments, Mapping):
         return arguments
-    return {} if arguments is None or (isinstance(arguments, str) and not arguments) else {"input": arguments}
+    return (
+        {}
+        if arguments is None or (isinstance(arguments, str) and not arguments)
+        else {"input": arguments}
+    )

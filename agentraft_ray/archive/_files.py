@@ -23,7 +23,15 @@ from agentraft_ray._locations import Location, open_location
 from agentraft_ray.archive._parquet import FinishedRun, LogGroup, encode, row_groups, schema
 from agentraft_ray.extras import importing_extra
 
-__all__ = ["ArchiveFiles", "FileIndex", "IndexRow", "encode_file", "expiry_of", "new_name", "open_dataset"]
+__all__ = [
+    "ArchiveFiles",
+    "FileIndex",
+    "IndexRow",
+    "encode_file",
+    "expiry_of",
+    "new_name",
+    "open_dataset",
+]
 
 _NAME = re.compile(r"\d{8}T\d{6}Z-(\d+)-[0-9a-f]{8}")
 _STAGED = re.compile(r"\.[0-9a-f]{16}\.tmp")  # left in a directory by a process that was killed
@@ -31,7 +39,9 @@ _STAGED_MAX_AGE_S = 3600
 
 
 class IndexRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One run in the index of a file. `label` and `last`, its last record, are encrypted if the log is."""
+    """One run in the index of a file. `label` and `last`, its last record, are encrypted if the log
+    is.
+    """
 
     finished_us: int
     run_id: str
@@ -54,7 +64,9 @@ class FileIndex(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def new_name(finished_us: int, expires_s: int) -> str:
-    """Return a unique name from the time at which the first run finished, and the time at which the file expires."""
+    """Return a unique name from the time at which the first run finished, and the time at which the
+    file expires.
+    """
     return f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime(finished_us // 1_000_000))}-{expires_s}-{secrets.token_hex(4)}"
 
 
@@ -67,12 +79,24 @@ def encode_file(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
     """Return the Parquet file of these runs, and its index."""
     groups = list(row_groups(runs))
     data = encode(groups)
-    return data, FileIndex(len(data), [_index_row(run, number) for number, group in enumerate(groups) for run in group])
+    return data, FileIndex(
+        len(data), [_index_row(run, number) for number, group in enumerate(groups) for run in group]
+    )
 
 
 def _index_row(run: FinishedRun, group: int) -> IndexRow:
     brief = (run.label, run.committed, run.records[-1])
-    return IndexRow(run.finished_us, run.run_id, run.outcome, run.head, len(run.records), run.size_bytes, *brief, group, run.restored)
+    return IndexRow(
+        run.finished_us,
+        run.run_id,
+        run.outcome,
+        run.head,
+        len(run.records),
+        run.size_bytes,
+        *brief,
+        group,
+        run.restored,
+    )
 
 
 class ArchiveFiles:
@@ -83,7 +107,8 @@ class ArchiveFiles:
         self.folder = quote(prefix, safe="").replace(".", "%2E")
 
     def _path(self, name: str) -> str:
-        if not _NAME.fullmatch(name):  # names come from the store, and must not lead out of the folder
+        # Names come from the store, and must not lead out of the folder.
+        if not _NAME.fullmatch(name):
             raise FileNotFoundError(f"{name!r} is not the name of an archive file")
         return f"{self.folder}/{name}.parquet"
 
@@ -92,12 +117,17 @@ class ArchiveFiles:
         return f"{self.folder}/_index/{name}"
 
     def create(self, name: str, data: bytes, index: FileIndex) -> None:
-        """Write a file. Names are unique, so an existing file is from an earlier try of the same request."""
-        self.location.create(self._index_path(name), zlib.compress(msgspec.msgpack.encode(index), 1))
+        """Write a file. Names are unique, so an existing file is from an earlier try of the same
+        request.
+        """
+        self.location.create(
+            self._index_path(name), zlib.compress(msgspec.msgpack.encode(index), 1)
+        )
         try:
             self.location.create(self._path(name), data)
         except OSError as error:
-            if error.errno in {errno.ENOSPC, errno.EDQUOT} and not self.exists(name):  # after other errors the file may still appear
+            # After other errors the file may still appear.
+            if error.errno in {errno.ENOSPC, errno.EDQUOT} and not self.exists(name):
                 self.location.delete(self._index_path(name))
             raise
 
@@ -111,7 +141,9 @@ class ArchiveFiles:
     def index(self, name: str) -> FileIndex:
         """Return the index of a file."""
         try:
-            return msgspec.msgpack.decode(zlib.decompress(self.location.read(self._index_path(name))), type=FileIndex)
+            return msgspec.msgpack.decode(
+                zlib.decompress(self.location.read(self._index_path(name))), type=FileIndex
+            )
         except (zlib.error, msgspec.DecodeError) as error:
             raise OSError(f"the index of the file is damaged: {error}") from error
 
@@ -125,16 +157,25 @@ class ArchiveFiles:
         self.location.delete(self._index_path(name))
 
     def delete_expired(self, now_s: float) -> None:
-        """Delete the files that have passed their retention, whether or not a store still knows them."""
+        """Delete the files that have passed their retention, whether or not a store still knows
+        them.
+        """
         for file in self.location.files(self.folder):
             base = file.name.rpartition("/")[2]
             match = _NAME.fullmatch(base.removesuffix(".parquet"))
-            if int(match[1]) < now_s if match else _STAGED.fullmatch(base) and file.modified_s < now_s - _STAGED_MAX_AGE_S:
+            if (
+                int(match[1]) < now_s
+                if match
+                else _STAGED.fullmatch(base) and file.modified_s < now_s - _STAGED_MAX_AGE_S
+            ):
                 self.location.delete(file.name)
 
 
-def open_dataset(location: str | os.PathLike[str] = ".agentraft/archive", *, prefix: str = "agentraft") -> Any:
-    """Return the files of an archive as a `pyarrow.dataset.Dataset`, which DuckDB, pandas and Polars can query.
+def open_dataset(
+    location: str | os.PathLike[str] = ".agentraft/archive", *, prefix: str = "agentraft"
+) -> Any:
+    """Return the files of an archive as a `pyarrow.dataset.Dataset`, which DuckDB, pandas and
+    Polars can query.
 
     A run has more than one row if it was retried after it was archived. Its current row is the one
     with the highest `record_count`.
@@ -152,5 +193,9 @@ def open_dataset(location: str | os.PathLike[str] = ".agentraft/archive", *, pre
 
     files = ArchiveFiles(open_location(location), prefix)
     filesystem, root = files.location.arrow()
-    paths = [f"{root}/{file.name}" for file in files.location.files(files.folder) if file.name.endswith(".parquet")]
+    paths = [
+        f"{root}/{file.name}"
+        for file in files.location.files(files.folder)
+        if file.name.endswith(".parquet")
+    ]
     return dataset.dataset(paths, schema(), "parquet", filesystem)

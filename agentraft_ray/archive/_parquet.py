@@ -21,8 +21,8 @@ _LOG_COLUMNS = ["run_id", "records", "blobs"]
 class FinishedRun(NamedTuple):
     """A finished run as its store keeps it.
 
-    `finished_us` is the store's time in microseconds. `restored` is the pointer from which the run was
-    last restored, or empty.
+    `finished_us` is the store's time in microseconds. `restored` is the pointer from which the run
+    was last restored, or empty.
     """
 
     run_id: str
@@ -50,9 +50,23 @@ def schema() -> Any:
     pa, _ = _pyarrow()
     text, count, data, time = pa.string(), pa.int64(), pa.binary(), pa.timestamp("us", "UTC")
     rejection = pa.struct({"step": text, "attempt": count, "verifier": text, "error_type": text})
-    stored = {"run_id": text, "status": text, "finished_at": time, "record_count": count, "size_bytes": count, "head": data}
+    stored = {
+        "run_id": text,
+        "status": text,
+        "finished_at": time,
+        "record_count": count,
+        "size_bytes": count,
+        "head": data,
+    }
     task = {"pipeline": text, "goal": text, "parent": text, "forked_from": text, "started_at": time}
-    work = {"steps": count, "committed": count, "attempts": count, "rollbacks": count, "tokens": count, "usd": pa.float64()}
+    work = {
+        "steps": count,
+        "committed": count,
+        "attempts": count,
+        "rollbacks": count,
+        "tokens": count,
+        "usd": pa.float64(),
+    }
     errors = {"error_kind": text, "error": text, "rejections": pa.list_(rejection)}
     log = {"records": pa.list_(data), "blobs": pa.list_(pa.struct({"name": data, "data": data}))}
     return pa.schema(stored | task | work | errors | log)
@@ -73,10 +87,17 @@ def encode(groups: Sequence[Sequence[FinishedRun]]) -> bytes:
     """Return a Parquet file with these row groups."""
     pa, pq = _pyarrow()
     file = io.BytesIO()
-    options = {"use_dictionary": False, "write_statistics": ["run_id", "status", "finished_at", "pipeline"], "write_page_checksum": True}
+    options = {
+        "use_dictionary": False,
+        "write_statistics": ["run_id", "status", "finished_at", "pipeline"],
+        "write_page_checksum": True,
+    }
     with pq.ParquetWriter(file, schema(), compression="zstd", **options) as writer:
         for group in groups:
-            writer.write_table(pa.Table.from_pylist([_row(run) for run in group], schema()), row_group_size=len(group))
+            writer.write_table(
+                pa.Table.from_pylist([_row(run) for run in group], schema()),
+                row_group_size=len(group),
+            )
     return file.getvalue()
 
 
@@ -95,14 +116,20 @@ def _row(run: FinishedRun) -> dict[str, Any]:
 
 
 def _columns_from_log(run: FinishedRun) -> dict[str, Any]:
-    """Return the columns that are derived from the log. There are none if it is encrypted or damaged."""
+    """Return the columns that are derived from the log. There are none if it is encrypted or
+    damaged.
+    """
     try:
         records = [decode_record(stored) for stored in run.records]
         state = fold(run.run_id, zip(records, run.records, strict=True))
     except LogCorrupted:
         return {}
     error = None if state.finished is None else state.finished.error
-    verdicts = [record.certificate for record in records if isinstance(record, AttemptRejected) and record.certificate.run == run.run_id]
+    verdicts = [
+        record.certificate
+        for record in records
+        if isinstance(record, AttemptRejected) and record.certificate.run == run.run_id
+    ]
     return {
         "pipeline": state.plan.spec.name,
         "goal": state.task.goal,
@@ -118,7 +145,12 @@ def _columns_from_log(run: FinishedRun) -> dict[str, Any]:
         "error_kind": error and error.kind,
         "error": error and error.message,
         "rejections": [
-            {"step": state.plan.name(one.step), "attempt": one.attempt, "verifier": one.verifier, "error_type": one.error_type}
+            {
+                "step": state.plan.name(one.step),
+                "attempt": one.attempt,
+                "verifier": one.verifier,
+                "error_type": one.error_type,
+            }
             for one in verdicts
         ],
     }
@@ -139,7 +171,9 @@ class LogGroup:
     def __init__(self, read: Callable[[int, int], bytes], file_bytes: int, group: int) -> None:
         pa, pq = _pyarrow()
         try:
-            with pq.ParquetFile(_Ranges(read, file_bytes), pre_buffer=False, page_checksum_verification=True) as file:
+            with pq.ParquetFile(
+                _Ranges(read, file_bytes), pre_buffer=False, page_checksum_verification=True
+            ) as file:
                 table = file.read_row_group(group, _LOG_COLUMNS, use_threads=False)
         except pa.ArrowException as error:
             raise OSError(f"the file is damaged: {error}") from error
@@ -148,13 +182,19 @@ class LogGroup:
 
     def records(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
         """Return the records of a run from position `start`."""
-        return list(self._records[self._rows[run_id]].values[start : None if count is None else start + count].to_pylist())
+        return list(
+            self._records[self._rows[run_id]]
+            .values[start : None if count is None else start + count]
+            .to_pylist()
+        )
 
     def blobs(self, run_id: str, name: bytes | None = None) -> dict[bytes, bytes]:
         """Return all blobs of a run, or only the one with this name."""
         blobs = self._blobs[self._rows[run_id]].values
         names, data = blobs.field("name").to_pylist(), blobs.field("data")
-        return {one: data[position].as_py() for position, one in enumerate(names) if name in {None, one}}
+        return {
+            one: data[position].as_py() for position, one in enumerate(names) if name in {None, one}
+        }
 
 
 class _Ranges(io.RawIOBase):

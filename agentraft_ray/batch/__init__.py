@@ -2,7 +2,15 @@
 
 from agentraft_ray.batch._batch import AsyncBatch, Batch, RowFilter
 from agentraft_ray.batch._input import BatchInput
-from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, PauseKind, RowEffect, RowStatus
+from agentraft_ray.batch._results import (
+    ROW_STATUSES,
+    BatchRow,
+    BatchState,
+    BatchStatus,
+    PauseKind,
+    RowEffect,
+    RowStatus,
+)
 
 __all__ = [
     "ROW_STATUSES",

@@ -9,7 +9,18 @@ import logging
 import os
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from dataclasses import replace as replace_field
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypedDict, TypeVar, Unpack
 
@@ -30,9 +41,25 @@ from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort, DatasetPort
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._schema import arrow_schema, arrow_table, concatenated, data_frame, merged
-from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchSettings, BatchTable, Entry, Head, Redo, batch_names
+from agentraft_ray.batch._table import (
+    CHUNK_ROWS,
+    NOTHING,
+    BatchSettings,
+    BatchTable,
+    Entry,
+    Head,
+    Redo,
+    batch_names,
+)
 from agentraft_ray.checkpoint._codec import decode_output
-from agentraft_ray.errors import AgentRaftError, BatchNotFound, InvalidConfig, RunExpired, RunNotFound, StoreError
+from agentraft_ray.errors import (
+    AgentRaftError,
+    BatchNotFound,
+    InvalidConfig,
+    RunExpired,
+    RunNotFound,
+    StoreError,
+)
 from agentraft_ray.extras import importing_extra, require_extra
 from agentraft_ray.pipeline import Pipeline
 
@@ -104,7 +131,10 @@ class AsyncBatch:
         self._source = source
         self._is_consumed = False
         self._settings = settings or {}
-        self._shared: dict[tuple[asyncio.AbstractEventLoop, int], tuple[BatchTable, asyncio.Semaphore]] = {}  # see `_process`
+        # See `_process`.
+        self._shared: dict[
+            tuple[asyncio.AbstractEventLoop, int], tuple[BatchTable, asyncio.Semaphore]
+        ] = {}
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -114,16 +144,22 @@ class AsyncBatch:
 
         async def call() -> T:
             loop = asyncio.get_running_loop()
-            if (shared := self._table) is None or shared[0] is not loop:  # calls that share a table do not conflict
+            # Calls that share a table do not conflict.
+            if (shared := self._table) is None or shared[0] is not loop:
                 shared = self._table = (loop, BatchTable(self._client.logs, self.name))
             return await work(shared[1])
 
-        return await (call() if self._coordinator is None else self._coordinator.connection.call(call()))
+        return await (
+            call() if self._coordinator is None else self._coordinator.connection.call(call())
+        )
 
-    # --- running -------------------------------------------------------------------------------------------------------------
+    # --- running ---
 
     async def run(
-        self, *, output: str | os.PathLike[str] | None = None, progress: Callable[[BatchStatus], None] | None = None
+        self,
+        *,
+        output: str | os.PathLike[str] | None = None,
+        progress: Callable[[BatchStatus], None] | None = None,
     ) -> BatchStatus:
         """Run the rows until each has ended or waits, or the batch pauses.
 
@@ -144,17 +180,32 @@ class AsyncBatch:
         if output is not None:
             check_destination(output, self._source)
         if self._is_consumed:
-            raise InvalidConfig("The rows of this batch came from an iterator that was read in part. Create the batch again with new rows.")
+            raise InvalidConfig(
+                "The rows of this batch came from an iterator that was read in part. Create the "
+                "batch again with new rows."
+            )
         status = await self._call(lambda table: self._run(table, self._source, progress))
         if status.state == "interrupted":
-            message = "Batch %s has %d rows that could not start, or that its input no longer contains. Run it with them, or cancel them."
+            message = (
+                "Batch %s has %d rows that could not start, or that its input no longer contains. "
+                "Run it with them, or cancel them."
+            )
             _log.warning(message, self.name, status.pending + status.running)
         if output is not None and status.state in ("finished", "waiting"):
             await self.export(output)
         return status
 
-    async def _run(self, table: BatchTable, source: BatchInput | None, progress: Callable[[BatchStatus], None] | None) -> BatchStatus:
-        on_head = None if progress is None else lambda head: progress(_status_of(self.name, head, is_driven=True))
+    async def _run(
+        self,
+        table: BatchTable,
+        source: BatchInput | None,
+        progress: Callable[[BatchStatus], None] | None,
+    ) -> BatchStatus:
+        on_head = (
+            None
+            if progress is None
+            else lambda head: progress(_status_of(self.name, head, is_driven=True))
+        )
         self._is_consumed = self._is_consumed or isinstance(source, Iterator)
         try:
             async with self._driving(table, source, is_whole=True) as (runner, head, reader):
@@ -167,9 +218,15 @@ class AsyncBatch:
         if isinstance(source, Iterator) and status.state != "paused":
             self._source, self._is_consumed = None, False
         if status.state == "paused":
-            _log.warning("Batch %s is paused. %s", self.name, status.reason.partition(LAST_FAILURE)[0])  # a failure may quote a row
+            # A failure may quote a row.
+            _log.warning(
+                "Batch %s is paused. %s", self.name, status.reason.partition(LAST_FAILURE)[0]
+            )
         if status.input_changed and source is not None:
-            message = "%d rows of batch %s have changed since they ran, and keep their results. Give them new ids to run them again."
+            message = (
+                "%d rows of batch %s have changed since they ran, and keep their results. Give "
+                "them new ids to run them again."
+            )
             _log.warning(message, status.input_changed, self.name)
         if progress is not None:
             progress(status)
@@ -192,24 +249,38 @@ class AsyncBatch:
     async def _process(self, table: BatchTable, source: BatchInput) -> pa.Table:
         async with self._driving(table, source, is_whole=False) as (runner, head, reader):
             assert reader is not None
-            limit = head.settings.max_concurrency  # concurrent calls share it, and one table, so that their writes do not conflict
-            table, slots = self._shared.setdefault((asyncio.get_running_loop(), limit), (table, asyncio.Semaphore(limit)))
+            # Concurrent calls share it, and one table, so that their writes do not conflict.
+            limit = head.settings.max_concurrency
+            table, slots = self._shared.setdefault(
+                (asyncio.get_running_loop(), limit), (table, asyncio.Semaphore(limit))
+            )
             placed = await BatchDriver(runner, table, head).process(reader, slots)
         head, results = await table.head(), []
         for start in range(0, len(placed), CHUNK_ROWS):
             part = placed[start : start + CHUNK_ROWS]
-            for (given, _), entry in zip(part, await table.entries([position for _, position in part]), strict=True):
+            for (given, _), entry in zip(
+                part, await table.entries([position for _, position in part]), strict=True
+            ):
                 row = await self._row(table, entry)
                 if given.content != entry.content:
                     reason = "Another row with this id and other content is already in the batch."
-                    row = BatchRow(id=given.id, position=entry.position, status="failed", cause="DuplicateId", reason=reason)
+                    row = BatchRow(
+                        id=given.id,
+                        position=entry.position,
+                        status="failed",
+                        cause="DuplicateId",
+                        reason=reason,
+                    )
                 elif entry.status == "pending" and head.pause is not None:
                     row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
                 results.append(row)
         return arrow_table(results, head.columns)
 
-    async def map_dataset(self, dataset: ray.data.Dataset, *, keep_columns: Sequence[str] = (), actors: int = 1) -> ray.data.Dataset:
-        """Return a lazy Ray Dataset with the result of each row. No row passes through this process.
+    async def map_dataset(
+        self, dataset: ray.data.Dataset, *, keep_columns: Sequence[str] = (), actors: int = 1
+    ) -> ray.data.Dataset:
+        """Return a lazy Ray Dataset with the result of each row. No row passes through this
+        process.
 
         The rows run on the cluster when the dataset is consumed. If it is consumed again, or Ray
         repeats a task, rows that have ended do not run again. Like `run`, this call ends a pause.
@@ -226,15 +297,29 @@ class AsyncBatch:
         """
         runner, taken = self._require_runner(), (await self.schema()).names
         if not isinstance(runner.connection, DatasetPort):
-            raise InvalidConfig("map_dataset requires a cluster. Pass cluster= to wrap(), or pass the dataset to batch() and call run().")
+            raise InvalidConfig(
+                "map_dataset requires a cluster. Pass cluster= to wrap(), or pass the dataset to "
+                "batch() and call run()."
+            )
         if runner.on_event is not None:
-            raise InvalidConfig("on_event must be left unset for map_dataset, because the events do not reach this process.")
+            raise InvalidConfig(
+                "on_event must be left unset for map_dataset, because the events do not reach "
+                "this process."
+            )
         if self._source is not None:
-            raise InvalidConfig("A batch for map_dataset must be created without rows. Pass the dataset only to map_dataset.")
+            raise InvalidConfig(
+                "A batch for map_dataset must be created without rows. Pass the dataset only to "
+                "map_dataset."
+            )
         if type(actors) is not int or actors < 1:
             raise InvalidConfig(f"actors must be a positive integer, got {actors!r}.")
-        if isinstance(keep_columns, str) or len({*keep_columns, *taken}) < len(keep_columns) + len(taken):
-            raise InvalidConfig(f"keep_columns must be a list of names other than {taken}, got {keep_columns!r}. Rename those columns.")
+        if isinstance(keep_columns, str) or len({*keep_columns, *taken}) < len(keep_columns) + len(
+            taken
+        ):
+            raise InvalidConfig(
+                f"keep_columns must be a list of names other than {taken}, got {keep_columns!r}. "
+                "Rename those columns."
+            )
 
         async def start(table: BatchTable) -> Head:
             await table.create()
@@ -242,7 +327,15 @@ class AsyncBatch:
             return await table.change_head(unpause)
 
         limit = (await self._call(start)).settings.max_concurrency
-        return await user_threads.run(runner.connection.map_dataset, dataset, self.name, self._settings, tuple(keep_columns), actors, limit)
+        return await user_threads.run(
+            runner.connection.map_dataset,
+            dataset,
+            self.name,
+            self._settings,
+            tuple(keep_columns),
+            actors,
+            limit,
+        )
 
     @contextlib.asynccontextmanager
     async def _driving(
@@ -255,10 +348,14 @@ class AsyncBatch:
             with contextlib.suppress(*(() if source is None else (BatchNotFound,))):
                 stored = await table.head()
             if source is not None:
-                reader = await user_threads.run(RowReader, source, self._settings_over(stored), runner.compiled.limits)
+                reader = await user_threads.run(
+                    RowReader, source, self._settings_over(stored), runner.compiled.limits
+                )
             if stored is None:
                 await table.create()
-            owner = await stack.enter_async_context(Owner(self._client.store, self._client.lease_ttl_s, "batch-"))
+            owner = await stack.enter_async_context(
+                Owner(self._client.store, self._client.lease_ttl_s, "batch-")
+            )
             is_driven = stored is not None and not is_whole and await self._is_driven(stored)
 
             def start(head: Head) -> None:
@@ -284,15 +381,18 @@ class AsyncBatch:
 
     def _require_runner(self) -> CoordinatorPort:
         if self._runner is None:
-            raise InvalidConfig(f"Running a batch requires its pipeline. Use wrap(pipeline).batch(name={self.name!r}).")
+            raise InvalidConfig(
+                "Running a batch requires its pipeline. Use "
+                f"wrap(pipeline).batch(name={self.name!r})."
+            )
         return self._runner
 
     def _settings_over(self, stored: Head | None) -> BatchSettings:
         settings = replace(BatchSettings() if stored is None else stored.settings, **self._settings)
         if stored is not None and stored.size and settings.id_column != stored.settings.id_column:
             raise InvalidConfig(
-                f"id_column must stay {stored.settings.id_column!r} for batch {self.name!r}, got {settings.id_column!r}. "
-                "Every row would run again. Use another batch name."
+                f"id_column must stay {stored.settings.id_column!r} for batch {self.name!r}, got "
+                f"{settings.id_column!r}. Every row would run again. Use another batch name."
             )
         return settings
 
@@ -301,19 +401,29 @@ class AsyncBatch:
         if settings.canary != head.settings.canary:
             head.canary_started, head.recent = 0, b""
         head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
-        head.fingerprint, head.retention_s = runner.compiled.plan.fingerprint, self._client.store.history_s
+        head.fingerprint, head.retention_s = (
+            runner.compiled.plan.fingerprint,
+            self._client.store.history_s,
+        )
         head.definition = msgpack.encode(importable_part(runner.compiled))
-        head.columns = merged(head.columns if head.ended or head.counts["running"] else {}, runner.compiled.output_types[-1].annotation)
+        head.columns = merged(
+            head.columns if head.ended or head.counts["running"] else {},
+            runner.compiled.output_types[-1].annotation,
+        )
 
     async def pause(self, reason: str = "") -> None:
         """Let no further row start in any process. `run` returns when the others have ended."""
-        await self._call(lambda table: table.change_head(lambda head: pause(head, "manual", reason or "The batch was paused on request.")))
+        await self._call(
+            lambda table: table.change_head(
+                lambda head: pause(head, "manual", reason or "The batch was paused on request.")
+            )
+        )
 
     async def unpause(self) -> None:
         """End a pause without running any row, for callers of `process`. `run` does this itself."""
         await self._call(lambda table: table.change_head(unpause))
 
-    # --- reading -------------------------------------------------------------------------------------------------------------
+    # --- reading ---
 
     async def status(self, *, refresh: bool = True) -> BatchStatus:
         """Return the counters, the cost and the estimated time left.
@@ -336,12 +446,20 @@ class AsyncBatch:
                 return True
         return False
 
-    async def _refresh(self, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE) -> None:
+    async def _refresh(
+        self, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE
+    ) -> None:
         async for entries in table.scan(statuses):
             await refresh(self._client, table, entries)
 
     async def rows(
-        self, *, start: int = 0, limit: int | None = None, with_inputs: bool = False, refresh: bool = True, **filters: Unpack[RowFilter]
+        self,
+        *,
+        start: int = 0,
+        limit: int | None = None,
+        with_inputs: bool = False,
+        refresh: bool = True,
+        **filters: Unpack[RowFilter],
     ) -> list[BatchRow]:
         """Return the selected rows in the order of the input.
 
@@ -358,10 +476,14 @@ class AsyncBatch:
 
         async def read(table: BatchTable) -> list[BatchRow]:
             found: list[BatchRow] = []
-            async with contextlib.aclosing(self._select(table, filters, start=start, refreshes=refresh)) as chunks:
+            async with contextlib.aclosing(
+                self._select(table, filters, start=start, refreshes=refresh)
+            ) as chunks:
                 async for entries in chunks:
                     wanted = entries if limit is None else entries[: max(0, limit - len(found))]
-                    found += await asyncio.gather(*(self._row(table, entry, with_inputs=with_inputs) for entry in wanted))
+                    found += await asyncio.gather(
+                        *(self._row(table, entry, with_inputs=with_inputs) for entry in wanted)
+                    )
                     if limit is not None and len(found) >= limit:
                         break
             return found
@@ -388,13 +510,27 @@ class AsyncBatch:
         start: int = 0,
         refreshes: bool = True,
     ) -> AsyncGenerator[list[Entry], None]:
-        statuses, cause, where = _statuses_of(filters, among), filters.get("cause"), filters.get("where")
+        statuses, cause, where = (
+            _statuses_of(filters, among),
+            filters.get("cause"),
+            filters.get("where"),
+        )
         if refreshes:
             await self._refresh(table)
         positions = await _positions_of(table, filters)
-        async for chunk in table.scan(statuses, start) if positions is None else _entries_at(table, positions):
-            entries = [one for one in chunk if one.status in statuses and one.position >= start and cause in (None, one.cause)]
-            yield entries if where is None else [one for one in entries if where(await self._row(table, one))]
+        async for chunk in (
+            table.scan(statuses, start) if positions is None else _entries_at(table, positions)
+        ):
+            entries = [
+                one
+                for one in chunk
+                if one.status in statuses and one.position >= start and cause in (None, one.cause)
+            ]
+            yield (
+                entries
+                if where is None
+                else [one for one in entries if where(await self._row(table, one))]
+            )
 
     async def _row(self, table: BatchTable, entry: Entry, *, with_inputs: bool = False) -> BatchRow:
         run_id, inputs = table.run_id(entry) if entry.has_run else None, None
@@ -422,13 +558,18 @@ class AsyncBatch:
             data = data or await read_output(self._client, await self._client.logs.fold(run_id))
         except (RunNotFound, RunExpired) as error:
             message = (
-                f"The output of row {entry.id!r} of batch {self.name!r} was too large to keep in the batch, and its run has expired. "
-                "Export a batch within the retention of its runs, or configure an archive."
+                f"The output of row {entry.id!r} of batch {self.name!r} was too large to keep in "
+                "the batch, and its run has expired. Export a batch within the retention of its "
+                "runs, or configure an archive."
             )
             raise RunExpired(message, run_id=run_id, outcome="succeeded") from error
-        return PastType(None if self._runner is None else self._runner.compiled.output_types[-1]).decode(data)
+        return PastType(
+            None if self._runner is None else self._runner.compiled.output_types[-1]
+        ).decode(data)
 
-    async def _each_chunk(self, table: BatchTable, filters: RowFilter, take: Callable[[list[BatchRow]], object]) -> int:
+    async def _each_chunk(
+        self, table: BatchTable, filters: RowFilter, take: Callable[[list[BatchRow]], object]
+    ) -> int:
         """Pass the selected rows to a blocking function in chunks, and return their number."""
         count = 0
         async for entries in self._select(table, filters):
@@ -455,7 +596,9 @@ class AsyncBatch:
         async def read(table: BatchTable) -> pa.Table:
             columns = (await table.head()).columns
             tables = [arrow_table([], columns)]
-            await self._each_chunk(table, filters, lambda rows: tables.append(arrow_table(rows, columns)))
+            await self._each_chunk(
+                table, filters, lambda rows: tables.append(arrow_table(rows, columns))
+            )
             return concatenated(tables)
 
         return await self._call(read)
@@ -477,7 +620,9 @@ class AsyncBatch:
 
         return await self._call(read)
 
-    async def export(self, destination: str | os.PathLike[str], **filters: Unpack[RowFilter]) -> int:
+    async def export(
+        self, destination: str | os.PathLike[str], **filters: Unpack[RowFilter]
+    ) -> int:
         """Write the selected rows in the order of the input, replacing an earlier export.
 
         Args:
@@ -496,14 +641,16 @@ class AsyncBatch:
         check_destination(destination, self._source)
 
         async def write(table: BatchTable) -> int:
-            with contextlib.closing(Exporter(destination, (await table.head()).columns)) as exporter:
+            with contextlib.closing(
+                Exporter(destination, (await table.head()).columns)
+            ) as exporter:
                 count = await self._each_chunk(table, filters, exporter.write)
                 await runtime_threads.run(exporter.commit)
             return count
 
         return await self._call(write)
 
-    # --- bulk operations -----------------------------------------------------------------------------------------------------
+    # --- bulk operations ---
 
     async def retry(
         self,
@@ -567,7 +714,9 @@ class AsyncBatch:
     ) -> BatchStatus:
         runner = self._runner if pipeline is None else await self._rewrapped(pipeline)
         if step and runner is not None and runner.compiled.plan.index_of(step) is None:
-            raise InvalidConfig(f"step must be a step of pipeline {runner.compiled.plan.spec.name!r}, got {step!r}.")
+            raise InvalidConfig(
+                f"step must be a step of pipeline {runner.compiled.plan.spec.name!r}, got {step!r}."
+            )
         if runner is not None:  # reject an invalid pipeline before any row is marked
             self._configure(await self._call(BatchTable.head), runner)
         self._runner, self._is_rewrapped = runner, self._is_rewrapped or pipeline is not None
@@ -576,14 +725,24 @@ class AsyncBatch:
             if (entry.status, entry.generation) != (selected.status, selected.generation):
                 return None
             if not entry.has_run:  # it was cancelled before it started, so it needs its input
-                return replace(entry, status="pending", cause="", reason="") if entry.status == "cancelled" else None
+                return (
+                    replace(entry, status="pending", cause="", reason="")
+                    if entry.status == "cancelled"
+                    else None
+                )
             discards = entry.status == "waiting" and entry.cause.startswith(("approval", "answer"))
-            return replace(entry, status="pending", redo=Redo(entry.status, step, discards, fresh, by))
+            return replace(
+                entry, status="pending", redo=Redo(entry.status, step, discards, fresh, by)
+            )
 
         async def redo(table: BatchTable) -> BatchStatus:
             async for entries in self._select(table, filters, [*FINISHED, "waiting"]):
-                await table.update_many([(entry.position, functools.partial(mark, entry)) for entry in entries])
-            return await (self._status(table) if runner is None else self._run(table, None, progress))
+                await table.update_many(
+                    [(entry.position, functools.partial(mark, entry)) for entry in entries]
+                )
+            return await (
+                self._status(table) if runner is None else self._run(table, None, progress)
+            )
 
         return await self._call(redo)
 
@@ -591,7 +750,10 @@ class AsyncBatch:
         self._require_runner()
         rewrap = None if self._coordinator is None else self._coordinator.rewrap
         if rewrap is None:
-            raise InvalidConfig(f"pipeline= requires a coordinator from wrap. Use wrap(pipeline).batch(name={self.name!r}) instead.")
+            raise InvalidConfig(
+                "pipeline= requires a coordinator from wrap. Use "
+                f"wrap(pipeline).batch(name={self.name!r}) instead."
+            )
         return await runtime_threads.run(rewrap, pipeline)
 
     async def cancel(self, *, by: str = "", **filters: Unpack[RowFilter]) -> int:
@@ -604,8 +766,18 @@ class AsyncBatch:
             if entry.status != "pending":
                 return None
             if entry.redo is None:
-                return replace(entry, status="cancelled", cause="RunCancelled", reason="The row was cancelled before it started.")
-            return replace(entry, status=entry.redo.status, redo=None, limit=NOTHING if entry.redo.status in FINISHED else entry.limit)
+                return replace(
+                    entry,
+                    status="cancelled",
+                    cause="RunCancelled",
+                    reason="The row was cancelled before it started.",
+                )
+            return replace(
+                entry,
+                status=entry.redo.status,
+                redo=None,
+                limit=NOTHING if entry.redo.status in FINISHED else entry.limit,
+            )
 
         async def cancel_row(table: BatchTable, entry: Entry) -> bool:
             if entry.status == "pending":
@@ -618,12 +790,16 @@ class AsyncBatch:
             if all(value is None for value in filters.values()):
                 head = await table.head()
                 if not head.is_read or await self._is_driven(head):
-                    await table.change_head(lambda head: pause(head, "manual", "The batch was cancelled."))
+                    await table.change_head(
+                        lambda head: pause(head, "manual", "The batch was cancelled.")
+                    )
             return await self._decide(table, filters, ("pending", "running", "waiting"), cancel_row)
 
         return await self._call(cancel)
 
-    async def approve(self, step: str | None = None, *, by: str = "", note: str = "", **filters: Unpack[RowFilter]) -> int:
+    async def approve(
+        self, step: str | None = None, *, by: str = "", note: str = "", **filters: Unpack[RowFilter]
+    ) -> int:
         """Approve the outputs and step starts that the selected rows wait for.
 
         Questions, including the approval of a tool call, are not answered. The rows continue
@@ -643,15 +819,27 @@ class AsyncBatch:
             if entry.status == "failed" and not entry.cause.startswith("OutputUndecided"):
                 return False
             view = await self._client.view(table.run_id(entry), steps_count=0)
-            waits = [wait for wait in (*view.waits, *view.child_waits) if wait.about != "question" and step in (None, wait.step)]
+            waits = [
+                wait
+                for wait in (*view.waits, *view.child_waits)
+                if wait.about != "question" and step in (None, wait.step)
+            ]
             for wait in waits:
-                await self._client.approve(wait.run_id, wait.step, by=by, note=note, digest=wait.digest or None)
+                await self._client.approve(
+                    wait.run_id, wait.step, by=by, note=note, digest=wait.digest or None
+                )
             return bool(waits)
 
-        return await self._call(lambda table: self._decide(table, filters, ("waiting", "failed"), approve_row))
+        return await self._call(
+            lambda table: self._decide(table, filters, ("waiting", "failed"), approve_row)
+        )
 
     async def _decide(
-        self, table: BatchTable, filters: RowFilter, among: Collection[RowStatus], decide: Callable[[BatchTable, Entry], Awaitable[bool]]
+        self,
+        table: BatchTable,
+        filters: RowFilter,
+        among: Collection[RowStatus],
+        decide: Callable[[BatchTable, Entry], Awaitable[bool]],
     ) -> int:
         count, slots = 0, asyncio.Semaphore(_MAX_DECISIONS)
 
@@ -667,7 +855,9 @@ class AsyncBatch:
 
         async for entries in self._select(table, filters, among):
             count += sum(await asyncio.gather(*map(decide_row, entries)))
-            await refresh(self._client, table, await table.entries([entry.position for entry in entries]))
+            await refresh(
+                self._client, table, await table.entries([entry.position for entry in entries])
+            )
         return count
 
     async def delete(self) -> None:
@@ -682,7 +872,10 @@ class AsyncBatch:
         async def delete(table: BatchTable) -> None:
             status = await self._status(table, refreshes=True)
             if status.state == "running" or status.running or status.waiting:
-                raise InvalidConfig(f"Batch {self.name!r} is running or has unfinished runs. Cancel it before you delete it.")
+                raise InvalidConfig(
+                    f"Batch {self.name!r} is running or has unfinished runs. Cancel it before you "
+                    "delete it."
+                )
             await table.delete()
 
         await self._call(delete)
@@ -702,11 +895,16 @@ async def _cancel_run(client: ClientPort, run_id: str, by: str) -> None:
 
 def _statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowStatus]:
     if unknown := set(filters) - set(RowFilter.__annotations__):
-        raise TypeError(f"A row filter must be one of {', '.join(RowFilter.__annotations__)}, got {unknown.pop()!r}.")
+        raise TypeError(
+            f"A row filter must be one of {', '.join(RowFilter.__annotations__)}, got "
+            f"{unknown.pop()!r}."
+        )
     given = filters.get("status")
     wanted = ROW_STATUSES if given is None else (given,) if isinstance(given, str) else tuple(given)
     if not set(wanted) <= set(ROW_STATUSES):
-        raise InvalidConfig(f"status must be one or more of {', '.join(ROW_STATUSES)}, got {given!r}.")
+        raise InvalidConfig(
+            f"status must be one or more of {', '.join(ROW_STATUSES)}, got {given!r}."
+        )
     return [status for status in among if status in wanted]
 
 
@@ -731,7 +929,13 @@ async def _entries_at(table: BatchTable, positions: Sequence[int]) -> AsyncItera
 
 def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     counts = head.counts
-    total = head.size if head.is_read else None if head.expected is None else max(head.size, head.expected)
+    total = (
+        head.size
+        if head.is_read
+        else None
+        if head.expected is None
+        else max(head.size, head.expected)
+    )
     pending = counts["pending"] + (total or head.size) - head.size
     state: BatchState = "waiting" if counts["waiting"] else "finished"
     has_work = pending or counts["running"] or not head.is_read
@@ -762,7 +966,9 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         budget_tokens=head.settings.budget_tokens,
         budget_usd=head.settings.budget_usd,
         rows_per_s=rate,
-        eta_s=(pending + counts["running"]) / rate if state == "running" and rate and total is not None else None,
+        eta_s=(pending + counts["running"]) / rate
+        if state == "running" and rate and total is not None
+        else None,
         created_at=head.created_at,
         updated_at=head.updated_at,
     )
@@ -777,7 +983,9 @@ async def list_batches(client: ClientPort) -> list[BatchStatus]:
     return found
 
 
-def _blocking(method: Callable[Concatenate[AsyncBatch, Params], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Batch, Params], T]:
+def _blocking(
+    method: Callable[Concatenate[AsyncBatch, Params], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Batch, Params], T]:
     def call(self: Batch, /, *args: Params.args, **kwargs: Params.kwargs) -> T:
         return self._connection.block_on(method(self.aio, *args, **kwargs), may_block_loop=True)
 
@@ -805,10 +1013,16 @@ class Batch:
         return f"Batch({self.name!r})"
 
     def _repr_html_(self) -> str | None:
-        """Return tables for a notebook, or None, for the plain text, if the batch has not run or cannot be read."""
+        """Return tables for a notebook, or None, for the plain text, if the batch has not run or
+        cannot be read.
+        """
 
         async def read() -> str:
-            return batch_html(await self.aio.status(), await self.aio.causes(), await self.aio.rows(limit=_NOTEBOOK_ROWS, refresh=False))
+            return batch_html(
+                await self.aio.status(),
+                await self.aio.causes(),
+                await self.aio.rows(limit=_NOTEBOOK_ROWS, refresh=False),
+            )
 
         try:
             return self._connection.block_on(read(), may_block_loop=True)

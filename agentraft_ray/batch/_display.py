@@ -14,7 +14,9 @@ _MAX_CAUSES = 10
 
 
 def progress_text(status: BatchStatus) -> str:
-    """Return one line with a progress bar, the estimated time left and the cost, the most important first."""
+    """Return one line with a progress bar, the estimated time left and the cost, the most important
+    first.
+    """
     if status.total is None:
         parts = [f"{status.done:,} rows"]
     else:
@@ -22,7 +24,9 @@ def progress_text(status: BatchStatus) -> str:
         parts = [f"[{'#' * filled:-<{_BAR_CHARS}}] {status.done:,}/{status.total:,} rows"]
     if status.eta_s is not None:
         parts.append(f"ETA {_duration_text(status.eta_s)}")
-    parts += [f"{number:,} {name}" for name in ("failed", "waiting") if (number := getattr(status, name))]
+    parts += [
+        f"{number:,} {name}" for name in ("failed", "waiting") if (number := getattr(status, name))
+    ]
     parts.append(cost_text(status.cost))
     if status.state == "running":
         parts += [f"{status.running:,} running", f"{status.rows_per_s:,.1f} rows/s"]
@@ -32,16 +36,35 @@ def progress_text(status: BatchStatus) -> str:
 def batch_html(status: BatchStatus, causes: Mapping[str, int], rows: Sequence[BatchRow]) -> str:
     """Return the status, the most frequent causes and some rows as HTML tables."""
     cells = [
-        (row.position, row.id, row.status, row.output if row.status == "succeeded" else row.reason, row.attempts, cost_text(row.cost))
+        (
+            row.position,
+            row.id,
+            row.status,
+            row.output if row.status == "succeeded" else row.reason,
+            row.attempts,
+            cost_text(row.cost),
+        )
         for row in rows
     ]
     return (
         status._repr_html_()
-        + html_table(("cause", "rows"), list(causes.items())[:_MAX_CAUSES], "Why rows have not succeeded")
-        + html_table(("position", "id", "status", "output or reason", "attempts", "cost"), cells, "First rows; to_pandas() returns all")
+        + html_table(
+            ("cause", "rows"), list(causes.items())[:_MAX_CAUSES], "Why rows have not succeeded"
+        )
+        + html_table(
+            ("position", "id", "status", "output or reason", "attempts", "cost"),
+            cells,
+            "First rows; to_pandas() returns all",
+        )
     )
 
 
 def _duration_text(seconds: float) -> str:
     minutes, rest = divmod(round(seconds), 60)
-    return f"{minutes // 60}h{minutes % 60:02}m" if minutes >= 60 else f"{minutes}m{rest:02}s" if minutes else f"{rest}s"
+    return (
+        f"{minutes // 60}h{minutes % 60:02}m"
+        if minutes >= 60
+        else f"{minutes}m{rest:02}s"
+        if minutes
+        else f"{rest}s"
+    )

@@ -23,7 +23,16 @@ from agentraft_ray._protocol.records import Wait, is_for_people
 from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
-from agentraft_ray.batch._outcomes import FINISHED, RunOutcome, applied, error_text, lost, read_outcome, refresh, wait_text
+from agentraft_ray.batch._outcomes import (
+    FINISHED,
+    RunOutcome,
+    applied,
+    error_text,
+    lost,
+    read_outcome,
+    refresh,
+    wait_text,
+)
 from agentraft_ray.batch._ports import CoordinatorPort
 from agentraft_ray.batch._redo import apply_redo
 from agentraft_ray.batch._results import RowStatus
@@ -48,8 +57,10 @@ __all__ = ["BatchDriver", "rows_per_block"]
 _BLOCK_FACTOR = 4  # a block has this many times as many rows as may be in progress
 _TICK_S = 0.5  # between two reads of the head, for progress and for pauses by other processes
 _ADMISSION_POLL_S = 0.1
-_BREAKER_COOLDOWNS = 3  # a batch pauses when no row has ended for so many cooldowns of an open breaker
-_CREATION_GRACE_S = 1.0  # for another driver to create the run of a row that it has marked as running
+# A batch pauses when no row has ended for so many cooldowns of an open breaker.
+_BREAKER_COOLDOWNS = 3
+# For another driver to create the run of a row that it has marked as running.
+_CREATION_GRACE_S = 1.0
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # the default of `Task.id`
 _OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
 
@@ -83,7 +94,13 @@ class BatchDriver:
         on_head: Called twice a second with the current head.
     """
 
-    def __init__(self, coordinator: CoordinatorPort, table: BatchTable, head: Head, on_head: Callable[[Head], None] | None = None) -> None:
+    def __init__(
+        self,
+        coordinator: CoordinatorPort,
+        table: BatchTable,
+        head: Head,
+        on_head: Callable[[Head], None] | None = None,
+    ) -> None:
         self._coordinator = coordinator
         self._client = coordinator.client
         self._table = table
@@ -98,14 +115,22 @@ class BatchDriver:
         """Continue the unfinished rows, run the new rows, and wait for other drivers."""
         await self._supervised(self._run(reader))
 
-    async def process(self, reader: RowReader, slots: asyncio.Semaphore) -> list[tuple[InputRow, int]]:
-        """Run exactly the given rows, each in one of `slots`, and return them with their positions in the batch."""
+    async def process(
+        self, reader: RowReader, slots: asyncio.Semaphore
+    ) -> list[tuple[InputRow, int]]:
+        """Run exactly the given rows, each in one of `slots`, and return them with their positions
+        in the batch.
+        """
         rows: list[tuple[InputRow, int]] = []
 
         async def items() -> AsyncIterator[_Work]:
             async for row, entry in self._register(reader):
                 rows.append((row, entry.position))
-                if entry.status not in FINISHED and row.content == entry.content and row.task is not None:
+                if (
+                    entry.status not in FINISHED
+                    and row.content == entry.content
+                    and row.task is not None
+                ):
                     yield _Work(entry, row.task)
 
         await self._supervised(self._drain(items(), slots))
@@ -124,7 +149,8 @@ class BatchDriver:
                 await self._table.change_head(_mark_read)
 
         await self._drain(items())
-        while self._head.pause is None:  # for the rows of other drivers, and for decisions and retries that arrived meanwhile
+        # For the rows of other drivers, and for decisions and retries that arrived meanwhile.
+        while self._head.pause is None:
             before = await self._table.head()
             await self._drain(self._unfinished(is_first=False))
             self._head = await self._table.head()
@@ -142,7 +168,7 @@ class BatchDriver:
             await asyncio.gather(*tasks, return_exceptions=True)
             await self._table.flush()
 
-    # --- finding rows --------------------------------------------------------------------------------------------------------
+    # --- finding rows ---
 
     async def _register(self, reader: RowReader) -> AsyncIterator[tuple[InputRow, Entry]]:
         is_first = True
@@ -150,7 +176,9 @@ class BatchDriver:
             if is_first:
                 await self._check_ids(rows[0])
             is_first = False
-            for pair in zip(rows, await self._table.transact(partial(_register, rows)), strict=True):
+            for pair in zip(
+                rows, await self._table.transact(partial(_register, rows)), strict=True
+            ):
                 yield pair
 
     async def _check_ids(self, row: InputRow) -> None:
@@ -159,13 +187,15 @@ class BatchDriver:
             for first in await self._table.entries([0]):
                 if first.content == row.content and _GENERATED_ID.fullmatch(first.id or ""):
                     raise InvalidConfig(
-                        f"The tasks of batch {self._table.name!r} must keep their ids, got {row.id!r} for the task that had {first.id!r}. "
-                        "Pass Task(id=...), because the default is random."
+                        f"The tasks of batch {self._table.name!r} must keep their ids, got "
+                        f"{row.id!r} for the task that had {first.id!r}. Pass Task(id=...), "
+                        "because the default is random."
                     )
 
     async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
         """Yield the rows that can continue without input. Only the first pass retries repairs."""
-        passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]  # pending rows may wait for the end of the others
+        # Pending rows may wait for the end of the others.
+        passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]
         for statuses in passes:
             async for entries in self._table.scan(statuses):
                 for entry in await self._continuable(entries, is_first=is_first):
@@ -175,14 +205,30 @@ class BatchDriver:
 
     async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
         entries = [entry for entry in entries if entry.has_run and entry.position not in self._rows]
-        idle = {self._table.run_id(one): one for one in entries if one.status == "waiting" and (one.needs_decision or not is_first)}
-        skipped = {idle[run_id].position for run_id in await undecided(self._client.store, list(idle))} if idle else set()
+        idle = {
+            self._table.run_id(one): one
+            for one in entries
+            if one.status == "waiting" and (one.needs_decision or not is_first)
+        }
+        skipped = (
+            {idle[run_id].position for run_id in await undecided(self._client.store, list(idle))}
+            if idle
+            else set()
+        )
         # A run that a human has decided is parked again if its owner was closed before it ended.
-        await refresh(self._client, self._table, [entry for entry in entries if entry.position in skipped])
-        skipped = {one.position for one in await self._table.entries(list(skipped)) if one.needs_decision or not is_first}
+        await refresh(
+            self._client, self._table, [entry for entry in entries if entry.position in skipped]
+        )
+        skipped = {
+            one.position
+            for one in await self._table.entries(list(skipped))
+            if one.needs_decision or not is_first
+        }
         found = [entry for entry in entries if entry.position not in skipped]
         # A driver that was killed may have marked rows as running without creating their runs.
-        missing = await self._without_run([entry for entry in found if entry.status == "running" and self._may_be_new(entry)])
+        missing = await self._without_run(
+            [entry for entry in found if entry.status == "running" and self._may_be_new(entry)]
+        )
         if missing and not is_first:
             await asyncio.sleep(_CREATION_GRACE_S)
             missing = await self._without_run(missing)
@@ -197,9 +243,15 @@ class BatchDriver:
         """Return True if a missing run cannot have been created and then forgotten."""
         limits: Limits = getattr(self._client.store, "limits", Limits())
         remembered_s = max(limits.retention_s, limits.idempotency_ttl_s)
-        return not entry.log_index and not entry.generation and time.time() - entry.started_at < remembered_s
+        return (
+            not entry.log_index
+            and not entry.generation
+            and time.time() - entry.started_at < remembered_s
+        )
 
-    async def _drain(self, items: AsyncIterator[_Work], slots: asyncio.Semaphore | None = None) -> None:
+    async def _drain(
+        self, items: AsyncIterator[_Work], slots: asyncio.Semaphore | None = None
+    ) -> None:
         async def positions() -> AsyncIterator[str]:
             async for work in items:
                 if work.entry.position not in self._rows:
@@ -209,19 +261,28 @@ class BatchDriver:
         limit = self._head.settings.max_concurrency
         if slots is None:
             window = RunWindow(self._follow, self._undecided, limit)
-        else:  # a whole block queues for slots, or concurrent blocks would end together and leave the slots empty
-            window = RunWindow(partial(self._follow_in_slot, slots), self._undecided, rows_per_block(limit))
+        else:
+            # A whole block queues for slots, or concurrent blocks would end together and leave the
+            # slots empty.
+            window = RunWindow(
+                partial(self._follow_in_slot, slots), self._undecided, rows_per_block(limit)
+            )
         async with contextlib.aclosing(window.results(positions())) as results:
             async for result in results:
-                if result.error is not None:  # the errors of rows are in the table, so this one concerns the batch
+                # The errors of rows are in the table, so this one concerns the batch.
+                if result.error is not None:
                     result.raise_for_error()
 
     async def _undecided(self, positions: Sequence[str]) -> set[str]:
         works = (self._rows.get(int(position)) for position in positions)
-        by_run = {self._table.run_id(work.entry): str(work.entry.position) for work in works if work is not None}
+        by_run = {
+            self._table.run_id(work.entry): str(work.entry.position)
+            for work in works
+            if work is not None
+        }
         return {by_run[run_id] for run_id in await undecided(self._client.store, list(by_run))}
 
-    # --- starting rows -------------------------------------------------------------------------------------------------------
+    # --- starting rows ---
 
     async def _admit_queued(self) -> None:
         stalled_since, ended = time.monotonic(), self._head.ended
@@ -240,22 +301,34 @@ class BatchDriver:
                     future.set_result(entry)
             if len(answers) == len(positions):
                 self._has_changed.set()
-            if answers or head.ended != ended or any(work.is_started and work.entry.status == "running" for work in self._rows.values()):
+            if (
+                answers
+                or head.ended != ended
+                or any(
+                    work.is_started and work.entry.status == "running"
+                    for work in self._rows.values()
+                )
+            ):
                 stalled_since, ended = time.monotonic(), head.ended
             elif time.monotonic() - stalled_since > self._client.lease_ttl_s:
                 await self._adopt_running()
                 stalled_since = time.monotonic()
 
-    def _admit(self, positions: Sequence[int], transaction: Transaction) -> tuple[Head, dict[int, Entry | None]]:
+    def _admit(
+        self, positions: Sequence[int], transaction: Transaction
+    ) -> tuple[Head, dict[int, Entry | None]]:
         answers: dict[int, Entry | None] = {}
         for position in positions:
             entry, work = transaction.get(position), self._rows.get(position)
             is_stopped = self._starts[position].cancelled()  # while this change was queued
-            is_replaced = work is not None and work.entry.content != entry.content  # another row has taken its id
+            # Another row has taken its id.
+            is_replaced = work is not None and work.entry.content != entry.content
             if is_stopped or is_replaced:
                 answers[position] = None
                 continue
-            verdict = admit(transaction.head, entry, self._budget) if entry.status == "pending" else entry
+            verdict = (
+                admit(transaction.head, entry, self._budget) if entry.status == "pending" else entry
+            )
             if verdict == "wait":
                 break
             answers[position] = None if verdict == "paused" else verdict
@@ -267,17 +340,28 @@ class BatchDriver:
         """Follow the rows that keep others from starting, because their driver may be dead."""
         async for entries in self._table.scan(["running"]):
             for entry in entries:
-                if (started := self._starts.pop(entry.position, None)) is not None and not started.done():
-                    started.set_result(entry if entry.content == self._rows[entry.position].entry.content else None)
+                if (
+                    started := self._starts.pop(entry.position, None)
+                ) is not None and not started.done():
+                    started.set_result(
+                        entry if entry.content == self._rows[entry.position].entry.content else None
+                    )
             found = await self._continuable(entries, is_first=False)
-            works = [_Work(entry) for entry in found if entry.position not in self._rows]  # the window may have taken some meanwhile
+            # The window may have taken some meanwhile.
+            works = [_Work(entry) for entry in found if entry.position not in self._rows]
             self._rows |= {work.entry.position: work for work in works}
-            await asyncio.gather(*(self._follow(str(work.entry.position), _stop_following) for work in works))
+            await asyncio.gather(
+                *(self._follow(str(work.entry.position), _stop_following) for work in works)
+            )
 
-    # --- following a row -----------------------------------------------------------------------------------------------------
+    # --- following a row ---
 
-    async def _follow_in_slot(self, slots: asyncio.Semaphore, position: Task | str, on_waiting: OnWaiting) -> RunResult:
-        """Follow a row in a slot that other drivers share. It is free when the run ends or waits for a human."""
+    async def _follow_in_slot(
+        self, slots: asyncio.Semaphore, position: Task | str, on_waiting: OnWaiting
+    ) -> RunResult:
+        """Follow a row in a slot that other drivers share. It is free when the run ends or waits
+        for a human.
+        """
 
         def note(wait: RunWait) -> None:
             if wait.stop is not None:
@@ -294,7 +378,9 @@ class BatchDriver:
         work = self._rows[int(str(position))]
         try:
             if work.entry.status == "pending":
-                started = self._starts[work.entry.position] = asyncio.get_running_loop().create_future()
+                started = self._starts[work.entry.position] = (
+                    asyncio.get_running_loop().create_future()
+                )
                 self._has_changed.set()
                 work.entry = await started or work.entry
             if work.entry.status in ("running", "waiting"):
@@ -308,7 +394,9 @@ class BatchDriver:
     async def _run_row(self, work: _Work, on_waiting: OnWaiting) -> None:
         try:
             if work.entry.redo is not None:
-                work.entry = await apply_redo(self._coordinator, self._table, work.entry, self._budget)
+                work.entry = await apply_redo(
+                    self._coordinator, self._table, work.entry, self._budget
+                )
             elif work.entry.status == "waiting" and not work.entry.needs_decision:
                 work.entry = await self._table.update(work.entry.position, _resumed)
             await self._execute(work, on_waiting)
@@ -328,24 +416,33 @@ class BatchDriver:
             work.wake()
 
         run_id, seen = self._table.run_id(entry), None
-        running = asyncio.create_task(coordinator.connection.run(run_id, task, budget, coordinator.on_event, note))
+        running = asyncio.create_task(
+            coordinator.connection.run(run_id, task, budget, coordinator.on_event, note)
+        )
         running.add_done_callback(work.wake)
         try:
             while not running.done():
                 work.woken = asyncio.get_running_loop().create_future()
                 wait = work.wait
                 is_stuck = wait is not None and self._is_stuck(wait)
-                if wait is not None and is_stuck and run_id in await undecided(self._client.store, [run_id]):
+                if (
+                    wait is not None
+                    and is_stuck
+                    and run_id in await undecided(self._client.store, [run_id])
+                ):
                     await _cancel(running)
                     cause, reason = wait_text(wait.waits)
                     is_blocked = wait.resume_at is None and not is_for_people(wait.waits)
-                    await self._record(work, status="waiting", cause=cause, reason=reason, is_blocked=is_blocked)
+                    await self._record(
+                        work, status="waiting", cause=cause, reason=reason, is_blocked=is_blocked
+                    )
                     return
                 if wait is not None and wait is not seen:
                     seen = wait
                     await self._record(work, None, **({} if wait.stop else {"status": "running"}))
                     on_waiting(wait)
-                # If another process is trying a stuck run, this one is not told when it waits again.
+                # If another process is trying a stuck run, this one is not told when it waits
+                # again.
                 await asyncio.wait([work.woken], timeout=_TICK_S if is_stuck else None)
         finally:
             await _cancel(running)
@@ -353,16 +450,26 @@ class BatchDriver:
         result = running.result()
         if result.status == "waiting" and not result.is_parked:
             result.raise_for_error()
-        await self._record(work, RunOutcome(result) if result.status in FINISHED else None, status="waiting")
+        await self._record(
+            work, RunOutcome(result) if result.status in FINISHED else None, status="waiting"
+        )
 
     def _is_stuck(self, wait: RunWait) -> bool:
         """Return True if a run needs a repair, waits for a deadline, or delays a pause."""
-        return wait.stop is None if is_for_people(wait.waits) else wait.resume_at is None or self._head.pause is not None
+        return (
+            wait.stop is None
+            if is_for_people(wait.waits)
+            else wait.resume_at is None or self._head.pause is not None
+        )
 
-    async def _record(self, work: _Work, outcome: RunOutcome | None = None, **overrides: Any) -> None:
+    async def _record(
+        self, work: _Work, outcome: RunOutcome | None = None, **overrides: Any
+    ) -> None:
         """Copy the outcome of a run into its row. By default, read it from the log."""
         outcome = outcome or await read_outcome(self._client, self._table.run_id(work.entry))
-        work.entry = await self._table.update(work.entry.position, partial(applied, work.entry, outcome, **overrides))
+        work.entry = await self._table.update(
+            work.entry.position, partial(applied, work.entry, outcome, **overrides)
+        )
         self._has_changed.set()
 
     async def _record_error(self, work: _Work, error: AgentRaftError) -> None:
@@ -377,10 +484,13 @@ class BatchDriver:
         except (RunNotFound, RunExpired, LogCorrupted) as unreadable:
             never_started = isinstance(unreadable, RunNotFound) and self._may_be_new(work.entry)
             await self._table.update(
-                position, partial(_rejected, cause, reason) if never_started else partial(lost, unreadable, work.entry)
+                position,
+                partial(_rejected, cause, reason)
+                if never_started
+                else partial(lost, unreadable, work.entry),
             )
 
-    # --- watching the batch --------------------------------------------------------------------------------------------------
+    # --- watching the batch ---
 
     async def _watch(self) -> None:
         progress_at, ended = time.monotonic(), self._head.ended
@@ -391,20 +501,32 @@ class BatchDriver:
                 await self._release_parked()
             elif self._head.ended != ended:
                 progress_at, ended = time.monotonic(), self._head.ended
-            elif time.monotonic() - progress_at > _BREAKER_COOLDOWNS * self._coordinator.compiled.policy.cooldown_s + _TICK_S:
+            elif (
+                time.monotonic() - progress_at
+                > _BREAKER_COOLDOWNS * self._coordinator.compiled.policy.cooldown_s + _TICK_S
+            ):
                 await self._pause_if_breaker_stays_open()
             if self._on_head is not None:
                 self._on_head(self._head)
 
     async def _parked(self) -> tuple[list[_Work], bool]:
         """Return the running rows whose runs are parked, and whether these are all."""
-        works = [work for work in self._rows.values() if work.is_started and work.entry.status == "running"]
+        works = [
+            work
+            for work in self._rows.values()
+            if work.is_started and work.entry.status == "running"
+        ]
         metas = await self._client.store.metas([self._table.run_id(work.entry) for work in works])
-        parked = [work for work, meta in zip(works, metas, strict=True) if isinstance(meta, RunMeta) and meta.status == "parked"]
+        parked = [
+            work
+            for work, meta in zip(works, metas, strict=True)
+            if isinstance(meta, RunMeta) and meta.status == "parked"
+        ]
         return parked, len(parked) == len(works)
 
     async def _waits_of(self, work: _Work) -> tuple[Wait, ...]:
-        with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):  # the row's own task reports these
+        # The row's own task reports these.
+        with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):
             return (await self._client.logs.fold(self._table.run_id(work.entry))).parked or ()
         return ()
 
@@ -418,9 +540,16 @@ class BatchDriver:
     async def _pause_if_breaker_stays_open(self) -> None:
         """Pause, because a rejected probe uses no retry and the rows would wait forever."""
         parked, are_all = await self._parked()
-        scopes = [wait.detail for wait in await self._waits_of(parked[0]) if wait.kind == "breaker"] if parked and are_all else []
+        scopes = (
+            [wait.detail for wait in await self._waits_of(parked[0]) if wait.kind == "breaker"]
+            if parked and are_all
+            else []
+        )
         if scopes:
-            reason = f"The breaker of {scopes[0]} stays open because its attempts keep failing. Fix the cause and run the batch again."
+            reason = (
+                f"The breaker of {scopes[0]} stays open because its attempts keep failing. Fix "
+                "the cause and run the batch again."
+            )
             self._head = await self._table.change_head(lambda head: pause(head, "blocked", reason))
 
 
@@ -428,7 +557,15 @@ async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[
     entries = []
     for row, old in zip(rows, await transaction.find([row.key for row in rows]), strict=True):
         status: RowStatus = "failed" if row.task is None else "pending"
-        entry = Entry(transaction.head.size if old is None else old.position, row.id, row.key, row.content, status, row.cause, row.reason)
+        entry = Entry(
+            transaction.head.size if old is None else old.position,
+            row.id,
+            row.key,
+            row.content,
+            status,
+            row.cause,
+            row.reason,
+        )
         if old is None:
             transaction.add(entry)
         else:
@@ -448,7 +585,11 @@ def _resumed(_: Head, entry: Entry) -> Entry | None:
 
 
 def _unstarted(_: Head, entry: Entry) -> Entry | None:
-    return replace(entry, status="pending", limit=NOTHING) if entry.status == "running" and not entry.log_index else None
+    return (
+        replace(entry, status="pending", limit=NOTHING)
+        if entry.status == "running" and not entry.log_index
+        else None
+    )
 
 
 def _rejected(cause: str, reason: str, head: Head, entry: Entry) -> Entry | None:
@@ -465,7 +606,9 @@ def _redo_failed(reason: str, _: Head, entry: Entry) -> Entry | None:
         return None
     status = entry.redo.status
     limit = NOTHING if status in FINISHED else entry.limit
-    return replace(entry, status=status, redo=None, limit=limit, reason=f"The row cannot run again: {reason}")
+    return replace(
+        entry, status=status, redo=None, limit=limit, reason=f"The row cannot run again: {reason}"
+    )
 
 
 def _stop_following(wait: RunWait) -> None:

@@ -15,7 +15,13 @@ from typing import IO, Any
 from agentraft_ray._locations import open_location
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._results import BatchRow
-from agentraft_ray.batch._schema import arrow_schema, arrow_table, column_names, concatenated, record_of
+from agentraft_ray.batch._schema import (
+    arrow_schema,
+    arrow_table,
+    column_names,
+    concatenated,
+    record_of,
+)
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import require_extra
 
@@ -32,7 +38,10 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
     url = os.fspath(destination)
     suffix = "" if url.endswith("/") or Path(url).is_dir() else Path(url).suffix.lower()
     if suffix and suffix not in _SUFFIXES:
-        raise InvalidConfig(f"The output must end in {', '.join(_SUFFIXES)} or, for a directory of Parquet files, in /, got {url!r}.")
+        raise InvalidConfig(
+            f"The output must end in {', '.join(_SUFFIXES)} or, for a directory of Parquet files, "
+            f"in /, got {url!r}."
+        )
     return suffix
 
 
@@ -40,17 +49,24 @@ def check_destination(destination: str | os.PathLike[str], source: object = None
     """Raise InvalidConfig or MissingExtra if the results of `source` cannot be written there."""
     if isinstance(source, (str, os.PathLike)) and _overlaps(destination, source):
         raise InvalidConfig(
-            f"The output must be outside the input {os.fspath(source)!r}, got {os.fspath(destination)!r}. "
-            "The results would replace the rows, or be read as new rows."
+            f"The output must be outside the input {os.fspath(source)!r}, got "
+            f"{os.fspath(destination)!r}. The results would replace the rows, or be read as new "
+            "rows."
         )
-    if open_location(destination).url.startswith("s3://") or _suffix(destination) in ("", ".parquet"):
+    if open_location(destination).url.startswith("s3://") or _suffix(destination) in (
+        "",
+        ".parquet",
+    ):
         _suffix(destination)
         require_extra("Exporting a batch to Parquet or S3", "batch")
 
 
 def _overlaps(destination: str | os.PathLike[str], source: str | os.PathLike[str]) -> bool:
     """Return True if an export would replace the input, or add files to it."""
-    output, rows = (url if (url := open_location(one).url).startswith("s3://") else os.path.realpath(url) for one in (destination, source))
+    output, rows = (
+        url if (url := open_location(one).url).startswith("s3://") else os.path.realpath(url)
+        for one in (destination, source)
+    )
     written, read = PurePosixPath(output), PurePosixPath(rows)
     if written.is_relative_to(read):
         return not any(part.startswith((".", "_")) for part in written.relative_to(read).parts)
@@ -99,7 +115,9 @@ class Exporter:
             from pyarrow import parquet  # noqa: PLC0415
 
             self._file = path.open("wb")
-            self._parquet = parquet.ParquetWriter(self._file, arrow_schema(self._columns), compression="zstd")
+            self._parquet = parquet.ParquetWriter(
+                self._file, arrow_schema(self._columns), compression="zstd"
+            )
         else:
             self._file = path.open("w", encoding="utf-8", newline="")
             if self._suffix == ".csv":

@@ -40,11 +40,19 @@ from agentraft_ray.pipeline import Task
 
 __all__ = ["BatchInput", "InputRow", "RowReader", "key_of", "text_of_id"]
 
-_MAX_CHUNK_S = 0.05  # a slow source delays the rows that it has already produced by no more than one row
+# A slow source delays the rows that it has already produced by no more than one row.
+_MAX_CHUNK_S = 0.05
 _MAX_ID_CHARS = 1_000
 _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
 _MAX_CSV_FIELD_CHARS = 64 * 1024 * 1024
-_FORMATS = {".parquet": "parquet", ".pq": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv", ".tsv": "tsv"}
+_FORMATS = {
+    ".parquet": "parquet",
+    ".pq": "parquet",
+    ".jsonl": "jsonl",
+    ".ndjson": "jsonl",
+    ".csv": "csv",
+    ".tsv": "tsv",
+}
 _SORTED = Codec(sort_keys=True)
 
 
@@ -96,15 +104,34 @@ def text_of_id(value: object) -> str | None:
     """
     value = _cell(value)
     if isinstance(value, float) and abs(value) >= _MAX_EXACT_FLOAT:
-        raise InvalidConfig(f"An id that is a float must be below 2**53, got {value!r}. Read the column as text or as nullable integers.")
-    if isinstance(value, decimal.Decimal) and value.is_finite() and value == value.to_integral_value():
+        raise InvalidConfig(
+            f"An id that is a float must be below 2**53, got {value!r}. Read the column as text "
+            "or as nullable integers."
+        )
+    if (
+        isinstance(value, decimal.Decimal)
+        and value.is_finite()
+        and value == value.to_integral_value()
+    ):
         value = f"{value.to_integral_value():f}"
-    plain = value if isinstance(value, str) else json_value(_canonical(decode_output(encode_output(value))))
+    plain = (
+        value
+        if isinstance(value, str)
+        else json_value(_canonical(decode_output(encode_output(value))))
+    )
     if plain is None or plain == "":
         return None
-    text = str(plain) if isinstance(plain, str) else json.dumps(plain, ensure_ascii=False, sort_keys=True)
+    text = (
+        str(plain)
+        if isinstance(plain, str)
+        else json.dumps(plain, ensure_ascii=False, sort_keys=True)
+    )
     text = text.encode(errors="backslashreplace").decode()
-    return text if len(text) <= _MAX_ID_CHARS else f"{text[:_MAX_ID_CHARS]}#{digest_of_parts(text.encode()).hex()[:24]}"
+    return (
+        text
+        if len(text) <= _MAX_ID_CHARS
+        else f"{text[:_MAX_ID_CHARS]}#{digest_of_parts(text.encode()).hex()[:24]}"
+    )
 
 
 def _canonical(value: Any) -> Any:
@@ -149,15 +176,31 @@ class RowReader:
 
     def _check_columns(self) -> None:
         """Report a misspelled column before it fails every row."""
-        wanted = {"id_column": self._settings.id_column, "goal": "goal" if self._settings.goal is None else None}
+        wanted = {
+            "id_column": self._settings.id_column,
+            "goal": "goal" if self._settings.goal is None else None,
+        }
         for setting, column in wanted.items():
-            while column is not None and not any(_has_column(record, column) for record in self._ahead):
-                more = list(itertools.islice(self._records, 1)) if len(self._ahead) < CHUNK_ROWS else []
+            while column is not None and not any(
+                _has_column(record, column) for record in self._ahead
+            ):
+                more = (
+                    list(itertools.islice(self._records, 1))
+                    if len(self._ahead) < CHUNK_ROWS
+                    else []
+                )
                 self._ahead += more
-                names = {str(name): None for record in self._ahead if not more and isinstance(record, Mapping) for name in record}
+                names = {
+                    str(name): None
+                    for record in self._ahead
+                    if not more and isinstance(record, Mapping)
+                    for name in record
+                }
                 if names:
                     fix = "Pass goal=" if setting == "goal" else "Correct id_column="
-                    raise InvalidConfig(f"The rows must have a column {column!r}, got {list(names)!r:.500}. {fix}.")
+                    raise InvalidConfig(
+                        f"The rows must have a column {column!r}, got {list(names)!r:.500}. {fix}."
+                    )
                 if not more:
                     break
 
@@ -171,7 +214,10 @@ class RowReader:
         column = self._settings.id_column
         try:
             if isinstance(record, _Unreadable):
-                problem, data = ("UnreadableRow", record.reason), record.text.encode(errors="replace")
+                problem, data = (
+                    ("UnreadableRow", record.reason),
+                    record.text.encode(errors="replace"),
+                )
             else:
                 task = self._task(record)
                 row_id = text_of_id(task.inputs.get(column) if column else task.id)
@@ -186,14 +232,26 @@ class RowReader:
                 problem = ("MissingId", f"The row has no value in {column or 'Task.id'!r}.")
             else:
                 assert task is not None
-                row_id = digest_of_parts(_SORTED.encode(_canonical(decode_output(encode_output(task.inputs, TASK_INPUTS))))).hex()[:24]
+                row_id = digest_of_parts(
+                    _SORTED.encode(
+                        _canonical(decode_output(encode_output(task.inputs, TASK_INPUTS)))
+                    )
+                ).hex()[:24]
                 task = Task(task.goal, task.inputs, row_id)
         identity = f"\0{content.hex()}" if row_id is None else row_id
         occurrence = self._count(key_of(salt, identity))
         if occurrence and row_id is not None:
-            same = "id" if column or isinstance(record, Task) else "content, and there is no id_column"
+            same = (
+                "id" if column or isinstance(record, Task) else "content, and there is no id_column"
+            )
             problem = ("DuplicateId", f"An earlier row has the same {same}.")
-        return InputRow(row_id, key_of(salt, identity, occurrence), content, None if problem[0] else task, *problem)
+        return InputRow(
+            row_id,
+            key_of(salt, identity, occurrence),
+            content,
+            None if problem[0] else task,
+            *problem,
+        )
 
     def _task(self, record: Any) -> Task:
         if isinstance(record, Task):
@@ -214,7 +272,10 @@ class RowReader:
 
 def _checked_goal(goal: object) -> str:
     if not isinstance(goal, str):
-        raise InvalidConfig(f"The goal of a row must be a string, got {type(goal).__name__}. Pass goal= to set it for all rows.")
+        raise InvalidConfig(
+            f"The goal of a row must be a string, got {type(goal).__name__}. Pass goal= to set it "
+            "for all rows."
+        )
     return goal
 
 
@@ -226,8 +287,19 @@ def _has_column(record: Any, column: str) -> bool:
 
 def _stable_text(record: Any) -> str:
     """Describe a row that cannot be encoded, without the addresses that `repr` may contain."""
-    cells = record.inputs if isinstance(record, Task) else record if isinstance(record, Mapping) else {"item": record}
-    return repr([(name, value if isinstance(value, (str, int, float, bytes)) else type(value).__name__) for name, value in cells.items()])
+    cells = (
+        record.inputs
+        if isinstance(record, Task)
+        else record
+        if isinstance(record, Mapping)
+        else {"item": record}
+    )
+    return repr(
+        [
+            (name, value if isinstance(value, (str, int, float, bytes)) else type(value).__name__)
+            for name, value in cells.items()
+        ]
+    )
 
 
 def _cell(value: Any, depth: int = 0) -> Any:
@@ -254,8 +326,18 @@ def _numpy_cell(value: Any, depth: int) -> Any:
     if not isinstance(value, (numpy.ndarray, numpy.generic)):
         return value
     if value.dtype.kind in "mM":
-        value = value.astype(f"{value.dtype.kind}8[us]") if numpy.datetime_data(value.dtype)[0] == "ns" else value
-    plain = value.tolist() if isinstance(value, numpy.ndarray) else python_scalar(value) if value.dtype.kind not in "mM" else value.item()
+        value = (
+            value.astype(f"{value.dtype.kind}8[us]")
+            if numpy.datetime_data(value.dtype)[0] == "ns"
+            else value
+        )
+    plain = (
+        value.tolist()
+        if isinstance(value, numpy.ndarray)
+        else python_scalar(value)
+        if value.dtype.kind not in "mM"
+        else value.item()
+    )
     return plain if plain is value else _cell(plain, depth + 1)
 
 
@@ -268,7 +350,7 @@ def _pandas_cell(value: Any) -> Any:
     return value.to_pytimedelta() if isinstance(value, pandas.Timedelta) else value
 
 
-# --- sources -----------------------------------------------------------------------------------------------------------------
+# --- sources ---
 
 
 def _open(source: Any) -> tuple[int | None, Iterator[Any]]:
@@ -286,10 +368,14 @@ def _open(source: Any) -> tuple[int | None, Iterator[Any]]:
     if _is_instance(source, "ray.data", "Dataset"):
         # With a batch size, Ray joins blocks, which fails or converts values if their types differ.
         return None, _arrow_records(source.iter_batches(batch_size=None, batch_format="pyarrow"))
-    is_other_table = hasattr(source, "__arrow_c_stream__") or hasattr(source, "__dataframe__")  # iterating it would yield columns
+    # Iterating it would yield columns.
+    is_other_table = hasattr(source, "__arrow_c_stream__") or hasattr(source, "__dataframe__")
     if isinstance(source, (Mapping, bytes)) or is_other_table or not isinstance(source, Iterable):
         kinds = "an iterable of rows, a path, a pandas or Arrow table, or a Ray Dataset"
-        raise InvalidConfig(f"The rows of a batch must be {kinds}, got {type(source).__module__}.{type(source).__name__}.")
+        raise InvalidConfig(
+            f"The rows of a batch must be {kinds}, got "
+            f"{type(source).__module__}.{type(source).__name__}."
+        )
     return len(source) if isinstance(source, Sized) else None, iter(source)
 
 
@@ -299,7 +385,9 @@ def _is_instance(value: object, module: str, name: str) -> bool:
 
 def _frame_records(frame: Any) -> Iterator[Any]:
     if not frame.columns.is_unique:
-        raise InvalidConfig(f"The columns of a data frame must be unique, got {list(frame.columns)!r:.500}.")
+        raise InvalidConfig(
+            f"The columns of a data frame must be unique, got {list(frame.columns)!r:.500}."
+        )
     named = [name for name in frame.index.names if name is not None and name not in frame.columns]
     for start in range(0, len(frame), CHUNK_ROWS):
         part = frame.iloc[start : start + CHUNK_ROWS]
@@ -314,7 +402,8 @@ def _arrow_records(batches: Iterable[Any]) -> Iterator[Any]:
             part = batch.slice(start, CHUNK_ROWS)
             try:
                 yield from part.to_pylist()
-            except (ValueError, OverflowError):  # invalid UTF-8, or a date that Python does not have
+            except (ValueError, OverflowError):
+                # Invalid UTF-8, or a date that Python does not have.
                 yield from (_arrow_record(part.slice(row, 1)) for row in range(len(part)))
 
 
@@ -340,7 +429,9 @@ class _File(NamedTuple):
 def _open_files(url: str) -> tuple[int | None, Iterator[Any]]:
     files = _list_files(url)
     if unknown := [file.name for file in files if file.format is None]:
-        raise InvalidConfig(f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r} in {url!r}.")
+        raise InvalidConfig(
+            f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r} in {url!r}."
+        )
     total = None
     if all(file.format == "parquet" for file in files):
         total = sum(map(_count_parquet, files))
@@ -354,15 +445,25 @@ def _list_files(url: str) -> list[_File]:
         with importing_extra("Reading a batch from S3", "batch"):
             from pyarrow import fs  # noqa: PLC0415
         system, root = location.arrow()
-        is_file, opener = system.get_file_info(root).type == fs.FileType.File, system.open_input_file
+        is_file, opener = (
+            system.get_file_info(root).type == fs.FileType.File,
+            system.open_input_file,
+        )
     else:
         root = location.url
         is_file, opener = Path(root).is_file(), lambda path: Path(path).open("rb")  # noqa: SIM115
     if is_file:
         return [_File(Path(root).name, partial(opener, root))]
-    names = [one.name for one in location.files() if not any(part.startswith((".", "_")) for part in one.name.split("/"))]
+    names = [
+        one.name
+        for one in location.files()
+        if not any(part.startswith((".", "_")) for part in one.name.split("/"))
+    ]
     if not names:
-        raise InvalidConfig(f"The input of a batch must be a file or a directory with files, got {url!r}, where there are none.")
+        raise InvalidConfig(
+            f"The input of a batch must be a file or a directory with files, got {url!r}, where "
+            "there are none."
+        )
     return [_File(name, partial(opener, f"{root}/{name}")) for name in names]
 
 
@@ -372,8 +473,11 @@ def _reporting_damage(file: _File) -> Iterator[None]:
         yield
     except AgentRaftError:
         raise
-    except (ValueError, EOFError, zlib.error, gzip.BadGzipFile) as error:  # pyarrow.ArrowInvalid is a ValueError
-        raise InvalidConfig(f"The input {file.name} must be a complete, valid file, got the error: {error}") from error
+    except (ValueError, EOFError, zlib.error, gzip.BadGzipFile) as error:
+        # pyarrow.ArrowInvalid is a ValueError.
+        raise InvalidConfig(
+            f"The input {file.name} must be a complete, valid file, got the error: {error}"
+        ) from error
 
 
 def _count_parquet(file: _File) -> int:
@@ -388,17 +492,31 @@ def _parquet(stream: IO[bytes]) -> Any:
 
 
 def _file_records(file: _File) -> Iterator[Any]:
-    folders = (folder.partition("=") for folder in file.name.split("/")[:-1] if "=" in folder)  # Hive partitions
-    partitions = {name: None if value == "__HIVE_DEFAULT_PARTITION__" else urllib.parse.unquote(value) for name, _, value in folders}
+    # Hive partitions.
+    folders = (folder.partition("=") for folder in file.name.split("/")[:-1] if "=" in folder)
+    partitions = {
+        name: None if value == "__HIVE_DEFAULT_PARTITION__" else urllib.parse.unquote(value)
+        for name, _, value in folders
+    }
     with contextlib.ExitStack() as stack, _reporting_damage(file):
         stream: Any = stack.enter_context(file.open())
         if file.format == "parquet":
             records = _arrow_records(_parquet(stream).iter_batches(CHUNK_ROWS, use_threads=False))
         else:
-            stream = stack.enter_context(gzip.open(stream)) if file.name.lower().endswith(".gz") else stream
+            stream = (
+                stack.enter_context(gzip.open(stream))
+                if file.name.lower().endswith(".gz")
+                else stream
+            )
             newline = "\n" if file.format == "jsonl" else ""
-            text = io.TextIOWrapper(stream, encoding="utf-8-sig", errors="surrogateescape", newline=newline)
-            records = _jsonl_records(text, file.name) if file.format == "jsonl" else _csv_records(text, file)
+            text = io.TextIOWrapper(
+                stream, encoding="utf-8-sig", errors="surrogateescape", newline=newline
+            )
+            records = (
+                _jsonl_records(text, file.name)
+                if file.format == "jsonl"
+                else _csv_records(text, file)
+            )
         for record in records:
             yield partitions | record if partitions and isinstance(record, dict) else record
 
@@ -409,7 +527,9 @@ def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
             try:
                 yield json.loads(line)
             except (ValueError, RecursionError) as error:
-                yield _Unreadable(f"Line {number} of {name} is not valid JSON: {error}", line.strip())
+                yield _Unreadable(
+                    f"Line {number} of {name} is not valid JSON: {error}", line.strip()
+                )
 
 
 def _csv_records(lines: Iterable[str], file: _File) -> Iterator[Any]:
@@ -419,7 +539,10 @@ def _csv_records(lines: Iterable[str], file: _File) -> Iterator[Any]:
     try:
         header = next(reader, [])
     except csv.Error as error:
-        raise InvalidConfig(f"The header of {file.name} must be valid CSV, got the error: {error}. Correct its quotes.") from error
+        raise InvalidConfig(
+            f"The header of {file.name} must be valid CSV, got the error: {error}. Correct its "
+            "quotes."
+        ) from error
     if len(set(header)) < len(header):
         raise InvalidConfig(f"The columns of {file.name} must be unique, got {header!r:.500}.")
     while True:
@@ -430,13 +553,23 @@ def _csv_records(lines: Iterable[str], file: _File) -> Iterator[Any]:
             return
         except csv.Error as error:
             place = _place(first, reader.line_num, file.name)
-            yield _Unreadable(f"{place} cannot be read, probably because of a stray quote: {error}.", place)
+            yield _Unreadable(
+                f"{place} cannot be read, probably because of a stray quote: {error}.", place
+            )
             continue
         if cells and len(cells) == len(header):
             yield dict(zip(header, cells, strict=True))
         elif cells:
-            yield _Unreadable(f"{_place(first, reader.line_num, file.name)} has {len(cells)} fields instead of {len(header)}.", repr(cells))
+            yield _Unreadable(
+                f"{_place(first, reader.line_num, file.name)} has {len(cells)} fields instead of "
+                f"{len(header)}.",
+                repr(cells),
+            )
 
 
 def _place(first: int, last: int, name: str) -> str:
-    return f"Line {first} of {name}" if first == last else f"The record in lines {first} to {last} of {name}"
+    return (
+        f"Line {first} of {name}"
+        if first == last
+        else f"The record in lines {first} to {last} of {name}"
+    )

@@ -39,7 +39,10 @@ class RowBudget:
         self._reserve = settings.reserve.cost() if settings.reserve != NOTHING else own.reserved
         block, repeats = plan.spec.block, plan.spec.repeats
         fewest = repeats * sum(step.vote_margin or 1 for step in block)
-        most = repeats * sum((1 + max(step.max_retries, step.max_errors or 0)) * (step.max_samples or 1) for step in block)
+        most = repeats * sum(
+            (1 + max(step.max_retries, step.max_errors or 0)) * (step.max_samples or 1)
+            for step in block
+        )
         self._worst, self._clean = self._bound(most), self._bound(fewest)
         self._bounds_tokens = settings.budget_tokens is not None and self._worst.tokens > 0
         self._bounds_usd = settings.budget_usd is not None and self._worst.nano_usd > 0
@@ -55,19 +58,27 @@ class RowBudget:
     def grant(self, head: Head, available: Amount) -> Amount | None:
         """Return the amount to set aside for one more row, or None if too little is available."""
         settings, wanted = self._settings, self._or_estimate(self._worst, head)
-        needed = wanted if head.counts["running"] else self.least(head)  # the last row gets all that is left
-        lacks_tokens = settings.budget_tokens is not None and available.tokens < max(1, needed.tokens)
+        # The last row gets all that is left.
+        needed = wanted if head.counts["running"] else self.least(head)
+        lacks_tokens = settings.budget_tokens is not None and available.tokens < max(
+            1, needed.tokens
+        )
         lacks_usd = settings.budget_usd is not None and available.nano_usd < max(1, needed.nano_usd)
         if lacks_tokens or lacks_usd:
             return None
-        return Amount(min(wanted.tokens, available.tokens), min(wanted.nano_usd, available.nano_usd))
+        return Amount(
+            min(wanted.tokens, available.tokens), min(wanted.nano_usd, available.nano_usd)
+        )
 
     def least(self, head: Head) -> Amount:
         """Return the amount that a row without retries may need."""
         return self._or_estimate(self._clean, head)
 
     def _or_estimate(self, bound: Amount, head: Head) -> Amount:
-        return Amount((bound if self._bounds_tokens else head.largest).tokens, (bound if self._bounds_usd else head.largest).nano_usd)
+        return Amount(
+            (bound if self._bounds_tokens else head.largest).tokens,
+            (bound if self._bounds_usd else head.largest).nano_usd,
+        )
 
     def for_run(self, granted: Amount, spent: Cost = FREE) -> Budget | None:
         """Return the budget of a run that has `spent` so much, and may spend `granted` more."""
@@ -78,7 +89,12 @@ class RowBudget:
         if self._bounds_usd:  # a nanodollar more, so that rounding cannot reject the last attempt
             limit = spent.usd_at_least + granted.usd + 1e-9
             usd = min(limit, usd or limit)
-        if (own.attempts, tokens, usd, own.seconds) == (None, None, None, None) and own.reserved == FREE:
+        if (own.attempts, tokens, usd, own.seconds) == (
+            None,
+            None,
+            None,
+            None,
+        ) and own.reserved == FREE:
             return None
         return Budget(own.attempts, tokens, usd, own.seconds, self._reserve)
 
@@ -93,7 +109,8 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
         return "wait"
     granted: Amount | None = NOTHING
     if settings.budget_tokens is not None or settings.budget_usd is not None:
-        if budget.is_estimated and running > head.sampled:  # concurrency grows with the number of rows behind the estimate
+        # Concurrency grows with the number of rows behind the estimate.
+        if budget.is_estimated and running > head.sampled:
             return "wait"
         total = Amount.of(Cost(settings.budget_tokens or 0, settings.budget_usd or 0.0))
         granted = budget.grant(head, total - (head.charged + head.held - entry.held))
@@ -104,17 +121,28 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
         return "paused"
     if head.canary_started is not None and settings.canary:
         head.canary_started += 1
-    return replace(entry, status="running", started_at=int(time.time()), limit=entry.charged + granted)
+    return replace(
+        entry, status="running", started_at=int(time.time()), limit=entry.charged + granted
+    )
 
 
 def _budget_reason(head: Head, needed: Amount) -> str:
     settings, parts = head.settings, []
     if settings.budget_tokens is not None:
-        parts.append(f"{head.charged.tokens:,} of {settings.budget_tokens:,} tokens are spent, and a row may need {needed.tokens:,}")
+        parts.append(
+            f"{head.charged.tokens:,} of {settings.budget_tokens:,} tokens are spent, and a row "
+            f"may need {needed.tokens:,}"
+        )
     if settings.budget_usd is not None:
-        parts.append(f"${head.charged.usd:,.4f} of ${settings.budget_usd:,.4f} are spent, and a row may need ${needed.usd:,.4f}")
+        parts.append(
+            f"${head.charged.usd:,.4f} of ${settings.budget_usd:,.4f} are spent, and a row may "
+            f"need ${needed.usd:,.4f}"
+        )
     held = " More is set aside for waiting rows." if head.held != NOTHING else ""
-    return f"The budget does not cover another row: {'; '.join(parts)}.{held} Run the batch again with a larger budget."
+    return (
+        f"The budget does not cover another row: {'; '.join(parts)}.{held} Run the batch again "
+        "with a larger budget."
+    )
 
 
 def note_end(head: Head, old: Entry, new: Entry, *, is_blocked: bool) -> None:
@@ -134,30 +162,49 @@ def note_end(head: Head, old: Entry, new: Entry, *, is_blocked: bool) -> None:
         pause(
             head,
             "blocked",
-            f"{head.blocked} consecutive rows cannot continue. Fix the cause and run the batch again.{LAST_FAILURE}{new.reason}",
+            f"{head.blocked} consecutive rows cannot continue. Fix the cause and run the batch "
+            f"again.{LAST_FAILURE}{new.reason}",
         )
     elif head.settings.budget_usd is not None and charged.unpriced:
-        pause(head, "budget", f"The cost of the row at position {new.position} is unknown. {UNPRICED}.")
+        pause(
+            head,
+            "budget",
+            f"The cost of the row at position {new.position} is unknown. {UNPRICED}.",
+        )
     elif head.canary_started is not None and head.settings.canary:
         _check_canary(head)
     elif len(recent) >= _MIN_RECENT and sum(recent) > head.settings.max_failure_rate * len(recent):
-        pause(head, "failure_rate", f"{sum(recent)} of the last {len(recent)} rows have failed. {_advice(head)}")
+        pause(
+            head,
+            "failure_rate",
+            f"{sum(recent)} of the last {len(recent)} rows have failed. {_advice(head)}",
+        )
 
 
 def _check_canary(head: Head) -> None:
     size = head.settings.canary
-    if head.canary_started is None or not 0 < size <= head.canary_started or head.counts["running"] or head.pause is not None:
+    if (
+        head.canary_started is None
+        or not 0 < size <= head.canary_started
+        or head.counts["running"]
+        or head.pause is not None
+    ):
         return
     failed = sum(head.recent)
     if failed > head.settings.max_failure_rate * size:
-        pause(head, "canary", f"{failed} of the {size} rows of the canary have failed. {_advice(head)}")
+        pause(
+            head,
+            "canary",
+            f"{failed} of the {size} rows of the canary have failed. {_advice(head)}",
+        )
     else:  # rows that were interrupted or cancelled have shown nothing, so others take their places
         head.canary_started = None if len(head.recent) >= size else len(head.recent)
 
 
 def _advice(head: Head) -> str:
     return (
-        f"Fix the cause or raise max_failure_rate={head.settings.max_failure_rate:g}, then run it again.{LAST_FAILURE}{head.last_failure}"
+        f"Fix the cause or raise max_failure_rate={head.settings.max_failure_rate:g}, then run it "
+        f"again.{LAST_FAILURE}{head.last_failure}"
     )
 
 

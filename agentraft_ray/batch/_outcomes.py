@@ -24,7 +24,18 @@ from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.result import RunResult, add_actions, standing_of
 
-__all__ = ["FINISHED", "RunOutcome", "applied", "error_text", "lost", "outcome_from", "read_outcome", "read_output", "refresh", "wait_text"]
+__all__ = [
+    "FINISHED",
+    "RunOutcome",
+    "applied",
+    "error_text",
+    "lost",
+    "outcome_from",
+    "read_outcome",
+    "read_output",
+    "refresh",
+    "wait_text",
+]
 
 FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 
@@ -54,11 +65,17 @@ async def read_outcome(client: ClientPort, run_id: str) -> RunOutcome:
 async def outcome_from(client: ClientPort, state: RunState) -> RunOutcome:
     """Return the outcome of a run, and read its output and effects for that."""
     result = standing_of(state)
-    result.totals = RunTotals.of(state).with_output(await read_output(client, state) if result.success else None)
+    result.totals = RunTotals.of(state).with_output(
+        await read_output(client, state) if result.success else None
+    )
     if state.may_have_actions:
         add_actions(result, await client.outputs_of(state, None).actions())
     waits = state.parked or () if state.finished is None else ()
-    return RunOutcome(result, waits, any(question.until for asked in state.questions.values() for question in asked.values()))
+    return RunOutcome(
+        result,
+        waits,
+        any(question.until for asked in state.questions.values() for question in asked.values()),
+    )
 
 
 async def read_output(client: ClientPort, state: RunState) -> bytes:
@@ -83,14 +100,25 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         cost=cost + (Amount.of(result.cost) - inherited_cost),
         charged=charged + (Amount.of(totals.charged) - inherited_charge),
         limit=NOTHING if result.status in FINISHED else entry.limit,
-        effects=tuple(RowEffect(one.name, one.step, one.status, _json(dict(one.arguments)), _json(one.result)) for one in result.effects),
+        effects=tuple(
+            RowEffect(one.name, one.step, one.status, _json(dict(one.arguments)), _json(one.result))
+            for one in result.effects
+        ),
         output=totals.output,
         score=totals.score,
         needs_decision=bool(waits) and is_for_people(waits) and not outcome.has_default,
     )
 
 
-def applied(run: Entry, outcome: RunOutcome, head: Head, entry: Entry, *, is_blocked: bool = False, **overrides: object) -> Entry | None:
+def applied(
+    run: Entry,
+    outcome: RunOutcome,
+    head: Head,
+    entry: Entry,
+    *,
+    is_blocked: bool = False,
+    **overrides: object,
+) -> Entry | None:
     """Return a row with the outcome of its run, unless the row reflects something newer.
 
     Args:
@@ -98,13 +126,19 @@ def applied(run: Entry, outcome: RunOutcome, head: Head, entry: Entry, *, is_blo
         is_blocked: Whether the run waits for a repair.
         overrides: Fields that the caller knows better, if the run has not finished.
     """
-    is_outdated = entry.generation != run.generation or entry.redo is not None or outcome.result.totals.log_index < entry.log_index
+    is_outdated = (
+        entry.generation != run.generation
+        or entry.redo is not None
+        or outcome.result.totals.log_index < entry.log_index
+    )
     if is_outdated:
         return None
     new = _entry_with(entry, outcome)
     if new.status not in FINISHED:
         new = replace(new, **overrides)
-    has_ended = new.status in FINISHED and (entry.status not in FINISHED or new.log_index > entry.log_index)
+    has_ended = new.status in FINISHED and (
+        entry.status not in FINISHED or new.log_index > entry.log_index
+    )
     if has_ended or (entry.status == "running" and new.status == "waiting"):
         note_end(head, entry, new, is_blocked=is_blocked and not has_ended)
     return new
@@ -114,7 +148,12 @@ def _cause_of(result: RunResult) -> str:
     if result.status in ("succeeded", "running"):
         return ""
     error_type = result.error_fields.get("error_type")
-    return ":".join(filter(None, [result.error_kind, result.error_fields.get("step"), error_type and error_type.value]))
+    return ":".join(
+        filter(
+            None,
+            [result.error_kind, result.error_fields.get("step"), error_type and error_type.value],
+        )
+    )
 
 
 def wait_text(waits: Sequence[Wait]) -> tuple[str, str]:
@@ -141,8 +180,16 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
         return None
     cause, reason = error_text(error)
     head.ended += entry.status == "running"
-    charged = entry.charged | entry.limit  # the cost is unknown, so the part of the budget that was set aside stays spent
-    return replace(entry, status="failed", cause=cause, reason=reason, charged=charged, log_index=max(1, entry.log_index))
+    # The cost is unknown, so the part of the budget that was set aside stays spent.
+    charged = entry.charged | entry.limit
+    return replace(
+        entry,
+        status="failed",
+        cause=cause,
+        reason=reason,
+        charged=charged,
+        log_index=max(1, entry.log_index),
+    )
 
 
 async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry]) -> None:
@@ -158,11 +205,21 @@ async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry
         except (RunExpired, RunNotFound, LogCorrupted) as error:
             await table.update(entry.position, partial(lost, error, entry))
         else:
-            is_short_wait = entry.status == "running" and not is_for_people(outcome.waits)  # as for a breaker
+            # As for a breaker.
+            is_short_wait = entry.status == "running" and not is_for_people(outcome.waits)
             overrides: dict[str, Any] = {"status": "running"} if is_short_wait else {}
             await table.update(entry.position, partial(applied, entry, outcome, **overrides))
 
-    await asyncio.gather(*map(update, [entry for entry, meta in zip(entries, metas, strict=True) if _has_changed(entry, meta)]))
+    await asyncio.gather(
+        *map(
+            update,
+            [
+                entry
+                for entry, meta in zip(entries, metas, strict=True)
+                if _has_changed(entry, meta)
+            ],
+        )
+    )
 
 
 def _has_changed(entry: Entry, meta: RunMeta | StoreError | None) -> bool:

@@ -52,7 +52,9 @@ class ClientPort(Protocol):
     def outputs_of(self, state: RunState, compiled: CompiledPipeline | None) -> RunOutputs: ...
     async def view(self, run_id: str, *, steps_count: int) -> _View: ...
     async def has_ended(self, run_id: str) -> bool: ...
-    async def approve(self, run_id: str, step: str, *, by: str, note: str, digest: str | None) -> None: ...
+    async def approve(
+        self, run_id: str, step: str, *, by: str, note: str, digest: str | None
+    ) -> None: ...
     async def cancel(self, run_id: str, *, by: str, command_id: str = "") -> bool: ...
     async def fork(self, run_id: str, step: str, *, new_id: str, plan: Plan) -> str: ...
 
@@ -61,7 +63,12 @@ class ConnectionPort(Protocol):
     """See `ManagerConnection`."""
 
     async def run(
-        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting
+        self,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting,
     ) -> RunResult: ...
     async def call(self, work: Coroutine[Any, Any, T]) -> T: ...
     async def changed(self, run_id: str) -> None: ...
@@ -73,7 +80,13 @@ class DatasetPort(Protocol):
     """A connection to a cluster, which other processes can join too."""
 
     def map_dataset(
-        self, dataset: object, name: str, settings: Mapping[str, Any], keep_columns: Sequence[str], actors: int, max_concurrency: int
+        self,
+        dataset: object,
+        name: str,
+        settings: Mapping[str, Any],
+        keep_columns: Sequence[str],
+        actors: int,
+        max_concurrency: int,
     ) -> Any: ...
 
 

@@ -29,27 +29,44 @@ _TIMEOUT_S = 120.0  # for a cancelled run to end, which includes the effects tha
 _FORK_TRIES = 5
 
 
-async def apply_redo(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget) -> Entry:
+async def apply_redo(
+    coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget
+) -> Entry:
     """Reopen or fork the run of a row, and return the row without its request."""
     redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
     assert redo is not None
     state = await client.logs.fold(table.run_id(entry))
     step = redo.step or first_step_to_run(state, plan)
     is_changed = state.plan.fingerprint != plan.fingerprint
-    is_forked = await client.store.meta(table.run_id(entry, next_generation=True)) is not None  # before a crash
+    # Before a crash.
+    is_forked = await client.store.meta(table.run_id(entry, next_generation=True)) is not None
     if is_forked or (step and (redo.step or redo.discards or is_changed)):
         return await _fork(coordinator, table, entry, budget, state)
-    if state.finished is not None and state.finished.outcome != "succeeded" and state.index <= entry.log_index:
+    if (
+        state.finished is not None
+        and state.finished.outcome != "succeeded"
+        and state.index <= entry.log_index
+    ):
         limits = budget.for_run(entry.held, state.charged)
         try:
             await coordinator.reopen(state.run_id, budget=limits, by=redo.by, fresh=redo.fresh)
         except AgentRaftError:
-            if (await client.logs.meta(state.run_id)).index <= state.index:  # otherwise another process has reopened it
+            # Otherwise another process has reopened it.
+            if (await client.logs.meta(state.run_id)).index <= state.index:
                 raise
-    return await table.update(entry.position, lambda _, now: replace(now, redo=None) if now.generation == entry.generation else None)
+    return await table.update(
+        entry.position,
+        lambda _, now: replace(now, redo=None) if now.generation == entry.generation else None,
+    )
 
 
-async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget, origin: RunState) -> Entry:
+async def _fork(
+    coordinator: CoordinatorPort,
+    table: BatchTable,
+    entry: Entry,
+    budget: RowBudget,
+    origin: RunState,
+) -> Entry:
     redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
     assert redo is not None
     run_id, new_id = table.run_id(entry), table.run_id(entry, next_generation=True)
@@ -58,9 +75,15 @@ async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, b
         origin = await client.logs.fold(run_id)
     outcome = await outcome_from(client, origin)
     step = redo.step or first_step_to_run(origin, plan)
-    if step and redo.step and (changed := first_step_to_run(origin, plan)) and _is_before(plan, changed, step):
+    if (
+        step
+        and redo.step
+        and (changed := first_step_to_run(origin, plan))
+        and _is_before(plan, changed, step)
+    ):
         step = changed
-    if limits := budget.for_run(entry.held):  # enough for the whole pipeline, because a fork counts the shared steps too
+    # Enough for the whole pipeline, because a fork counts the shared steps too.
+    if limits := budget.for_run(entry.held):
         plan = plan.within(budget_spec(limits))
     is_forked = await _is_complete(coordinator, new_id)
     if step and not is_forked:
@@ -81,8 +104,16 @@ async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, b
         scratch = replace(head)  # the origin has not ended as a row, so it must not count as one
         last = applied(entry, outcome, scratch, replace(now, redo=None)) or now
         earlier = (last.cost, last.charged, last.attempts)
-        cleared = replace(last, cause="", reason="", output=None, needs_decision=False, redo=None, log_index=0)
-        return replace(cleared, status="running", generation=now.generation + 1, earlier=earlier, limit=last.charged + now.held)
+        cleared = replace(
+            last, cause="", reason="", output=None, needs_decision=False, redo=None, log_index=0
+        )
+        return replace(
+            cleared,
+            status="running",
+            generation=now.generation + 1,
+            earlier=earlier,
+            limit=last.charged + now.held,
+        )
 
     return await table.update(entry.position, switch)
 
@@ -105,10 +136,16 @@ async def _cancel(coordinator: CoordinatorPort, run_id: str, by: str) -> None:
         async with asyncio.timeout(_TIMEOUT_S):
             while True:
                 await coordinator.client.cancel(
-                    run_id, by=by, command_id=f"batch-{(await coordinator.client.logs.meta(run_id)).token.epoch}"
+                    run_id,
+                    by=by,
+                    command_id=f"batch-{(await coordinator.client.logs.meta(run_id)).token.epoch}",
                 )
                 await coordinator.connection.changed(run_id)
                 if await coordinator.client.has_ended(run_id):
                     return
                 await asyncio.sleep(_POLL_S)
-    raise RunWaiting(f"Run {run_id} was cancelled but has not ended after {_TIMEOUT_S:.0f} s. Retry the row again.", run_id=run_id)
+    raise RunWaiting(
+        f"Run {run_id} was cancelled but has not ended after {_TIMEOUT_S:.0f} s. Retry the row "
+        "again.",
+        run_id=run_id,
+    )

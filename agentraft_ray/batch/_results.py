@@ -10,7 +10,15 @@ from agentraft_ray.checkpoint._codec import output_as_json
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import CallStatus
 
-__all__ = ["ROW_STATUSES", "BatchRow", "BatchState", "BatchStatus", "PauseKind", "RowEffect", "RowStatus"]
+__all__ = [
+    "ROW_STATUSES",
+    "BatchRow",
+    "BatchState",
+    "BatchStatus",
+    "PauseKind",
+    "RowEffect",
+    "RowStatus",
+]
 
 RowStatus = Literal["pending", "running", "waiting", "succeeded", "failed", "cancelled"]
 BatchState = Literal["running", "paused", "interrupted", "waiting", "finished"]
@@ -136,7 +144,10 @@ class BatchStatus:
 
     def _repr_html_(self) -> str:
         counts = [(name, f"{number:,}") for name in ROW_STATUSES if (number := getattr(self, name))]
-        ended = f"{self.done:,} of {'an unknown number' if self.total is None else format(self.total, ',')}"
+        ended = (
+            f"{self.done:,} of "
+            f"{'an unknown number' if self.total is None else format(self.total, ',')}"
+        )
         return html_facts(
             [
                 ("batch", self.name),
@@ -151,4 +162,9 @@ class BatchStatus:
 
 
 def _cost_dict(cost: Cost) -> dict[str, Any]:
-    return {"tokens": cost.tokens, "usd": cost.usd, "usd_at_least": cost.usd_at_least, "seconds": cost.seconds}
+    return {
+        "tokens": cost.tokens,
+        "usd": cost.usd,
+        "usd_at_least": cost.usd_at_least,
+        "seconds": cost.seconds,
+    }

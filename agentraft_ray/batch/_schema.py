@@ -23,7 +23,15 @@ from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import importing_extra
 
-__all__ = ["arrow_schema", "arrow_table", "column_names", "concatenated", "data_frame", "merged", "record_of"]
+__all__ = [
+    "arrow_schema",
+    "arrow_table",
+    "column_names",
+    "concatenated",
+    "data_frame",
+    "merged",
+    "record_of",
+]
 
 _OUTPUT = ""  # stands for the whole output among the fields
 _TYPES: dict[type, str] = {
@@ -34,7 +42,8 @@ _TYPES: dict[type, str] = {
     bytes: "bytes",
     dt.datetime: "timestamp",
     dt.date: "date",
-    decimal.Decimal: "text",  # an annotation has no precision and scale, and a float would lose digits
+    # An annotation has no precision and scale, and a float would lose digits.
+    decimal.Decimal: "text",
     uuid.UUID: "text",
 }
 _FIXED = {
@@ -59,7 +68,9 @@ def columns_of(annotation: Any) -> dict[str, str]:
     kind = _required(annotation)
     columns = {_OUTPUT: "text" if kind is str else "json"}
     if isinstance(kind, type) and (is_data_class(kind) or is_typed_dict(kind)):
-        columns |= {name: _type_name(one) for name, one in classes_within(kind, {})[0][kind].items()}
+        columns |= {
+            name: _type_name(one) for name, one in classes_within(kind, {})[0][kind].items()
+        }
     return columns
 
 
@@ -67,14 +78,22 @@ def merged(old: Mapping[str, str], annotation: Any) -> dict[str, str]:
     """Return columns that hold the earlier outputs and those of a new return annotation.
 
     Raises:
-        InvalidConfig: A named tuple, which is stored without its field names, does not match the columns.
+        InvalidConfig: A named tuple, which is stored without its field names, does not match the
+            columns.
     """
     new, output = columns_of(annotation), _required(annotation)
-    columns = {**old, **{name: kind if old.get(name, kind) == kind else "json" for name, kind in new.items()}}
-    if isinstance(output, type) and issubclass(output, tuple) and list(columns)[: len(new)] != list(new):
+    columns = {
+        **old,
+        **{name: kind if old.get(name, kind) == kind else "json" for name, kind in new.items()},
+    }
+    if (
+        isinstance(output, type)
+        and issubclass(output, tuple)
+        and list(columns)[: len(new)] != list(new)
+    ):
         raise InvalidConfig(
-            f"The fields of a NamedTuple must start with the batch's fields {list(old)[1:]} in the same order, got {list(new)[1:]}. "
-            "Return a dataclass instead."
+            f"The fields of a NamedTuple must start with the batch's fields {list(old)[1:]} in "
+            f"the same order, got {list(new)[1:]}. Return a dataclass instead."
         )
     return columns
 
@@ -83,17 +102,27 @@ def _required(annotation: Any) -> Any:
     """Return `X` for `X | None`."""
     annotation = bare(annotation)
     options = [one for one in typing.get_args(annotation) if one is not type(None)]
-    return bare(options[0]) if typing.get_origin(annotation) in UNIONS and len(options) == 1 else annotation
+    return (
+        bare(options[0])
+        if typing.get_origin(annotation) in UNIONS and len(options) == 1
+        else annotation
+    )
 
 
 def _type_name(annotation: Any) -> str:
     kind = _required(annotation)
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Literal or (isinstance(kind, type) and issubclass(kind, enum.Enum)):
-        values = [one.value if isinstance(one, enum.Enum) else one for one in (arguments or kind) if one is not None]
+        values = [
+            one.value if isinstance(one, enum.Enum) else one
+            for one in (arguments or kind)
+            if one is not None
+        ]
         names = {_TYPES.get(type(value), "json") for value in values}
         return names.pop() if len(names) == 1 else "json"
-    if (origin in (list, abc.Sequence) and arguments) or (origin is tuple and arguments[1:] == (...,)):
+    if (origin in (list, abc.Sequence) and arguments) or (
+        origin is tuple and arguments[1:] == (...,)
+    ):
         inner = _type_name(arguments[0])
         return "json" if inner == "json" else f"list:{inner}"
     return _TYPES.get(kind, "json") if isinstance(kind, type) else "json"
@@ -113,7 +142,13 @@ def record_of(row: BatchRow, columns: Mapping[str, str]) -> dict[str, Any]:
     output = decode_output(encode_output(row.output))  # as plain data
     text = output if columns.get(_OUTPUT) == "text" and isinstance(output, str) else _json(output)
     is_null = row.status != "succeeded" or (output is None and columns.get(_OUTPUT) == "text")
-    fields = output if isinstance(output, dict) else dict(zip(list(columns)[1:], output, strict=False)) if type(output) is tuple else {}
+    fields = (
+        output
+        if isinstance(output, dict)
+        else dict(zip(list(columns)[1:], output, strict=False))
+        if type(output) is tuple
+        else {}
+    )
     return {
         "id": row.id,
         "position": row.position,
@@ -128,7 +163,11 @@ def record_of(row: BatchRow, columns: Mapping[str, str]) -> dict[str, Any]:
         "run_id": row.run_id,
         "input_changed": row.input_changed,
         "output": None if is_null else text,
-        **{f"output_{name}": _converted(fields.get(name), kind) for name, kind in columns.items() if name != _OUTPUT},
+        **{
+            f"output_{name}": _converted(fields.get(name), kind)
+            for name, kind in columns.items()
+            if name != _OUTPUT
+        },
     }
 
 
@@ -142,7 +181,11 @@ def _converted(value: Any, kind: str) -> Any:
     if kind == "json":
         return _json(value)
     if kind.startswith("list:"):
-        return [_converted(item, kind.removeprefix("list:")) for item in value] if isinstance(value, (list, tuple)) else None
+        return (
+            [_converted(item, kind.removeprefix("list:")) for item in value]
+            if isinstance(value, (list, tuple))
+            else None
+        )
     if kind == "float" and type(value) is int:
         return float(value) if abs(value) < 2**1023 else None
     if _TYPES.get(type(value)) != kind or (kind == "int" and not -(2**63) <= value < 2**63):
@@ -162,18 +205,28 @@ def _arrow_type(kind: str) -> Any:
         return pa.list_(_arrow_type(kind.removeprefix("list:")))
     if kind == "effect":
         return pa.struct([(name, pa.string()) for name in RowEffect._fields])
-    types = {"bool": pa.bool_(), "int": pa.int64(), "float": pa.float64(), "bytes": pa.binary(), "date": pa.date32()}
+    types = {
+        "bool": pa.bool_(),
+        "int": pa.int64(),
+        "float": pa.float64(),
+        "bytes": pa.binary(),
+        "date": pa.date32(),
+    }
     return pa.timestamp("us", "UTC") if kind == "timestamp" else types.get(kind, pa.string())
 
 
 def arrow_schema(columns: Mapping[str, str]) -> Any:
     """Return the `pyarrow.Schema` of the results."""
-    return _pyarrow().schema([(name, _arrow_type(kind)) for name, kind in _all_columns(columns).items()])
+    return _pyarrow().schema(
+        [(name, _arrow_type(kind)) for name, kind in _all_columns(columns).items()]
+    )
 
 
 def arrow_table(rows: Sequence[BatchRow], columns: Mapping[str, str]) -> Any:
     """Return rows as a `pyarrow.Table`."""
-    return _pyarrow().Table.from_pylist([record_of(row, columns) for row in rows], arrow_schema(columns))
+    return _pyarrow().Table.from_pylist(
+        [record_of(row, columns) for row in rows], arrow_schema(columns)
+    )
 
 
 def concatenated(tables: Sequence[Any]) -> Any:
@@ -186,4 +239,6 @@ def data_frame(table: Any) -> Any:
     import pandas as pd  # noqa: PLC0415
 
     pa = _pyarrow()
-    return table.to_pandas(types_mapper={pa.int64(): pd.Int64Dtype(), pa.bool_(): pd.BooleanDtype()}.get)
+    return table.to_pandas(
+        types_mapper={pa.int64(): pd.Int64Dtype(), pa.bool_(): pd.BooleanDtype()}.get
+    )

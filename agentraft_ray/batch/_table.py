@@ -53,7 +53,8 @@ CHUNK_ROWS = 256  # rows in one read or transaction
 _PAGE_ROWS = 1_024
 _PAGES_PER_READ = 64
 _MAX_BACKOFF_S = 0.05
-_GATHER_ROUNDS = 4  # of the event loop, in which the start of the next row joins the result of the last one
+# Of the event loop, in which the start of the next row joins the result of the last one.
+_GATHER_ROUNDS = 4
 _NANO = 10**9
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
@@ -70,14 +71,21 @@ class Amount(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, cost: Cost) -> Amount:
-        return cls(cost.tokens, round(cost.usd_at_least * _NANO), round(cost.seconds * 1000), int(cost.usd is None))
+        return cls(
+            cost.tokens,
+            round(cost.usd_at_least * _NANO),
+            round(cost.seconds * 1000),
+            int(cost.usd is None),
+        )
 
     @property
     def usd(self) -> float:
         return self.nano_usd / _NANO
 
     def cost(self) -> Cost:
-        return Cost.of(self.tokens, None if self.unpriced else self.usd, self.milliseconds / 1000, self.usd)
+        return Cost.of(
+            self.tokens, None if self.unpriced else self.usd, self.milliseconds / 1000, self.usd
+        )
 
     def __add__(self, other: Amount) -> Amount:
         return self._with(other, int.__add__)
@@ -115,7 +123,10 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
         "id_column": ("a column name", lambda value: isinstance(value, str) and value != ""),
         "goal": ("a string", lambda value: isinstance(value, str)),
         "max_concurrency": ("a positive integer", lambda value: type(value) is int and value > 0),
-        "max_failure_rate": ("a number from 0 to 1", lambda value: isinstance(value, (int, float)) and 0 <= value <= 1),
+        "max_failure_rate": (
+            "a number from 0 to 1",
+            lambda value: isinstance(value, (int, float)) and 0 <= value <= 1,
+        ),
         "canary": ("a non-negative integer", lambda value: type(value) is int and value >= 0),
     }
     settings: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
@@ -126,13 +137,25 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
     if budget is None:
         return settings
     if not isinstance(budget, Budget) or budget.attempts is not None or budget.seconds is not None:
-        raise InvalidConfig(f"The budget of a batch must be a Budget in tokens or usd, got {budget!r}. Limit each row with wrap(budget=).")
+        raise InvalidConfig(
+            f"The budget of a batch must be a Budget in tokens or usd, got {budget!r}. Limit each "
+            "row with wrap(budget=)."
+        )
     if not all(math.isfinite(limit or 0) for limit in (budget.tokens, budget.usd)):
-        raise InvalidConfig(f"The budget of a batch must be finite, got {budget!r}. Use Budget() for no limit.")
+        raise InvalidConfig(
+            f"The budget of a batch must be finite, got {budget!r}. Use Budget() for no limit."
+        )
     if budget.tokens is None and budget.usd is None and Amount.of(budget.reserve) != NOTHING:
-        raise InvalidConfig("A budget with a reserve must have a limit in tokens or usd, got none. It would remove the stored limit.")
+        raise InvalidConfig(
+            "A budget with a reserve must have a limit in tokens or usd, got none. It would "
+            "remove the stored limit."
+        )
     tokens = None if budget.tokens is None else int(budget.tokens)
-    return settings | {"budget_tokens": tokens, "budget_usd": budget.usd, "reserve": Amount.of(budget.reserve)}
+    return settings | {
+        "budget_tokens": tokens,
+        "budget_usd": budget.usd,
+        "reserve": Amount.of(budget.reserve),
+    }
 
 
 class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -164,7 +187,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         limit: The amount that `charged` may reach while the run is unfinished.
         earlier: The cost, charge and attempts of earlier generations.
         output: The encoded output, or None if there is none or it is only in the log.
-        score: The highest score that a verifier gave to an attempt, by which an audit stratifies its sample.
+        score: The highest score that a verifier gave to an attempt, by which an audit stratifies
+            its sample.
         needs_decision: Whether only a human's decision can continue the run.
     """
 
@@ -217,7 +241,8 @@ class Head(msgspec.Struct):
         recent: Whether each of the latest rows has failed, as bytes 0 and 1.
         blocked: The number of consecutive rows that need a repair.
         canary_started: The number of rows of the canary that have started, or None once it passed.
-        definition: The encoded import paths and settings with which it last ran, for the command line.
+        definition: The encoded import paths and settings with which it last ran, for the command
+            line.
         retention_s: How long the batch stays after its last change once it has finished, or 0.
     """
 
@@ -231,7 +256,9 @@ class Head(msgspec.Struct):
     size: int = 0
     expected: int | None = None
     is_read: bool = True
-    counts: dict[RowStatus, int] = msgspec.field(default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0))
+    counts: dict[RowStatus, int] = msgspec.field(
+        default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0)
+    )
     input_changed: int = 0
     cost: Amount = NOTHING
     charged: Amount = NOTHING
@@ -252,7 +279,9 @@ class Head(msgspec.Struct):
     @property
     def is_finished(self) -> bool:
         """True if the input has been read and every row has ended."""
-        return self.is_read and not (self.counts["pending"] or self.counts["running"] or self.counts["waiting"])
+        return self.is_read and not (
+            self.counts["pending"] or self.counts["running"] or self.counts["waiting"]
+        )
 
 
 Change = Callable[[Head, Entry], Entry | None]
@@ -301,7 +330,11 @@ class Transaction:
         if entry != old:
             head.counts[old.status] -= 1
             head.input_changed -= old.input_changed
-            head.cost, head.charged, head.held = head.cost - old.cost, head.charged - old.charged, head.held - old.held
+            head.cost, head.charged, head.held = (
+                head.cost - old.cost,
+                head.charged - old.charged,
+                head.held - old.held,
+            )
             self._store(entry)
 
     def change(self, position: int, change: Change) -> Entry:
@@ -314,9 +347,16 @@ class Transaction:
         head = self.head
         head.counts[entry.status] += 1
         head.input_changed += entry.input_changed
-        head.cost, head.charged, head.held = head.cost + entry.cost, head.charged + entry.charged, head.held + entry.held
+        head.cost, head.charged, head.held = (
+            head.cost + entry.cost,
+            head.charged + entry.charged,
+            head.held + entry.held,
+        )
         page, offset = self._values.get(_page_of(entry.position), b""), entry.position % _PAGE_ROWS
-        self._set(_page_of(entry.position), page[:offset] + bytes([ROW_STATUSES.index(entry.status)]) + page[offset + 1 :])
+        self._set(
+            _page_of(entry.position),
+            page[:offset] + bytes([ROW_STATUSES.index(entry.status)]) + page[offset + 1 :],
+        )
         self._set(f"r{entry.position}", _encode(entry))
 
     def _set(self, field: str, value: bytes) -> None:
@@ -334,7 +374,10 @@ class BatchTable:
 
     def __init__(self, logs: RunLogs, name: str) -> None:
         if not isinstance(name, str) or not _NAME.fullmatch(name):
-            raise InvalidConfig(f"The name of a batch must be 1 to 64 letters, digits, '_' and '-', got {name!r:.100}.")
+            raise InvalidConfig(
+                "The name of a batch must be 1 to 64 letters, digits, '_' and '-', got "
+                f"{name!r:.100}."
+            )
         self.name = name
         self._logs = logs
         self._stored_as = _PREFIX + name
@@ -348,13 +391,17 @@ class BatchTable:
         generation = entry.generation + next_generation
         return f"{self.name}.{entry.key}" + (f".{generation}" if generation else "")
 
-    # --- reading -------------------------------------------------------------------------------------------------------------
+    # --- reading ---
 
     async def read(self, fields: Sequence[str]) -> tuple[bytes, dict[str, bytes]]:
         """Return the version of the table and those of the fields that exist."""
         version, values = await self._logs.store.read_table(self._stored_as, fields)
         pairs, decrypt = zip(fields, values, strict=True), self._logs.cipher.decrypt_blob
-        return version, {field: decrypt(self._stored_as, field.encode(), data) for field, data in pairs if data is not None}
+        return version, {
+            field: decrypt(self._stored_as, field.encode(), data)
+            for field, data in pairs
+            if data is not None
+        }
 
     async def head(self) -> Head:
         """Return the head. Raises BatchNotFound."""
@@ -362,48 +409,74 @@ class BatchTable:
 
     def _head_in(self, values: dict[str, bytes]) -> Head:
         if "head" not in values:
-            raise BatchNotFound(f"The store has no batch {self.name!r}. A batch is created when it first runs.", batch=self.name)
+            raise BatchNotFound(
+                f"The store has no batch {self.name!r}. A batch is created when it first runs.",
+                batch=self.name,
+            )
         return _decode_head(values["head"])
 
     async def entries(self, positions: Sequence[int]) -> list[Entry]:
         """Return the rows at those of the positions that exist."""
-        return list(map(_decode_entry, (await self.read([f"r{position}" for position in positions]))[1].values()))
+        return list(
+            map(
+                _decode_entry,
+                (await self.read([f"r{position}" for position in positions]))[1].values(),
+            )
+        )
 
     async def positions_of(self, keys: Sequence[str]) -> list[int]:
         """Return the positions of those of the keys that exist."""
-        return list(map(_decode_position, (await self.read([f"k{key}" for key in keys]))[1].values()))
+        return list(
+            map(_decode_position, (await self.read([f"k{key}" for key in keys]))[1].values())
+        )
 
-    async def scan(self, statuses: Collection[RowStatus] = ROW_STATUSES, start: int = 0) -> AsyncIterator[list[Entry]]:
+    async def scan(
+        self, statuses: Collection[RowStatus] = ROW_STATUSES, start: int = 0
+    ) -> AsyncIterator[list[Entry]]:
         """Yield the rows with these statuses in order, a chunk at a time, from a position on."""
         head, positions = await self.head(), list[int]()
         codes = {ROW_STATUSES.index(status) for status in statuses}
-        firsts = range(start - start % _PAGE_ROWS, head.size if any(head.counts[status] for status in statuses) else 0, _PAGE_ROWS)
+        firsts = range(
+            start - start % _PAGE_ROWS,
+            head.size if any(head.counts[status] for status in statuses) else 0,
+            _PAGE_ROWS,
+        )
         for at in range(0, len(firsts), _PAGES_PER_READ):
             part = firsts[at : at + _PAGES_PER_READ]
             _, pages = await self.read(list(map(_page_of, part)))
             for first in part:
                 page = pages.get(_page_of(first), b"")
                 if not codes.isdisjoint(page):
-                    positions += [position for position, code in enumerate(page, first) if code in codes and position >= start]
+                    positions += [
+                        position
+                        for position, code in enumerate(page, first)
+                        if code in codes and position >= start
+                    ]
                 while positions and (len(positions) >= CHUNK_ROWS or first == firsts[-1]):
-                    entries, positions = await self.entries(positions[:CHUNK_ROWS]), positions[CHUNK_ROWS:]
+                    entries, positions = (
+                        await self.entries(positions[:CHUNK_ROWS]),
+                        positions[CHUNK_ROWS:],
+                    )
                     yield [entry for entry in entries if entry.status in statuses]
                     await asyncio.sleep(0)  # a store in memory never yields
 
-    # --- writing -------------------------------------------------------------------------------------------------------------
+    # --- writing ---
 
     async def create(self) -> None:
         """Create the batch unless it exists."""
         await _register(self._logs, self.name)  # so that a crash leaves no unlisted batch
         await self._write(b"", {"head": _encode(Head(secrets.token_bytes(16), time.time()))})
-        await _register(self._logs, self.name)  # another process may have removed the name meanwhile
+        # Another process may have removed the name meanwhile.
+        await _register(self._logs, self.name)
 
     async def delete(self) -> None:
         """Delete the batch."""
         await self._logs.store.delete_table(self._stored_as)
         await _register(self._logs, None)
 
-    async def transact(self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()) -> T:
+    async def transact(
+        self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()
+    ) -> T:
         """Call `work` on the head and some rows, and write its changes. Repeat on a conflict."""
         fields, backoff_s = ["head", *_fields_of(positions)], _MAX_BACKOFF_S / 16
         async with self._lock:
@@ -415,15 +488,21 @@ class BatchTable:
                     return result
                 transaction.head.updated_at = time.time()
                 ttl_s = transaction.head.retention_s if transaction.head.is_finished else 0
-                if await self._write(version, transaction.writes | {"head": _encode(transaction.head)}, ttl_s):
+                if await self._write(
+                    version, transaction.writes | {"head": _encode(transaction.head)}, ttl_s
+                ):
                     return result
                 await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311 - jitter
                 backoff_s = min(_MAX_BACKOFF_S, 2 * backoff_s)
 
     async def _write(self, expected: bytes, values: dict[str, bytes], ttl_s: int = 0) -> bool:
         encrypt = self._logs.cipher.encrypt_blob
-        stored = {field: encrypt(self._stored_as, field.encode(), data) for field, data in values.items()}
-        return await self._logs.store.write_table(self._stored_as, expected, secrets.token_bytes(12), stored, ttl_s)
+        stored = {
+            field: encrypt(self._stored_as, field.encode(), data) for field, data in values.items()
+        }
+        return await self._logs.store.write_table(
+            self._stored_as, expected, secrets.token_bytes(12), stored, ttl_s
+        )
 
     async def change_head(self, change: Callable[[Head], None]) -> Head:
         """Modify the head, and return it."""
@@ -448,7 +527,9 @@ class BatchTable:
 
     async def update(self, position: int, change: Change) -> Entry:
         """Change one row and return its entry. See `share`."""
-        return await self.share(lambda transaction: transaction.change(position, change), [position])
+        return await self.share(
+            lambda transaction: transaction.change(position, change), [position]
+        )
 
     async def flush(self) -> None:
         """Wait for the changes queued so far, including those whose callers were cancelled."""
@@ -463,7 +544,10 @@ class BatchTable:
             count = max(1, sum(size <= CHUNK_ROWS for size in sizes))
             queued, self._queue = self._queue[:count], self._queue[count:]
             try:
-                results = await self.transact(partial(_apply_all, queued), [position for one in queued for position in one.positions])
+                results = await self.transact(
+                    partial(_apply_all, queued),
+                    [position for one in queued for position in one.positions],
+                )
             except Exception as error:  # noqa: BLE001 - raised to the callers
                 queued, self._queue = queued + self._queue, []
                 for one in queued:
@@ -491,7 +575,11 @@ def _page_of(position: int) -> str:
 
 
 def _fields_of(positions: Iterable[int]) -> list[str]:
-    return list(dict.fromkeys(field for position in positions for field in (f"r{position}", _page_of(position))))
+    return list(
+        dict.fromkeys(
+            field for position in positions for field in (f"r{position}", _page_of(position))
+        )
+    )
 
 
 async def batch_names(logs: RunLogs) -> list[str]:
@@ -505,8 +593,14 @@ async def _register(logs: RunLogs, new: str | None) -> None:
     while True:
         version, [stored] = await logs.store.read_table(_REGISTRY, ["names"])
         names = (stored or b"").decode().split()
-        kept = [name for name in names if name == new or (await logs.store.read_table(_PREFIX + name, []))[0]]
+        kept = [
+            name
+            for name in names
+            if name == new or (await logs.store.read_table(_PREFIX + name, []))[0]
+        ]
         kept += [] if new is None or new in names else [new]
         # Writing an unchanged list makes a concurrent removal of the new name conflict.
-        if await logs.store.write_table(_REGISTRY, version, secrets.token_bytes(12), {"names": " ".join(kept).encode()}):
+        if await logs.store.write_table(
+            _REGISTRY, version, secrets.token_bytes(12), {"names": " ".join(kept).encode()}
+        ):
             return

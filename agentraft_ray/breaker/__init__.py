@@ -1,7 +1,18 @@
-"""Circuit breakers: the plain one, and the scoped one that many runs share. State machines only, no I/O."""
+"""Circuit breakers: the plain one, and the scoped one that many runs share. State machines only, no
+I/O.
+"""
 
 from agentraft_ray.breaker._plain import BreakerState, CircuitBreaker
-from agentraft_ray.breaker._scoped import BreakerPolicy, Denied, LocalPermit, Outcome, Permit, ScopedBreakers, ScopeStatus, provider_policy
+from agentraft_ray.breaker._scoped import (
+    BreakerPolicy,
+    Denied,
+    LocalPermit,
+    Outcome,
+    Permit,
+    ScopedBreakers,
+    ScopeStatus,
+    provider_policy,
+)
 from agentraft_ray.limits import RetryPolicy
 
 __all__ = [

@@ -1,4 +1,5 @@
-"""Stores: they keep the logs of runs. Importing this imports no server client; `RedisCheckpointStore` is loaded when first named.
+"""Stores: they keep the logs of runs. Importing this imports no server client;
+`RedisCheckpointStore` is loaded when first named.
 
 `base.py` has the port, and says how to add a store.
 """

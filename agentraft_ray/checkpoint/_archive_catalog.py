@@ -39,7 +39,8 @@ local sizes = {{redis.call('ZCARD', FINISHED), redis.call('ZCARD', FAILED), redi
 return {{has_more and 1 or 0, ms_from_now(0), sizes, version ~= ARGV[1] and redis.call('HGETALL', KEYS[1])}}
 """
 
-# ARGV: the new version, the name of a file, the time at which it expires in milliseconds; then those of the script.
+# ARGV: the new version, the name of a file, the time at which it expires in milliseconds; then
+# those of the script.
 _CHANGE = f"""{INDEX_FUNCTIONS}
 local CATALOG, NAME, EXPIRES_MS = KEYS[1], ARGV[2], ARGV[3]
 redis.call('HDEL', CATALOG, 'version')
@@ -58,8 +59,9 @@ _ANNOUNCE = f"""{_CHANGE}
 if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) == 0 then redis.call('HSET', CATALOG, 'p:' .. NAME, ARGV[4]) end
 """
 
-# ARGV: the entry; then for each row its run id, and '' if its tombstone points to the file, else '-' and its outcome.
-# A file that is no longer pending was published by another archiver, and may have been deleted since.
+# ARGV: the entry; then for each row its run id, and '' if its tombstone points to the file, else
+# '-' and its outcome. A file that is no longer pending was published by another archiver, and may
+# have been deleted since.
 _PUBLISH = f"""{_CHANGE}
 if redis.call('HDEL', CATALOG, 'p:' .. NAME) == 0 or redis.call('HSETNX', CATALOG, 'f:' .. NAME, ARGV[4]) == 0 then return end
 local moved = {{}}
@@ -73,8 +75,9 @@ end
 for from = 1, #moved, 1000 do unlist(unpack(moved, from, math.min(from + 999, #moved))) end
 """
 
-# ARGV: run id, outcome, and 1 if the run returns to the index. Only the first call lists it: after that it may have been reopened.
-# A file without an entry was deleted after all its runs had left it.
+# ARGV: run id, outcome, and 1 if the run returns to the index. Only the first call lists it: after
+# that it may have been reopened. A file without an entry was deleted after all its runs had left
+# it.
 _WITHDRAW = f"""{_CHANGE}
 if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) + redis.call('HEXISTS', CATALOG, 'p:' .. NAME) == 0 then return {{0, false}} end
 local is_new, count = withdraw(ARGV[4], ARGV[5])
@@ -95,7 +98,8 @@ if redis.call('HLEN', CATALOG) == 1 then redis.call('DEL', CATALOG) end
 
 
 class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A file: its location, whether a setting named that, the finish times of its runs, and their number by outcome.
+    """A file: its location, whether a setting named that, the finish times of its runs, and their
+    number by outcome.
 
     `is_written` is set before any tombstone points to the file.
     """
@@ -116,11 +120,14 @@ class CatalogFile:
     entry: FileEntry | None = None
     is_pending: bool = False
     withdrawn: dict[str, str] = field(default_factory=dict)
-    counts: Counter[str] = field(default_factory=Counter)  # of the rows that are listed, by `RunPart`
+    # Of the rows that are listed, by `RunPart`.
+    counts: Counter[str] = field(default_factory=Counter)
 
 
 class Survey(NamedTuple):
-    """The server's time, the sizes of the finished parts of the index, and the catalog, all at one instant."""
+    """The server's time, the sizes of the finished parts of the index, and the catalog, all at one
+    instant.
+    """
 
     now_s: float
     indexed: dict[RunPart, int]
@@ -128,12 +135,19 @@ class Survey(NamedTuple):
 
     def published(self) -> list[tuple[CatalogFile, FileEntry]]:
         """Return the files whose rows are listed, newest first."""
-        return [(file, file.entry) for file in self.files if file.entry and not file.is_pending and expiry_of(file.name) > self.now_s]
+        return [
+            (file, file.entry)
+            for file in self.files
+            if file.entry and not file.is_pending and expiry_of(file.name) > self.now_s
+        ]
 
     def counts(self) -> dict[RunPart, int]:
         """Return the number of finished runs in the store and the archive, by part."""
         files = self.published()
-        return {part: count + sum(file.counts[part] for file, _ in files) for part, count in self.indexed.items()}
+        return {
+            part: count + sum(file.counts[part] for file, _ in files)
+            for part, count in self.indexed.items()
+        }
 
 
 class Catalog:
@@ -148,26 +162,42 @@ class Catalog:
         """Remove the expired entries of the index, and return the current state."""
         while True:
             known = self._known
-            has_more, now_ms, (finished, failed, cancelled), flat = await self._calls.run_script(_SURVEY, self._keys, (known[0],))
+            has_more, now_ms, (finished, failed, cancelled), flat = await self._calls.run_script(
+                _SURVEY, self._keys, (known[0],)
+            )
             if flat is not None:
                 fields = dict(zip(flat[::2], flat[1::2], strict=True))
                 known = self._known = (fields.pop(b"version", b""), _files_of(fields))
             if not has_more:
-                return Survey(int(now_ms) / 1000, {"finished": finished, "failed": failed, "cancelled": cancelled}, known[1])
+                return Survey(
+                    int(now_ms) / 1000,
+                    {"finished": finished, "failed": failed, "cancelled": cancelled},
+                    known[1],
+                )
 
     def url_of(self, name: str) -> str | None:
         """Return the location to which a file was written, if the catalog has it. Blocks."""
         key = self._keys[0]
-        entries = self._calls.read_blocking(lambda client: client.hmget(key, (f"f:{name}", f"p:{name}")), key)
+        entries = self._calls.read_blocking(
+            lambda client: client.hmget(key, (f"f:{name}", f"p:{name}")), key
+        )
         return next((_decode_entry(entry).url for entry in entries if entry), None)
 
     async def announce(self, name: str, entry: FileEntry) -> None:
         """Record a pending file, so that another archiver can complete it after a crash."""
         await self._change(_ANNOUNCE, name, msgspec.msgpack.encode(entry))
 
-    async def publish(self, name: str, entry: FileEntry, rows: Sequence[IndexRow], moved: Sequence[bool]) -> None:
-        """List the runs that have `moved` from the file instead of the index, and withdraw its other rows."""
-        pairs = (word for row, is_moved in zip(rows, moved, strict=True) for word in (row.run_id, "" if is_moved else f"-{row.outcome}"))
+    async def publish(
+        self, name: str, entry: FileEntry, rows: Sequence[IndexRow], moved: Sequence[bool]
+    ) -> None:
+        """List the runs that have `moved` from the file instead of the index, and withdraw its
+        other rows.
+        """
+        pairs = (
+            word
+            for row, is_moved in zip(rows, moved, strict=True)
+            for word in (row.run_id, "" if is_moved else f"-{row.outcome}")
+        )
         await self._change(_PUBLISH, name, msgspec.msgpack.encode(entry), *pairs)
 
     async def withdraw(self, name: str, run_id: str, outcome: str, *, to_index: bool) -> bool:
@@ -180,13 +210,20 @@ class Catalog:
         await self._change(_ABANDON, name, msgspec.msgpack.encode(entry))
 
     async def forget(self, file: CatalogFile) -> None:
-        """Remove all fields of a file. Its entry goes first, so that no withdrawn row is listed again."""
-        fields = [*(f"{kind}:{file.name}" for kind in "fpn"), *(f"w:{file.name}:{run_id}" for run_id in file.withdrawn)]
+        """Remove all fields of a file. Its entry goes first, so that no withdrawn row is listed
+        again.
+        """
+        fields = [
+            *(f"{kind}:{file.name}" for kind in "fpn"),
+            *(f"w:{file.name}:{run_id}" for run_id in file.withdrawn),
+        ]
         for start in range(0, len(fields), _FIELDS_PER_SCRIPT):
             await self._change(_FORGET, file.name, *fields[start : start + _FIELDS_PER_SCRIPT])
 
     async def _change(self, script: str, name: str, *args: str | bytes | int) -> Any:
-        return await self._calls.write_script(script, self._keys, (secrets.token_hex(8), name, expiry_of(name) * 1000, *args))
+        return await self._calls.write_script(
+            script, self._keys, (secrets.token_hex(8), name, expiry_of(name) * 1000, *args)
+        )
 
 
 _decode_entry = msgspec.msgpack.Decoder(FileEntry).decode
@@ -205,4 +242,6 @@ def _files_of(fields: dict[bytes, bytes]) -> list[CatalogFile]:
         if file.entry is not None:
             file.counts = Counter(file.entry.outcomes) - Counter(file.withdrawn.values())
             file.counts["finished"] = file.counts.total()
-    return sorted(files.values(), key=lambda file: file.entry.newest_us if file.entry else 0, reverse=True)
+    return sorted(
+        files.values(), key=lambda file: file.entry.newest_us if file.entry else 0, reverse=True
+    )

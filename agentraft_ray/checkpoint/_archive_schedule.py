@@ -39,7 +39,8 @@ _ACTIVE_S = 90.0  # how long checks continue after the last renewal of a lease
 _MIN_AGE_S = 2.0  # the submitter of a run reads its result from the server
 _SMALL_FILE_BYTES, _SMALL_FILE_WAIT_S = 4 * 1024 * 1024, 60.0
 _MAX_WAIT_S = 3600.0
-_MIN_RETENTION_S = 300  # below it, runs in the default archive would expire about as soon as they arrive
+# Below it, runs in the default archive would expire about as soon as they arrive.
+_MIN_RETENTION_S = 300
 _CLEANUP_S = 600.0
 _DEFER_S = 24 * 3600
 _FINISH_S = 10.0  # how long closing the store or exiting waits for the file in progress
@@ -55,7 +56,9 @@ return found
 
 
 class Backlog(NamedTuple):
-    """The finished runs on the server: their estimated size, how long they have waited, and the server's memory (0: no limit)."""
+    """The finished runs on the server: their estimated size, how long they have waited, and the
+    server's memory (0: no limit).
+    """
 
     size_bytes: float
     waited_s: float
@@ -69,13 +72,17 @@ class Backlog(NamedTuple):
 
     def is_due(self, max_wait_s: float) -> bool:
         """Return True if a file should be written now."""
-        full_bytes = min(FILE_BYTES, self.limit_bytes / 8 or math.inf) / (16 if self.is_urgent else 1)
+        full_bytes = min(FILE_BYTES, self.limit_bytes / 8 or math.inf) / (
+            16 if self.is_urgent else 1
+        )
         is_small_file = self.size_bytes >= _SMALL_FILE_BYTES and self.waited_s >= _SMALL_FILE_WAIT_S
         return self.size_bytes >= full_bytes or is_small_file or self.waited_s >= max_wait_s
 
 
 class ArchiveSchedule:
-    """The periodic checks of one store object. They run on the event loop that first renews a lease."""
+    """The periodic checks of one store object. They run on the event loop that first renews a
+    lease.
+    """
 
     def __init__(
         self,
@@ -93,8 +100,12 @@ class ArchiveSchedule:
         self._keys = keys
         self._metas = metas
         self._settings = settings
-        self._is_enabled = settings.is_written and (settings.is_named or settings.retention_s >= _MIN_RETENTION_S)
-        self._max_wait_s = min(_MAX_WAIT_S, max_wait_s) if settings.retention_s > max_wait_s else _MAX_WAIT_S
+        self._is_enabled = settings.is_written and (
+            settings.is_named or settings.retention_s >= _MIN_RETENTION_S
+        )
+        self._max_wait_s = (
+            min(_MAX_WAIT_S, max_wait_s) if settings.retention_s > max_wait_s else _MAX_WAIT_S
+        )
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
@@ -115,7 +126,9 @@ class ArchiveSchedule:
             self._arm(self._loop)
 
     async def stop(self) -> None:
-        """End the checks. A file in progress gets some time, or a series of short programs would never complete one."""
+        """End the checks. A file in progress gets some time, or a series of short programs would
+        never complete one.
+        """
         self._active_until = 0.0
         task = self._task
         if self._loop is not asyncio.get_running_loop():  # its next check ends them
@@ -138,8 +151,14 @@ class ArchiveSchedule:
         return time.monotonic() < self._active_until
 
     def _arm(self, loop: asyncio.AbstractEventLoop) -> None:
-        # An empty context, so that checks do not belong to the run or span that happened to start them.
-        self._timer = loop.call_later(max(0.0, self._check_at - time.monotonic()), self._on_timer, loop, context=contextvars.Context())
+        # An empty context, so that checks do not belong to the run or span that happened to start
+        # them.
+        self._timer = loop.call_later(
+            max(0.0, self._check_at - time.monotonic()),
+            self._on_timer,
+            loop,
+            context=contextvars.Context(),
+        )
 
     def _on_timer(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._loop is not loop:
@@ -157,7 +176,9 @@ class ArchiveSchedule:
             self._backoff_s = min(_MAX_BACKOFF_S, 2 * self._backoff_s or _CHECK_S)
             self._check_at = time.monotonic() + self._backoff_s
             message = "Finished runs stay in the store, because archiving them to %s failed: %s: %s"
-            self._failure.log(message, self._archiver.files.location.url, type(error).__name__, error)
+            self._failure.log(
+                message, self._archiver.files.location.url, type(error).__name__, error
+            )
         else:
             self._backoff_s = 0.0
         finally:
@@ -207,23 +228,48 @@ class ArchiveSchedule:
             self._not_writing.set()
 
     def _defers(self, survey: Survey) -> bool:
-        """Return True if this is the default archive, and another process has recently written to a named one."""
-        recent = (entry for _, entry in survey.published() if entry.newest_us / 1_000_000 > survey.now_s - _DEFER_S)
+        """Return True if this is the default archive, and another process has recently written to a
+        named one.
+        """
+        recent = (
+            entry
+            for _, entry in survey.published()
+            if entry.newest_us / 1_000_000 > survey.now_s - _DEFER_S
+        )
         return not self._settings.is_named and any(entry.is_named for entry in recent)
 
     async def _backlog(self, survey: Survey) -> Backlog:
         count = survey.indexed["finished"]
         ranks = sorted({0, *random.sample(range(count), min(count, _SAMPLE_RUNS))})
-        sample = [one for one in await self._calls.run_script(_AT_RANKS, (self._keys.finished,), ranks) if one] if count else []
+        sample = (
+            [
+                one
+                for one in await self._calls.run_script(_AT_RANKS, (self._keys.finished,), ranks)
+                if one
+            ]
+            if count
+            else []
+        )
         if not sample:
             return Backlog(0, 0)
         metas = await self._metas([run_id.decode() for run_id, _ in sample])
-        sizes = [meta.size_bytes + _OVERHEAD_BYTES for meta in metas if isinstance(meta, RunMeta) and meta.size_bytes <= MAX_RUN_BYTES]
-        waited_s = min(survey.now_s - float(sample[0][1]) / 1_000_000, time.monotonic() - self._written_at)
+        sizes = [
+            meta.size_bytes + _OVERHEAD_BYTES
+            for meta in metas
+            if isinstance(meta, RunMeta) and meta.size_bytes <= MAX_RUN_BYTES
+        ]
+        waited_s = min(
+            survey.now_s - float(sample[0][1]) / 1_000_000, time.monotonic() - self._written_at
+        )
         memory = {}
         with contextlib.suppress(StoreError):  # the user may not be allowed to ask
             memory = await self._calls.read(lambda client: client.info("memory"), "")
-        return Backlog(count * sum(sizes) / len(sample), waited_s, memory.get("used_memory", 0), memory.get("maxmemory", 0))
+        return Backlog(
+            count * sum(sizes) / len(sample),
+            waited_s,
+            memory.get("used_memory", 0),
+            memory.get("maxmemory", 0),
+        )
 
 
 _schedules: weakref.WeakSet[ArchiveSchedule] = weakref.WeakSet()

@@ -1,4 +1,6 @@
-"""The archived runs of a Redis store: reads that continue in the archive, and the return of a run to the server."""
+"""The archived runs of a Redis store: reads that continue in the archive, and the return of a run
+to the server.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,8 @@ class ArchiveSettings:
         location: Where to look for files first, and where to write them.
         is_named: Whether a setting named the location.
         is_written: Whether this object moves runs to the archive.
-        retention_s: How long a run that this object finishes is kept, on the server or in the archive.
+        retention_s: How long a run that this object finishes is kept, on the server or in the
+            archive.
     """
 
     location: Location | None
@@ -55,19 +58,27 @@ class ArchiveSettings:
     retention_s: int
 
 
-def archive_settings(archive: str | os.PathLike[str] | None, data_directory: Path | None, limits: Limits) -> ArchiveSettings:
+def archive_settings(
+    archive: str | os.PathLike[str] | None, data_directory: Path | None, limits: Limits
+) -> ArchiveSettings:
     """Resolve the setting `archive` for a store. `data_directory` is that of an embedded server.
 
     Raises:
-        InvalidConfig: The location is invalid, the extra is missing, or a retention is set without an archive.
+        InvalidConfig: The location is invalid, the extra is missing, or a retention is set without
+            an archive.
     """
     if archive and archive != "off":
         require_extra("An archive of finished runs", "archive")
-        return ArchiveSettings(open_location(archive), True, True, limits.archive_retention_s or _NAMED_RETENTION_S)
+        return ArchiveSettings(
+            open_location(archive), True, True, limits.archive_retention_s or _NAMED_RETENTION_S
+        )
     location = None if data_directory is None else open_location(data_directory / "archive")
     if archive != "off" and limits.archive_retention_s:
         if location is None:
-            raise InvalidConfig("archive_retention_s requires an archive. Set archive to a directory or an s3:// URL.")
+            raise InvalidConfig(
+                "archive_retention_s requires an archive. Set archive to a directory or an s3:// "
+                "URL."
+            )
         require_extra("archive_retention_s", "archive")
     if archive == "off" or location is None or missing_modules("archive"):
         return ArchiveSettings(location, False, False, limits.retention_s)
@@ -75,15 +86,19 @@ def archive_settings(archive: str | os.PathLike[str] | None, data_directory: Pat
 
 
 def limits_for_writes(settings: ArchiveSettings, limits: Limits) -> Limits:
-    """Return the limits under which a log stays on the server until it is archived, or until the archive would delete it."""
+    """Return the limits under which a log stays on the server until it is archived, or until the
+    archive would delete it.
+    """
     return replace(limits, retention_s=settings.retention_s)
 
 
 class ArchivedRuns:
-    """The reader of a store's archive. A file is read from `location` if it is there, else from where it was written.
+    """The reader of a store's archive. A file is read from `location` if it is there, else from
+    where it was written.
 
-    Methods raise `ArchiveFileMissing` if the file is in neither place, `StoreUnavailable` if it cannot
-    be read, and `MissingExtra`. Methods that are not coroutines block; `run` calls them in a thread.
+    Methods raise `ArchiveFileMissing` if the file is in neither place, `StoreUnavailable` if it
+    cannot be read, and `MissingExtra`. Methods that are not coroutines block; `run` calls them in a
+    thread.
     """
 
     def __init__(self, calls: ServerCalls, keys: Keys, location: Location | None) -> None:
@@ -91,8 +106,11 @@ class ArchivedRuns:
         self.own_files = None if location is None else ArchiveFiles(location, keys.prefix)
         self._calls = calls
         self._keys = keys
-        self.files_at = lru_cache(_CACHED_LOCATIONS)(lambda url: ArchiveFiles(open_location(url), keys.prefix))
-        self._indexes: dict[str, tuple[ArchiveFiles, FileIndex]] = {}  # replaced, never changed, because threads share it
+        self.files_at = lru_cache(_CACHED_LOCATIONS)(
+            lambda url: ArchiveFiles(open_location(url), keys.prefix)
+        )
+        # Replaced, never changed, because threads share it.
+        self._indexes: dict[str, tuple[ArchiveFiles, FileIndex]] = {}
         self._group = lru_cache(_CACHED_GROUPS)(self._read_group)
         self._missing = ThrottledWarning()
 
@@ -106,18 +124,24 @@ class ArchivedRuns:
         async with (await self._calls.here()).archive_reads:
             return await runtime_threads.run(function, *args, **kwargs)
 
-    # --- one run -------------------------------------------------------------------------------------------------------------
+    # --- one run ---
 
     async def pointer(self, run_id: str) -> ArchivePointer | None:
         """Return the place of a run in the archive, or None if it is not archived."""
-        return ArchivePointer.decode(await self._calls.run_script(POINTER, (self._keys.run(run_id).tombstone,), ()))
+        return ArchivePointer.decode(
+            await self._calls.run_script(POINTER, (self._keys.run(run_id).tombstone,), ())
+        )
 
     def pointer_blocking(self, run_id: str) -> ArchivePointer | None:
         """Return the same as `pointer`, without an event loop."""
         key = self._keys.run(run_id).tombstone
-        return ArchivePointer.decode(self._calls.read_blocking(lambda client: client.eval(POINTER, 1, key), key))
+        return ArchivePointer.decode(
+            self._calls.read_blocking(lambda client: client.eval(POINTER, 1, key), key)
+        )
 
-    def records(self, pointer: ArchivePointer, start: int = 0, count: int | None = None) -> list[bytes]:
+    def records(
+        self, pointer: ArchivePointer, start: int = 0, count: int | None = None
+    ) -> list[bytes]:
         """Return the records of a run from position `start`."""
         row = self._row(pointer)
         return self._group(pointer.file, row.group).records(row.run_id, start, count)
@@ -128,7 +152,9 @@ class ArchivedRuns:
         return self._group(pointer.file, row.group).blobs(row.run_id, name)
 
     def briefs(self, pointers: Sequence[ArchivePointer]) -> list[RunBrief]:
-        """Return the briefs of runs from the indexes of their files. The brief of a run without a file is empty."""
+        """Return the briefs of runs from the indexes of their files. The brief of a run without a
+        file is empty.
+        """
         found = dict.fromkeys(pointers, RunBrief())
         for pointer in sorted(pointers):
             with contextlib.suppress(ArchiveFileMissing):
@@ -139,22 +165,36 @@ class ArchivedRuns:
     async def restore(self, run_id: str, pointer: ArchivePointer) -> None:
         """Copy a run back to the server, unless it has left this place meanwhile. Raises StoreFull."""
         try:
-            row, records, blobs = await self.run(lambda: (self._row(pointer), self.records(pointer), self.blobs(pointer)))
+            row, records, blobs = await self.run(
+                lambda: (self._row(pointer), self.records(pointer), self.blobs(pointer))
+            )
         except ArchiveFileMissing:
             if await self.pointer(run_id) == pointer:
                 raise
             return
         await self.catalog.withdraw(pointer.file, run_id, row.outcome, to_index=True)
         flat = [part for blob in blobs.items() for part in blob]
-        fields = (pointer.encode(), row.label, b"%d" % (row.committed or 0), *frame_list(records), *frame_list(flat))
-        reply = await (await self._calls.here()).writer.submit(one_write(Op.RESTORE, run_id, fields, self._keys.run(run_id)))
+        fields = (
+            pointer.encode(),
+            row.label,
+            b"%d" % (row.committed or 0),
+            *frame_list(records),
+            *frame_list(flat),
+        )
+        reply = await (await self._calls.here()).writer.submit(
+            one_write(Op.RESTORE, run_id, fields, self._keys.run(run_id))
+        )
         if isinstance(reply, list):
             raise refused(run_id, reply, self._calls.shown_url)
 
-    # --- lists ---------------------------------------------------------------------------------------------------------------
+    # --- lists ---
 
-    async def merge(self, indexed: list[Listed], part: RunPart, count: int, before: RunPlace | None) -> list[Listed]:
-        """Add the archived runs to a page of the index. Read that first, so that no run is missed while it moves."""
+    async def merge(
+        self, indexed: list[Listed], part: RunPart, count: int, before: RunPlace | None
+    ) -> list[Listed]:
+        """Add the archived runs to a page of the index. Read that first, so that no run is missed
+        while it moves.
+        """
         found = indexed
         for file, entry in (await self.catalog.survey()).published():
             if len(found) >= count and (not found or entry.newest_us < found[-1][0].number):
@@ -173,19 +213,34 @@ class ArchivedRuns:
             except ArchiveFileMissing:
                 missing.add(file.name)
         survey = await self.catalog.survey()  # without the files that have expired meanwhile
-        return sum(file.counts["finished"] for file, _ in survey.published() if file.name in missing)
+        return sum(
+            file.counts["finished"] for file, _ in survey.published() if file.name in missing
+        )
 
-    def _list(self, file: CatalogFile, part: RunPart, count: int, before: RunPlace | None) -> list[Listed]:
+    def _list(
+        self, file: CatalogFile, part: RunPart, count: int, before: RunPlace | None
+    ) -> list[Listed]:
         try:
             rows = self.index(file.name).rows
         except ArchiveFileMissing as error:
             self._missing.log("Some archived runs are not listed: %s", error)
             return []
-        end = len(rows) if before is None else bisect_left(rows, before, key=lambda row: RunPlace(row.finished_us, row.run_id))
-        wanted = (row for row in reversed(rows[:end]) if part in {"finished", row.outcome} and row.run_id not in file.withdrawn)
-        return [(RunPlace(row.finished_us, row.run_id), row.label) for row in itertools.islice(wanted, count)]
+        end = (
+            len(rows)
+            if before is None
+            else bisect_left(rows, before, key=lambda row: RunPlace(row.finished_us, row.run_id))
+        )
+        wanted = (
+            row
+            for row in reversed(rows[:end])
+            if part in {"finished", row.outcome} and row.run_id not in file.withdrawn
+        )
+        return [
+            (RunPlace(row.finished_us, row.run_id), row.label)
+            for row in itertools.islice(wanted, count)
+        ]
 
-    # --- files ---------------------------------------------------------------------------------------------------------------
+    # --- files ---
 
     def index(self, name: str) -> FileIndex:
         """Return the index of a file."""
@@ -207,7 +262,9 @@ class ArchivedRuns:
             found = self._read_index(name)
             newest = [(name, found), *self._indexes.items()][:_CACHED_INDEXES]
             rows = itertools.accumulate(len(index.rows) for _, (_, index) in newest)
-            self._indexes = dict(one for one, total in zip(newest, rows, strict=True) if total <= _CACHED_ROWS)
+            self._indexes = dict(
+                one for one, total in zip(newest, rows, strict=True) if total <= _CACHED_ROWS
+            )
         return found
 
     def _read_index(self, name: str) -> tuple[ArchiveFiles, FileIndex]:
@@ -217,7 +274,11 @@ class ArchivedRuns:
         url = self.catalog.url_of(name)
         files = self.own_files if url is None else self.files_at(url)
         if files is None:
-            raise ArchiveFileMissing(f"The location of the archive file {name} is unknown. Set archive to its directory or URL.", file=name)
+            raise ArchiveFileMissing(
+                f"The location of the archive file {name} is unknown. Set archive to its "
+                "directory or URL.",
+                file=name,
+            )
         with _reading(files, name):
             return files, files.index(name)
 
@@ -233,8 +294,14 @@ def _reading(files: ArchiveFiles, name: str) -> Iterator[None]:
     try:
         yield
     except FileNotFoundError as error:
-        message = f"The archive file {name} is not in {url}. If the archive was moved or is mounted elsewhere, set archive to its location."
+        message = (
+            f"The archive file {name} is not in {url}. If the archive was moved or is mounted "
+            "elsewhere, set archive to its location."
+        )
         raise ArchiveFileMissing(message, file=name) from error
     except OSError as error:
-        message = f"The archive file {name} in {url} cannot be read ({error}). Every client of the store needs access to the archive."
+        message = (
+            f"The archive file {name} in {url} cannot be read ({error}). Every client of the "
+            "store needs access to the archive."
+        )
         raise StoreUnavailable(message, url=url, waited_s=0.0) from error

@@ -21,7 +21,14 @@ import msgspec
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._throttled_log import ThrottledWarning
-from agentraft_ray.archive._files import ArchiveFiles, FileIndex, IndexRow, encode_file, expiry_of, new_name
+from agentraft_ray.archive._files import (
+    ArchiveFiles,
+    FileIndex,
+    IndexRow,
+    encode_file,
+    expiry_of,
+    new_name,
+)
 from agentraft_ray.archive._parquet import FinishedRun
 from agentraft_ray.checkpoint._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint._archived_runs import ArchivedRuns, ArchiveSettings
@@ -39,15 +46,19 @@ FILE_BYTES = 32 * 1024 * 1024
 """The size of the logs in a full file, before compression."""
 
 MAX_RUN_BYTES = 256 * 1024 * 1024
-"""The size of the largest run that is archived. One script must be able to copy it back to the server."""
+"""The size of the largest run that is archived. One script must be able to copy it back to the
+server.
+"""
 
 _MAX_FILE_RUNS = 10_000
 _CHUNK_RUNS = 500  # in one round trip
 _CHUNK_BYTES = 4 * 1024 * 1024
 _PAGE_RECORDS = 5_000
-_OVERSTAY_SHARE, _MIN_OVERSTAY_S = 0.05, 60  # how much longer than its retention a run may be kept, to share a file
+# How much longer than its retention a run may be kept, to share a file.
+_OVERSTAY_SHARE, _MIN_OVERSTAY_S = 0.05, 60
 
-# KEYS: the lock. ARGV: token, milliseconds (0 releases it). DEL comes first, so that a full server accepts the SET.
+# KEYS: the lock. ARGV: token, milliseconds (0 releases it). DEL comes first, so that a full server
+# accepts the SET.
 _LOCK = """
 local holder = redis.call('GET', KEYS[1])
 if holder and holder ~= ARGV[1] then return 0 end
@@ -72,10 +83,18 @@ class _Exported(NamedTuple):
 
 
 class Archiver:
-    """The writer of one store's archive. Its methods raise `StoreError`, and `OSError` if the archive fails."""
+    """The writer of one store's archive. Its methods raise `StoreError`, and `OSError` if the
+    archive fails.
+    """
 
     def __init__(
-        self, calls: ServerCalls, keys: Keys, archived: ArchivedRuns, metas: Metas, settings: ArchiveSettings, lock_s: float
+        self,
+        calls: ServerCalls,
+        keys: Keys,
+        archived: ArchivedRuns,
+        metas: Metas,
+        settings: ArchiveSettings,
+        lock_s: float,
     ) -> None:
         self._calls = calls
         self._keys = keys
@@ -98,7 +117,11 @@ class Archiver:
         token = secrets.token_hex(8)
 
         async def hold(ttl_s: float) -> bool:
-            return bool(await self._calls.run_script(_LOCK, (self._keys.archiver,), (token, math.ceil(ttl_s * 1000))))
+            return bool(
+                await self._calls.run_script(
+                    _LOCK, (self._keys.archiver,), (token, math.ceil(ttl_s * 1000))
+                )
+            )
 
         async def renew() -> None:
             while True:
@@ -118,32 +141,46 @@ class Archiver:
                 async with asyncio.timeout(1):
                     await hold(0)
 
-    async def archive(self, older_than_s: float, goes_on: Callable[[], bool] = lambda: True) -> ArchiveReport:
-        """Move the runs that finished at least `older_than_s` ago. `goes_on` is called after each file."""
+    async def archive(
+        self, older_than_s: float, goes_on: Callable[[], bool] = lambda: True
+    ) -> ArchiveReport:
+        """Move the runs that finished at least `older_than_s` ago. `goes_on` is called after each
+        file.
+        """
         survey = await self._catalog.survey()
         for file in survey.files:
             if file.is_pending:
                 await self._recover(file)
         written: list[tuple[int, int]] = []
         strays: list[_Candidate] = []
-        async for candidates in self._backlog(math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999, strays):
+        async for candidates in self._backlog(
+            math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999, strays
+        ):
             exported = [one for chunk in _chunks(candidates) for one in await self._export(chunk)]
             written += [await self._write(group) for group in _by_expiry(exported)]
             del exported
             if not goes_on():
                 break
         await self._restore(strays)
-        return ArchiveReport(sum(runs for runs, _ in written), len(written), sum(size for _, size in written))
+        return ArchiveReport(
+            sum(runs for runs, _ in written), len(written), sum(size for _, size in written)
+        )
 
-    # --- reading the server --------------------------------------------------------------------------------------------------
+    # --- reading the server ---
 
-    async def _backlog(self, until_us: int, strays: list[_Candidate]) -> AsyncIterator[list[_Candidate]]:
-        """Yield the finished runs, oldest first, one file at a time. Runs that are archived but still indexed go to `strays`."""
+    async def _backlog(
+        self, until_us: int, strays: list[_Candidate]
+    ) -> AsyncIterator[list[_Candidate]]:
+        """Yield the finished runs, oldest first, one file at a time. Runs that are archived but
+        still indexed go to `strays`.
+        """
         found: list[_Candidate] = []
         size, after = 0, "-inf"
         while places := await self._places(after, until_us):
             after = f"({places[-1].number}"
-            for place, meta in zip(places, await self._metas([place.run_id for place in places]), strict=True):
+            for place, meta in zip(
+                places, await self._metas([place.run_id for place in places]), strict=True
+            ):
                 if isinstance(meta, StoreUnavailable):
                     raise meta
                 if not isinstance(meta, RunMeta) or not await self._is_movable(place.run_id, meta):
@@ -161,28 +198,42 @@ class Archiver:
 
     async def _places(self, after: str, until_us: int) -> list[RunPlace]:
         key = self._keys.finished
-        found = await self._calls.read(lambda client: client.zrangebyscore(key, after, until_us, 0, _CHUNK_RUNS, withscores=True), key)
+        found = await self._calls.read(
+            lambda client: client.zrangebyscore(
+                key, after, until_us, 0, _CHUNK_RUNS, withscores=True
+            ),
+            key,
+        )
         return [RunPlace(int(score), name.decode()) for name, score in found]
 
     async def _is_movable(self, run_id: str, meta: RunMeta) -> bool:
         if meta.expired or meta.status != "finished":
             here = await self._calls.here()
-            if here.connections.is_cluster:  # elsewhere the index is exact, and the run has changed since it was read
+            # Elsewhere the index is exact, and the run has changed since it was read.
+            if here.connections.is_cluster:
                 here.writer.note("drop" if meta.expired else "reopen", run_id)
             return False
         if meta.size_bytes > MAX_RUN_BYTES:
-            self._too_large.log("Run %s stays in the store, because the archive takes runs of at most %d MiB.", run_id, MAX_RUN_BYTES >> 20)
+            self._too_large.log(
+                "Run %s stays in the store, because the archive takes runs of at most %d MiB.",
+                run_id,
+                MAX_RUN_BYTES >> 20,
+            )
             return False
         return True
 
     async def _export(self, candidates: Sequence[_Candidate]) -> list[_Exported]:
-        """Read the runs in one round trip. Runs that have changed since their metas were read are left out."""
+        """Read the runs in one round trip. Runs that have changed since their metas were read are
+        left out.
+        """
 
         async def ask(client: Any) -> list[Any]:
             pipeline = client.pipeline(transaction=False)
             for place, meta in candidates:
                 keys = self._keys.run(place.run_id)
-                pipeline.hmget(keys.meta, ("label", "committed", "restored")).pttl(keys.meta).hgetall(keys.blobs)
+                pipeline.hmget(keys.meta, ("label", "committed", "restored")).pttl(
+                    keys.meta
+                ).hgetall(keys.blobs)
                 for start in range(0, meta.index, _PAGE_RECORDS):
                     pipeline.lrange(keys.log, start, min(start + _PAGE_RECORDS, meta.index) - 1)
             return list(await pipeline.execute())
@@ -191,37 +242,72 @@ class Archiver:
         replies, found = iter(await self._calls.read(ask, "")), []
         for place, meta in candidates:
             (label, committed, restored), ttl_ms, blobs = itertools.islice(replies, 3)
-            records = [record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)]
+            records = [
+                record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)
+            ]
             size = sum(map(len, records)) + sum(map(len, blobs.values()))
             if ttl_ms > 0 and (len(records), size) == (meta.index, meta.size_bytes):
                 fields = (label or b"", committed and int(committed), restored or b"")
-                run = FinishedRun(place.run_id, meta.outcome, place.number, meta.head, *fields, size, records, blobs)
+                run = FinishedRun(
+                    place.run_id,
+                    meta.outcome,
+                    place.number,
+                    meta.head,
+                    *fields,
+                    size,
+                    records,
+                    blobs,
+                )
                 retention_s = seconds + (micros - place.number) / 1_000_000 + ttl_ms / 1000
-                found.append(_Exported(run, max(retention_s, self._settings.retention_s if self._settings.is_named else 1)))
+                found.append(
+                    _Exported(
+                        run,
+                        max(
+                            retention_s,
+                            self._settings.retention_s if self._settings.is_named else 1,
+                        ),
+                    )
+                )
         return found
 
-    # --- one file ------------------------------------------------------------------------------------------------------------
+    # --- one file ---
 
     async def _write(self, exported: Sequence[_Exported]) -> tuple[int, int]:
         """Move runs to a new file. Return the number of runs that moved, and the size of the file."""
         runs = [one.run for one in exported]
         name = new_name(runs[0].finished_us, math.ceil(max(one.expires_s for one in exported)))
         outcomes = dict(Counter(run.outcome for run in runs))
-        entry = FileEntry(self.files.location.url, self._settings.is_named, runs[0].finished_us, runs[-1].finished_us, outcomes)
+        entry = FileEntry(
+            self.files.location.url,
+            self._settings.is_named,
+            runs[0].finished_us,
+            runs[-1].finished_us,
+            outcomes,
+        )
         data, index = await _encode(runs)
         await self._catalog.announce(name, entry)
         await runtime_threads.run(self.files.create, name, data, index)
         return await self._complete(name, entry, index.rows), len(data)
 
     async def _complete(self, name: str, entry: FileEntry, rows: Sequence[IndexRow]) -> int:
-        """Replace the logs of a written file by pointers, and publish the file. Return the number of runs that moved."""
+        """Replace the logs of a written file by pointers, and publish the file. Return the number
+        of runs that moved.
+        """
         entry = msgspec.structs.replace(entry, is_written=True)
         await self._catalog.announce(name, entry)  # another archiver may have abandoned it
         expires_ms, run_ids = b"%d" % (expiry_of(name) * 1000), [row.run_id for row in rows]
-        pointers = (ArchivePointer(name, number, row.record_count, row.size_bytes) for number, row in enumerate(rows))
-        items = [Op.ARCHIVE + frame((row.head, row.restored, at.encode(), expires_ms)) for row, at in zip(rows, pointers, strict=True)]
+        pointers = (
+            ArchivePointer(name, number, row.record_count, row.size_bytes)
+            for number, row in enumerate(rows)
+        )
+        items = [
+            Op.ARCHIVE + frame((row.head, row.restored, at.encode(), expires_ms))
+            for row, at in zip(rows, pointers, strict=True)
+        ]
         writer = (await self._calls.here()).archive_writer
-        replies = await writer.submit_all(Write(Op.ARCHIVE, run_ids, items, [self._keys.run(run_id) for run_id in run_ids]))
+        replies = await writer.submit_all(
+            Write(Op.ARCHIVE, run_ids, items, [self._keys.run(run_id) for run_id in run_ids])
+        )
         for reply in replies:
             if isinstance(reply, Exception):
                 raise reply
@@ -234,31 +320,37 @@ class Archiver:
         is_own = file.entry.url == self.files.location.url
         files = self.files if is_own else self._archived.files_at(file.entry.url)
         try:
-            index = await runtime_threads.run(lambda: files.index(file.name) if files.exists(file.name) else None)
+            index = await runtime_threads.run(
+                lambda: files.index(file.name) if files.exists(file.name) else None
+            )
         except OSError:
             if is_own:
                 raise
             return  # a location that was replaced because it failed must not block the new one
         if index is not None:
             await self._complete(file.name, file.entry, index.rows)
-        elif is_own and not file.entry.is_written:  # otherwise another machine or an unmounted volume may have the file
+        elif is_own and not file.entry.is_written:
+            # Otherwise another machine or an unmounted volume may have the file.
             await self._catalog.abandon(file.name, file.entry)
 
     async def _restore(self, strays: Sequence[_Candidate]) -> None:
-        """Complete the restoration of runs whose retry was interrupted, so that the next file can take them."""
+        """Complete the restoration of runs whose retry was interrupted, so that the next file can
+        take them.
+        """
         for place, meta in strays:
             assert meta.archived is not None
             with contextlib.suppress(ArchiveFileMissing):
                 await self._archived.restore(place.run_id, meta.archived)
 
-    # --- retention -----------------------------------------------------------------------------------------------------------
+    # --- retention ---
 
     async def delete_expired(self) -> None:
         """Delete the files that have passed their retention, and those without a current row."""
         survey = await self._catalog.survey()
         for file in survey.files:
             if expiry_of(file.name) < survey.now_s:
-                if file.entry is not None and not file.entry.is_named:  # the default archive may no longer be in use
+                # The default archive may no longer be in use.
+                if file.entry is not None and not file.entry.is_named:
                     await self._archived.run(self._archived.delete, file.name)
                 await self._catalog.forget(file)
         await runtime_threads.run(self.files.delete_expired, survey.now_s)
@@ -272,15 +364,21 @@ class Archiver:
                 await self._catalog.forget(file)
 
     async def _is_referenced(self, file: CatalogFile) -> bool:
-        """Return True if a tombstone may still point to the file, as it does until a withdrawn run is restored."""
+        """Return True if a tombstone may still point to the file, as it does until a withdrawn run
+        is restored.
+        """
         for meta in await self._metas(list(file.withdrawn)):
-            if isinstance(meta, StoreError) or (meta is not None and meta.archived is not None and meta.archived.file == file.name):
+            if isinstance(meta, StoreError) or (
+                meta is not None and meta.archived is not None and meta.archived.file == file.name
+            ):
                 return True
         return False
 
 
 def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
-    """Split runs into files, each oldest first. A file expires with its last run, so its runs must expire at similar times."""
+    """Split runs into files, each oldest first. A file expires with its last run, so its runs must
+    expire at similar times.
+    """
     groups: list[list[_Exported]] = []
     deadline_s = -math.inf
     for one in sorted(exported, key=lambda one: one.expires_s):
@@ -288,8 +386,12 @@ def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
             groups.append([])
             deadline_s = math.inf
         groups[-1].append(one)
-        deadline_s = min(deadline_s, one.expires_s + max(_MIN_OVERSTAY_S, _OVERSTAY_SHARE * one.retention_s))
-    return [sorted(group, key=lambda one: (one.run.finished_us, one.run.run_id)) for group in groups]
+        deadline_s = min(
+            deadline_s, one.expires_s + max(_MIN_OVERSTAY_S, _OVERSTAY_SHARE * one.retention_s)
+        )
+    return [
+        sorted(group, key=lambda one: (one.run.finished_us, one.run.run_id)) for group in groups
+    ]
 
 
 def _chunks(candidates: Sequence[_Candidate]) -> Iterator[Sequence[_Candidate]]:
@@ -302,7 +404,9 @@ def _chunks(candidates: Sequence[_Candidate]) -> Iterator[Sequence[_Candidate]]:
 
 
 async def _encode(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
-    """Encode a file in a thread. Cancellation waits for the thread, so that the interpreter does not exit while it is in pyarrow."""
+    """Encode a file in a thread. Cancellation waits for the thread, so that the interpreter does
+    not exit while it is in pyarrow.
+    """
     future = asyncio.wrap_future(runtime_threads.submit(encode_file, runs))
     try:
         return await asyncio.shield(future)

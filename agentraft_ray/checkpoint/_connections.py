@@ -1,4 +1,6 @@
-"""The connections of one Redis store on one event loop, and its retries while a server does not answer."""
+"""The connections of one Redis store on one event loop, and its retries while a server does not
+answer.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,14 @@ from redis.exceptions import ConnectionError as ConnectionLost
 from redis.exceptions import TimeoutError as TimedOut
 
 from agentraft_ray.checkpoint._redis_durability import Barrier, promotable_replicas
-from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, ForeignKey, StoreError, StoreFull, StoreUnavailable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    DurabilityUnverified,
+    ForeignKey,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+)
 
 __all__ = [
     "OwnServer",
@@ -55,17 +64,28 @@ _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 1.0
 _SENTINEL_CHECK_S = 1.0  # how long a writer relies on what Sentinel has reported
 _SILENCE_S = 2.0  # a longer wait is logged
-_quiet_until: dict[str, float] = {}  # by the URL of a store: until when nothing more is said of it, in `time.monotonic()` seconds
+# By the URL of a store: until when nothing more is said of it, in `time.monotonic()` seconds.
+_quiet_until: dict[str, float] = {}
 _log = logging.getLogger("agentraft_ray")
 # Redis 6.2 wraps the error of a command that a script called, so that its code is inside the text.
-_PASSING = re.compile(r"\b(MISCONF|NOREPLICAS|MASTERDOWN|CLUSTERDOWN|TRYAGAIN|LOADING|BUSY|UNBLOCKED)\b")
+_PASSING = re.compile(
+    r"\b(MISCONF|NOREPLICAS|MASTERDOWN|CLUSTERDOWN|TRYAGAIN|LOADING|BUSY|UNBLOCKED)\b"
+)
 
 
 class NotDurableYet(RedisError):
-    """WAIT or WAITAOF returned before the write was as durable as promised: it is written, but may still be lost."""
+    """WAIT or WAITAOF returned before the write was as durable as promised: it is written, but may
+    still be lost.
+    """
 
 
-_PASSING_KINDS = (NotDurableYet, DurabilityUnverified, ClusterDownError, MasterDownError, TryAgainError)
+_PASSING_KINDS = (
+    NotDurableYet,
+    DurabilityUnverified,
+    ClusterDownError,
+    MasterDownError,
+    TryAgainError,
+)
 
 
 class Repair(Enum):
@@ -92,12 +112,20 @@ def repair_for(error: Exception) -> Repair:
         return Repair.RECONNECT
     if isinstance(error, _PASSING_KINDS) or _is_full(error):
         return Repair.WAIT
-    return Repair.WAIT if isinstance(error, ResponseError) and _PASSING.search(text) else Repair.NONE
+    return (
+        Repair.WAIT if isinstance(error, ResponseError) and _PASSING.search(text) else Repair.NONE
+    )
 
 
 def as_lost(error: RuntimeError) -> Exception:
-    """uvloop raises RuntimeError for a write to a connection that was reset, and the client passes it on: that is a lost connection."""
-    return ConnectionLost("the connection was reset") if "the handler is closed" in str(error) else error
+    """Uvloop raises RuntimeError for a write to a connection that was reset, and the client passes
+    it on: that is a lost connection.
+    """
+    return (
+        ConnectionLost("the connection was reset")
+        if "the handler is closed" in str(error)
+        else error
+    )
 
 
 def _is_full(error: Exception) -> bool:
@@ -116,13 +144,19 @@ def store_error(error: Exception, url: str, waited_s: float, key: str = "") -> A
         return error
     text = str(error) or type(error).__name__
     if is_foreign_type(error):
-        return ForeignKey(f"key {key!r} holds a value of a type that is not ours; choose another prefix=", key=key)
+        return ForeignKey(
+            f"key {key!r} holds a value of a type that is not ours; choose another prefix=", key=key
+        )
     if _is_full(error):
-        return StoreFull(f"the store at {url} has been out of memory for {waited_s:.1f} s; prune or give it more, then resume")
+        return StoreFull(
+            f"the store at {url} has been out of memory for {waited_s:.1f} s; prune or give it "
+            "more, then resume"
+        )
     if repair_for(error) is Repair.NONE:
         return StoreError(f"the store at {url} refused: {text}; check its permissions and settings")
     return StoreUnavailable(
-        f"the store at {url} did not answer for {waited_s:.1f} s (last: {text}); when it is back, resume the run or submit it again",
+        f"the store at {url} did not answer for {waited_s:.1f} s (last: {text}); when it is back, "
+        "resume the run or submit it again",
         url=url,
         waited_s=waited_s,
     )
@@ -138,7 +172,9 @@ class StoreRetries:
         self._pause_s = _FIRST_PAUSE_S
 
     async def wait_out(self, error: Exception, key: str = "") -> Repair:
-        """Wait a little because of `error`. Raises what the caller shall see if waiting cannot help or has lasted long enough."""
+        """Wait a little because of `error`. Raises what the caller shall see if waiting cannot help
+        or has lasted long enough.
+        """
         repair = self._judge(error, key)
         if repair is not Repair.LOAD_SCRIPTS:
             await asyncio.sleep(self._next_pause_s())
@@ -153,9 +189,18 @@ class StoreRetries:
         repair, now = repair_for(error), time.monotonic()
         if repair is Repair.NONE or now >= self.deadline:
             raise store_error(error, self.url, now - self.since, key) from error
-        if max(self.since + _SILENCE_S, _quiet_until.get(self.url, 0.0)) <= now <= self.deadline - _SILENCE_S:
+        if (
+            max(self.since + _SILENCE_S, _quiet_until.get(self.url, 0.0))
+            <= now
+            <= self.deadline - _SILENCE_S
+        ):
             _quiet_until[self.url] = self.deadline
-            _log.warning("waiting for the store at %s, up to %.0f s more: %s", self.url, self.deadline - now, error)
+            _log.warning(
+                "waiting for the store at %s, up to %.0f s more: %s",
+                self.url,
+                self.deadline - now,
+                error,
+            )
         return repair
 
     def _next_pause_s(self) -> float:
@@ -168,7 +213,9 @@ Reply = Any
 
 
 def pack(*words: str | bytes | float) -> bytes:
-    """A command as it goes over the wire; redis-py's own packing costs more than all the rest of an append."""
+    """A command as it goes over the wire; redis-py's own packing costs more than all the rest of an
+    append.
+    """
     packed: bytes = pack_command(words)  # type: ignore[arg-type]  # its stub says a tuple of one
     return packed
 
@@ -189,7 +236,9 @@ class OwnServer(Protocol):
 
 @dataclass(slots=True)
 class WriteConnection:
-    """A connection that only writes use, and what a write takes there to be durable: None = to be checked."""
+    """A connection that only writes use, and what a write takes there to be durable: None = to be
+    checked.
+    """
 
     connection: Any
     barrier: Barrier | None = None
@@ -197,16 +246,27 @@ class WriteConnection:
 
 
 class ServerConnections:
-    """A client and the pinned connections of its servers; nothing is connected before the first use."""
+    """A client and the pinned connections of its servers; nothing is connected before the first
+    use.
+    """
 
-    def __init__(self, client: Any, verify: Callable[[Any, Any, int], Awaitable[Barrier]], revive: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        client: Any,
+        verify: Callable[[Any, Any, int], Awaitable[Barrier]],
+        revive: Callable[[], Awaitable[None]],
+    ) -> None:
         self._verify = verify
         self._revive = revive
         self._pinned: dict[str, WriteConnection] = {}
-        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by server, like `_pinned`
+        # By server, like `_pinned`.
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.client = client
-        self.is_cluster = isinstance(client, RedisCluster)  # keys of different slots may live on different servers
-        self._has_sentinel = isinstance(getattr(client, "connection_pool", None), SentinelConnectionPool)
+        # Keys of different slots may live on different servers.
+        self.is_cluster = isinstance(client, RedisCluster)
+        self._has_sentinel = isinstance(
+            getattr(client, "connection_pool", None), SentinelConnectionPool
+        )
 
     def slot(self, key: str) -> int:
         """The slot of `key` on a Redis Cluster; 0 elsewhere, where one script may take all keys."""
@@ -214,22 +274,28 @@ class ServerConnections:
 
     def server(self, key: str) -> str:
         """The name of the server that has `key`, as far as is known; "" where there is only one."""
-        nodes = self.client.nodes_manager.slots_cache.get(self.slot(key)) if self.is_cluster else None
+        nodes = (
+            self.client.nodes_manager.slots_cache.get(self.slot(key)) if self.is_cluster else None
+        )
         return str(nodes[0].name) if nodes else ""
 
     async def exchange(self, key: str, command: bytes, wait_ms: int = 0, mark: str = "") -> Reply:
         """Send one packed command and return its reply. See `pipeline`."""
         return (await self.pipeline(key, [command], wait_ms, mark))[0]
 
-    async def pipeline(self, key: str, commands: Sequence[bytes], wait_ms: int = 0, mark: str = "") -> list[Reply]:
-        """Send packed commands to the server that has `key`, in one round trip, and return their replies.
+    async def pipeline(
+        self, key: str, commands: Sequence[bytes], wait_ms: int = 0, mark: str = ""
+    ) -> list[Reply]:
+        """Send packed commands to the server that has `key`, in one round trip, and return their
+        replies.
 
-        With `wait_ms`, return only when the writes are as durable as promised. A repeated command may
-        find that a lost connection has written everything, which leaves nothing to wait for. `mark` is
-        a key to write after the commands in that case.
+        With `wait_ms`, return only when the writes are as durable as promised. A repeated command
+        may find that a lost connection has written everything, which leaves nothing to wait for.
+        `mark` is a key to write after the commands in that case.
 
         Raises:
-            RedisError, OSError: The connection failed or durability was not reached. The outcome is unknown.
+            RedisError, OSError: The connection failed or durability was not reached. The outcome is
+                unknown.
         """
         try:
             node = None
@@ -241,19 +307,27 @@ class ServerConnections:
                 if not wait_ms or not barrier.command:
                     return await self._send(connection, commands)
                 marks = [pack("SET", mark, "1", "PX", 1000)] if mark else []
-                replies = await self._send(connection, [*commands, *marks, pack(*barrier.words(wait_ms))])
+                replies = await self._send(
+                    connection, [*commands, *marks, pack(*barrier.words(wait_ms))]
+                )
         except RuntimeError as error:
             raise as_lost(error) from None
         replies, waits = replies[: len(commands)], replies[len(commands) :]
         for reply in waits:
             if isinstance(reply, Exception):
                 raise reply
-        if not barrier.kept(waits[-1]) and not all(isinstance(reply, Exception) for reply in replies):
-            raise NotDurableYet(f"{barrier.command} answered {waits[-1]}, and {barrier.replicas} replicas are required")
+        if not barrier.kept(waits[-1]) and not all(
+            isinstance(reply, Exception) for reply in replies
+        ):
+            raise NotDurableYet(
+                f"{barrier.command} answered {waits[-1]}, and {barrier.replicas} replicas are "
+                "required"
+            )
         return replies
 
     async def _send(self, connection: Any, commands: Sequence[bytes]) -> list[Reply]:
-        # One deadline for all of it. With its own, the client sends from another task, after all that the last answers have woken.
+        # One deadline for all of it. With its own, the client sends from another task, after all
+        # that the last answers have woken.
         timeout_s, connection.socket_timeout = connection.socket_timeout, None
         replies: list[Reply] = []
         try:
@@ -274,7 +348,11 @@ class ServerConnections:
         name = node.name if node else ""
         pinned = self._pinned.get(name)
         if pinned is None:
-            pinned = WriteConnection(node.acquire_connection() if node else await self.client.connection_pool.get_connection())
+            pinned = WriteConnection(
+                node.acquire_connection()
+                if node
+                else await self.client.connection_pool.get_connection()
+            )
             self._pinned[name] = pinned
         if not pinned.connection.is_connected:
             pinned.barrier = None
@@ -302,15 +380,19 @@ class ServerConnections:
             self._check_anew()
 
     async def drop(self) -> None:
-        """Close the unused connections; the next use connects again and checks the durability again.
+        """Close the unused connections; the next use connects again and checks the durability
+        again.
 
-        A user of one notices by itself. It must not be taken from him: the client fails by an AttributeError then.
+        A user of one notices by itself. It must not be taken from him: the client fails by an
+        AttributeError then.
         """
         self._check_anew()
         if self.is_cluster:
-            await self.client.nodes_manager.initialize()  # which also renews every connection before its next user
+            # Which also renews every connection before its next user.
+            await self.client.nodes_manager.initialize()
             return
-        idle = list(self.client.connection_pool._available_connections)  # its own `disconnect` lets others take them meanwhile
+        # Its own `disconnect` lets others take them meanwhile.
+        idle = list(self.client.connection_pool._available_connections)
         if not self._locks[""].locked():
             idle += [pinned.connection for pinned in self._pinned.values()]
         for connection in idle:

@@ -1,9 +1,11 @@
-"""Group commit: everything that is ready goes to the server in one script execution, hence one fsync.
+"""Group commit: everything that is ready goes to the server in one script execution, hence one
+fsync.
 
 A script on a Redis Cluster is limited to one slot, so each primary gets a pipeline of scripts.
 
-A lone write goes at once; batches form only while the previous one is in flight. A batch of unknown outcome is sent again byte for byte
-until the outcome is known or the retries end. No caller's cancellation touches the batch that carries its write.
+A lone write goes at once; batches form only while the previous one is in flight. A batch of unknown
+outcome is sent again byte for byte until the outcome is known or the retries end. No caller's
+cancellation touches the batch that carries its write.
 """
 
 from __future__ import annotations
@@ -20,7 +22,15 @@ from typing import NamedTuple
 
 from redis.exceptions import RedisError, ResponseError
 
-from agentraft_ray.checkpoint._connections import Repair, Reply, ServerConnections, StoreRetries, pack, repair_for, store_error
+from agentraft_ray.checkpoint._connections import (
+    Repair,
+    Reply,
+    ServerConnections,
+    StoreRetries,
+    pack,
+    repair_for,
+    store_error,
+)
 from agentraft_ray.checkpoint._scripts import INDEX, TRANSITION, Keys, Op, frame, sha1
 from agentraft_ray.checkpoint.base import MAX_INBOX
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
@@ -32,14 +42,16 @@ _MAX_BATCH_RUNS = 256  # in one group commit
 _MAX_BATCH_BYTES = 4 * 1024 * 1024
 _MAX_QUEUED_APPENDS = 10_000  # further appends wait for capacity
 
-INDEX_GRACE_S = 120  # an open-run entry without a run is kept for so long: its admission may be in flight
+# An open-run entry without a run is kept for so long: its admission may be in flight.
+INDEX_GRACE_S = 120
 _MOVES_MAX = 256  # finished runs that wait for their move in the index
 
 
 @dataclass(slots=True)
 class CommitTally:
     """Write statistics of one store. `round_trips` counts requests to a server, including retries;
-    `server_s` is the time from request to response, including the wait for the promised durability."""
+    `server_s` is the time from request to response, including the wait for the promised durability.
+    """
 
     batches: int = 0
     items: int = 0
@@ -59,14 +71,32 @@ class CommitTally:
 
 
 class Write:
-    """Items of one kind that one caller waits for together: what the script gets, their keys, and the script's answer to each.
+    """Items of one kind that one caller waits for together: what the script gets, their keys, and
+    the script's answer to each.
 
-    They may go out in several batches; each answer has its place, and the caller wakes once, when all are there.
+    They may go out in several batches; each answer has its place, and the caller wakes once, when
+    all are there.
     """
 
-    __slots__ = ("_missing", "_replies", "future", "items", "keys", "op", "queued_at", "run_ids", "sent")
+    __slots__ = (
+        "_missing",
+        "_replies",
+        "future",
+        "items",
+        "keys",
+        "op",
+        "queued_at",
+        "run_ids",
+        "sent",
+    )
 
-    def __init__(self, op: bytes, run_ids: Sequence[str], items: Sequence[bytes], keys: Sequence[tuple[str, ...]]) -> None:
+    def __init__(
+        self,
+        op: bytes,
+        run_ids: Sequence[str],
+        items: Sequence[bytes],
+        keys: Sequence[tuple[str, ...]],
+    ) -> None:
         self.op = op
         self.run_ids = run_ids
         self.items = items
@@ -78,7 +108,9 @@ class Write:
         self._replies: list[Reply] = [None] * len(items)
 
     def take(self, room_runs: int, room_bytes: int, *, at_least_one: bool) -> tuple[range, int]:
-        """The next items that a batch has room for, and their bytes; they count as sent from now on."""
+        """The next items that a batch has room for, and their bytes; they count as sent from now
+        on.
+        """
         first = self.sent
         sizes = [0, *accumulate(map(len, self.items[first : first + room_runs]))]
         count = max(bisect_right(sizes, room_bytes) - 1, int(at_least_one))
@@ -86,7 +118,9 @@ class Write:
         return range(first, self.sent), sizes[count]
 
     def settle(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
-        """Store the answers to the items at `positions`; wakes the caller when none is missing, unless it has gone."""
+        """Store the answers to the items at `positions`; wakes the caller when none is missing,
+        unless it has gone.
+        """
         if len(positions) == len(self._replies):  # most writes fit one batch
             self._replies = list(replies)
         else:
@@ -97,9 +131,13 @@ class Write:
             self.future.set_result(self._replies)
 
     def fail(self, error: AgentRaftError) -> None:
-        """Answer every item without an answer with a separate error, because raising one changes it."""
+        """Answer every item without an answer with a separate error, because raising one changes
+        it.
+        """
         if not self.future.done():
-            self.future.set_result([copy(error) if reply is None else reply for reply in self._replies])
+            self.future.set_result(
+                [copy(error) if reply is None else reply for reply in self._replies]
+            )
 
 
 def one_write(op: bytes, run_id: str, fields: Iterable[bytes], keys: tuple[str, ...]) -> Write:
@@ -115,11 +153,20 @@ class BatchPart(NamedTuple):
 
 
 class SlotBatch:
-    """The shares of one batch that go to one slot, as the command that carries them; made once, so that a retry repeats it."""
+    """The shares of one batch that go to one slot, as the command that carries them; made once, so
+    that a retry repeats it.
+    """
 
     __slots__ = ("anchor", "answered", "command", "mark", "parts", "size")
 
-    def __init__(self, parts: Sequence[BatchPart], settings: tuple[int, ...], names: Keys, *, has_index: bool = False) -> None:
+    def __init__(
+        self,
+        parts: Sequence[BatchPart],
+        settings: tuple[int, ...],
+        names: Keys,
+        *,
+        has_index: bool = False,
+    ) -> None:
         keys: list[str] = []
         items: list[bytes] = []
         for write, positions in parts:
@@ -132,7 +179,16 @@ class SlotBatch:
         self.parts = parts
         self.size = len(items)
         self.answered = False
-        self.command = pack("EVALSHA", sha1(TRANSITION), len(keys), *keys, *settings, len(items), b"".join(items), int(has_index))
+        self.command = pack(
+            "EVALSHA",
+            sha1(TRANSITION),
+            len(keys),
+            *keys,
+            *settings,
+            len(items),
+            b"".join(items),
+            int(has_index),
+        )
 
     def is_over(self) -> bool:
         """No caller waits for it any more: it was answered, or all its callers have gone."""
@@ -155,7 +211,13 @@ class GroupCommit:
     """The one writer of a store on one event loop."""
 
     def __init__(
-        self, connections: ServerConnections, keys: Keys, limits: Limits, url: str, tally: CommitTally, wait_ms: int = 2_000
+        self,
+        connections: ServerConnections,
+        keys: Keys,
+        limits: Limits,
+        url: str,
+        tally: CommitTally,
+        wait_ms: int = 2_000,
     ) -> None:
         self._connections = connections
         self._keys = keys
@@ -171,12 +233,17 @@ class GroupCommit:
         self._freed = asyncio.Event()
         self._flusher: asyncio.Task[None] | None = None
         retention_ms = int(limits.retention_s * 1000)
-        self._settings = (retention_ms, max(retention_ms, int(limits.idempotency_ttl_s * 1000), 1), MAX_INBOX)
+        self._settings = (
+            retention_ms,
+            max(retention_ms, int(limits.idempotency_ttl_s * 1000), 1),
+            MAX_INBOX,
+        )
 
     async def submit(self, write: Write) -> Reply:
         """Send a write of one item with the next batch; the script's answer to it.
 
-        Raises StoreUnavailable, StoreFull or StoreError; after the first two the outcome is unknown.
+        Raises StoreUnavailable, StoreFull or StoreError; after the first two the outcome is
+        unknown.
         """
         [reply] = await self.submit_all(write)
         if isinstance(reply, Exception):
@@ -184,13 +251,16 @@ class GroupCommit:
         return reply
 
     async def submit_all(self, write: Write) -> list[Reply]:
-        """Send all items of a write with the next batches; the script's answer to each, or the error that it ended with.
+        """Send all items of a write with the next batches; the script's answer to each, or the
+        error that it ended with.
 
-        Waits for room first, which is the back-pressure; a write that is larger than all the room goes when it is alone.
+        Waits for room first, which is the back-pressure; a write that is larger than all the room
+        goes when it is alone.
         """
         count = len(write.items)
         if self._turn.locked() or self._is_full(count):
-            async with self._turn:  # first come, first served, so that small writes do not delay a large one forever
+            # First come, first served, so that small writes do not delay a large one forever.
+            async with self._turn:
                 while self._is_full(count):
                     self._freed.clear()
                     await self._freed.wait()
@@ -213,21 +283,28 @@ class GroupCommit:
         self._wake()
 
     def note_end(self, run_id: str, outcome: str, ttl_ms: int | None = None) -> None:
-        """Queue the move "finish" of a run whose log expires in `ttl_ms`, by default after the retention."""
+        """Queue the move "finish" of a run whose log expires in `ttl_ms`, by default after the
+        retention.
+        """
         self.note(f"finish {self._settings[0] if ttl_ms is None else ttl_ms} {outcome}", run_id)
 
     async def indexed(self) -> None:
-        """Wait until all entries so far are in the index. Waits for what is on its way to the server, and for no write after that."""
+        """Wait until all entries so far are in the index. Waits for what is on its way to the
+        server, and for no write after that.
+        """
         await asyncio.shield(self._send_moves())
 
     async def settled(self) -> None:
         """Wait until nothing is queued or in flight."""
-        while self._flusher is not None and not self._flusher.done():  # one that was cancelled before its start has not reported it
+        # One that was cancelled before its start has not reported it.
+        while self._flusher is not None and not self._flusher.done():
             await asyncio.wait([self._flusher])
 
     def _wake(self) -> None:
         if self._flusher is None:
-            self._flusher = asyncio.get_running_loop().create_task(self._flush(), name="agentraft group commit")
+            self._flusher = asyncio.get_running_loop().create_task(
+                self._flush(), name="agentraft group commit"
+            )
 
     async def _flush(self) -> None:
         batch: list[BatchPart] = []
@@ -239,8 +316,12 @@ class GroupCommit:
                     batch = []
                 if self._moves and (not self._queue or len(self._moves) >= 2 * _MOVES_MAX):
                     await self._send_moves()
-        except Exception as error:  # a mistake here or in the client: without an answer its callers would wait forever
-            about = f"a write to the store at {self._url} failed by {type(error).__name__}: {error}; the log shows whether it was written"
+        except Exception as error:
+            # A mistake here or in the client: without an answer its callers would wait forever.
+            about = (
+                f"a write to the store at {self._url} failed by {type(error).__name__}: {error}; "
+                "the log shows whether it was written"
+            )
             failure = StoreUnavailable(about, url=self._url, waited_s=0.0)
             for write in (*(part.write for part in batch), *self._queue):
                 write.fail(failure)
@@ -273,7 +354,8 @@ class GroupCommit:
         opens = [
             part
             for write, positions in batch
-            if write.op == Op.ADMIT and self._connections.is_cluster  # on one server the script lists them itself
+            # On one server the script lists them itself.
+            if write.op == Op.ADMIT and self._connections.is_cluster
             for position in positions
             for part in ("open", write.run_ids[position])
         ]
@@ -305,8 +387,13 @@ class GroupCommit:
         by_slot: dict[int, dict[Write, list[int]]] = {}
         for write, positions in batch:
             for position in positions:
-                by_slot.setdefault(self._connections.slot(write.keys[position][0]), {}).setdefault(write, []).append(position)
-        return [SlotBatch([BatchPart(*item) for item in parts.items()], self._settings, self._keys) for parts in by_slot.values()]
+                by_slot.setdefault(self._connections.slot(write.keys[position][0]), {}).setdefault(
+                    write, []
+                ).append(position)
+        return [
+            SlotBatch([BatchPart(*item) for item in parts.items()], self._settings, self._keys)
+            for parts in by_slot.values()
+        ]
 
     async def _attempt(self, slot_batches: Sequence[SlotBatch], again: bool) -> None:
         """Send one pipeline to each server, concurrently.
@@ -323,11 +410,15 @@ class GroupCommit:
             raise next((error for error in errors if isinstance(error, ResponseError)), errors[0])
 
     async def _send(self, slot_batches: Sequence[SlotBatch], again: bool) -> Exception | None:
-        """Send the batches of one server and settle them. Return the error if any must be sent again."""
+        """Send the batches of one server and settle them. Return the error if any must be sent
+        again.
+        """
         first, commands = slot_batches[0], [slot_batch.command for slot_batch in slot_batches]
         sent_at, tally = time.monotonic(), self._tally
         try:
-            replies = await self._connections.pipeline(first.anchor, commands, self._wait_ms, first.mark if again else "")
+            replies = await self._connections.pipeline(
+                first.anchor, commands, self._wait_ms, first.mark if again else ""
+            )
         except (RedisError, OSError, AgentRaftError) as error:
             return error
         finally:
@@ -337,7 +428,9 @@ class GroupCommit:
             tally.server_s += time.monotonic() - sent_at
         temporary = None
         for slot_batch, reply in zip(slot_batches, replies, strict=True):
-            slot_batch.answered = not isinstance(reply, Exception) or repair_for(reply) is Repair.NONE
+            slot_batch.answered = (
+                not isinstance(reply, Exception) or repair_for(reply) is Repair.NONE
+            )
             if not isinstance(reply, Exception):
                 slot_batch.settle(reply)
             elif slot_batch.answered:
@@ -349,11 +442,14 @@ class GroupCommit:
     async def _send_moves(self) -> None:
         async with self._moving:
             moves, self._moves = self._moves, []
-            if moves and await self._move(moves) is Repair.LOAD_SCRIPTS:  # a server that was started again knows none
+            # A server that was started again knows none.
+            if moves and await self._move(moves) is Repair.LOAD_SCRIPTS:
                 await self._move(moves)
 
     async def _move(self, moves: Sequence[str]) -> Repair:
-        """Repair the index; what was done about an error. It is only a list of hints that the sweep of `open_runs` puts right."""
+        """Repair the index; what was done about an error. It is only a list of hints that the sweep
+        of `open_runs` puts right.
+        """
         try:
             await self._index(moves)
         except (RedisError, OSError, AgentRaftError) as error:
@@ -364,7 +460,11 @@ class GroupCommit:
 
     async def _index(self, moves: Sequence[str], wait_ms: int = 0) -> None:
         grace = INDEX_GRACE_S * 1_000_000
-        command = pack("EVALSHA", sha1(INDEX), len(self._keys.index), *self._keys.index, grace, *moves)
-        reply = await self._connections.exchange(self._keys.open, command, wait_ms, self._keys.barrier("runs"))
+        command = pack(
+            "EVALSHA", sha1(INDEX), len(self._keys.index), *self._keys.index, grace, *moves
+        )
+        reply = await self._connections.exchange(
+            self._keys.open, command, wait_ms, self._keys.barrier("runs")
+        )
         if isinstance(reply, Exception):
             raise reply

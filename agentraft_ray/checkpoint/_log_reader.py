@@ -17,7 +17,9 @@ MAX_READ_RECORDS = 5_000
 
 
 async def read_records(store: RunStore, cipher: Cipher, run_id: str) -> list[tuple[Record, bytes]]:
-    """Return all records of a run, each with its stored bytes. Raises LogCorrupted if a record cannot be decrypted or decoded."""
+    """Return all records of a run, each with its stored bytes. Raises LogCorrupted if a record
+    cannot be decrypted or decoded.
+    """
     found: list[tuple[Record, bytes]] = []
     head = GENESIS
     while True:
@@ -30,7 +32,9 @@ async def read_records(store: RunStore, cipher: Cipher, run_id: str) -> list[tup
 
 
 async def read_blob(store: RunStore, cipher: Cipher, run_id: str, digest: bytes) -> bytes | None:
-    """Return the content of a run's blob, or None if the store does not have it. Raises LogCorrupted."""
+    """Return the content of a run's blob, or None if the store does not have it. Raises
+    LogCorrupted.
+    """
     for name in cipher.blob_names(digest):
         stored = await store.blob(run_id, name)
         if stored is not None:
@@ -57,5 +61,15 @@ async def read_checkpoints(store: RunStore, cipher: Cipher, run_id: str) -> list
                 data = await read_blob(store, cipher, run_id, record.output.digest) or b""
             verdict = verdict_of(record.certificate).to_dict()
             name_ = state.plan.name(step)
-            found.append(Checkpoint(run_id, step, name_, decode_output(data), record.certificate.attempt, verdict, record.at))
+            found.append(
+                Checkpoint(
+                    run_id,
+                    step,
+                    name_,
+                    decode_output(data),
+                    record.certificate.attempt,
+                    verdict,
+                    record.at,
+                )
+            )
     return found

@@ -20,8 +20,9 @@ _MAX_REPLICA_LAG_S = 3  # a working replica acknowledges every second
 
 @dataclass(frozen=True, slots=True)
 class Durability:
-    """``fsync``: on disk before an append returns. ``replicated(n)``: also in the memory of n replicas. ``memory``: no promise.
-    ``trust-server``: the server's settings are not checked."""
+    """``fsync``: on disk before an append returns. ``replicated(n)``: also in the memory of n replicas. ``memory``: no promise. ``trust-server``:
+    the server's settings are not checked.
+    """
 
     level: Literal["fsync", "replicated", "memory", "trust-server"]
     replicas: int = 0
@@ -32,7 +33,8 @@ class Durability:
 
 @dataclass(frozen=True, slots=True)
 class Barrier:
-    """What to send after a write, on the same connection, before it counts as durable; `command` "" = nothing.
+    """What to send after a write, on the same connection, before it counts as durable; `command` ""
+    = nothing.
 
     >>> Barrier("WAIT", 2).words(500)
     ('WAIT', 2, 500)
@@ -65,17 +67,27 @@ def parse_durability(text: str) -> Durability:
             return Durability(text)
         case str() if found := _REPLICATED.fullmatch(text):
             return Durability("replicated", int(found[1]))
-    raise InvalidConfig(f"durability={text!r} is not one of: fsync, replicated(n), memory, trust-server")
+    raise InvalidConfig(
+        f"durability={text!r} is not one of: fsync, replicated(n), memory, trust-server"
+    )
 
 
 async def verify_durability(
-    client: AsyncClient, wanted: str | Durability, *, can_wait: bool = False, node: Any = None, replicas: int = 0
+    client: AsyncClient,
+    wanted: str | Durability,
+    *,
+    can_wait: bool = False,
+    node: Any = None,
+    replicas: int = 0,
 ) -> Barrier:
-    """Check that the server keeps `wanted`; what to send after each write. On a cluster `node` is asked, or else every primary.
+    """Check that the server keeps `wanted`; what to send after each write. On a cluster `node` is
+    asked, or else every primary.
 
-    For ``fsync`` that is AOF with ``appendfsync always``. A server that fsyncs later, or whose settings are hidden, passes only if it has
-    WAITAOF and the caller `can_wait`, that is, sends the barrier. One that may evict keys passes only for ``trust-server``.
-    With ``fsync`` and ``replicated(n)``, the barrier waits for at least `replicas` replicas.
+    For ``fsync`` that is AOF with ``appendfsync always``. A server that fsyncs later, or whose
+    settings are hidden, passes only if it has WAITAOF and the caller `can_wait`, that is, sends the
+    barrier. One that may evict keys passes only for
+    ``trust-server``. With ``fsync`` and ``replicated(n)``, the barrier waits for at least `replicas`
+    replicas.
 
     Raises:
         DurabilityUnverified: the promise is not kept or cannot be checked.
@@ -100,22 +112,29 @@ async def verify_durability(
 
 
 async def promotable_replicas(client: Any, connection: Any) -> int:
-    """Return the number of replicas that Sentinel could promote in place of the server of `connection`.
+    """Return the number of replicas that Sentinel could promote in place of the server of
+    `connection`.
 
-    Sentinel does not stop the old primary in a failover. A write that waits for all these replicas is
-    on the new primary, or is never acknowledged, because the promoted replica no longer confirms it.
+    Sentinel does not stop the old primary in a failover. A write that waits for all these replicas
+    is on the new primary, or is never acknowledged, because the promoted replica no longer confirms
+    it.
 
     Raises:
         redis.ConnectionError: No sentinel answers, or the server is no longer the primary.
     """
     sentinel, service = client.connection_pool.sentinel_manager, client.connection_pool.service_name
-    primary = await sentinel.discover_master(service)  # also moves the sentinel that answered to the front
+    # Also moves the sentinel that answered to the front.
+    primary = await sentinel.discover_master(service)
     if primary != (connection.host, connection.port):
         raise redis.ConnectionError(f"Sentinel has moved the primary to {primary[0]}:{primary[1]}")
     known = sentinel.filter_slaves(await sentinel.sentinels[0].sentinel_slaves(service))
     # Sentinel discovers a new replica only within ten seconds, and can then promote it immediately.
     replication = await _Server(client, None).info("replication")
-    connected = [one for one in replication.values() if isinstance(one, dict) and one.get("lag", _MAX_REPLICA_LAG_S) < _MAX_REPLICA_LAG_S]
+    connected = [
+        one
+        for one in replication.values()
+        if isinstance(one, dict) and one.get("lag", _MAX_REPLICA_LAG_S) < _MAX_REPLICA_LAG_S
+    ]
     return max(len(known), len(connected))
 
 
@@ -128,7 +147,11 @@ class _Server:
 
     async def config(self, pattern: str) -> dict[str, str]:
         found = await self._ask("CONFIG GET", pattern)
-        return {_text(name): _text(value) for name, value in found.items()} if isinstance(found, dict) else {}
+        return (
+            {_text(name): _text(value) for name, value in found.items()}
+            if isinstance(found, dict)
+            else {}
+        )
 
     async def info(self, section: str) -> dict[str, Any]:
         found = await self._ask("INFO", section)
@@ -155,8 +178,8 @@ async def _reject_kvrocks(server: _Server, asked: Durability) -> None:
     version = (await server.info("server")).get("kvrocks_version")
     if version is not None:
         raise DurabilityUnverified(
-            f"The store must be Redis or Valkey, got Kvrocks {version}. Kvrocks keeps a part of a script's writes after a crash, "
-            "which corrupts run logs. Use a Redis or Valkey server.",
+            f"The store must be Redis or Valkey, got Kvrocks {version}. Kvrocks keeps a part of a "
+            "script's writes after a crash, which corrupts run logs. Use a Redis or Valkey server.",
             wanted=str(asked),
             found="Kvrocks",
         )
@@ -167,8 +190,8 @@ async def _refuse_eviction(server: _Server, asked: Durability) -> None:
     policy = policy or _text((await server.info("memory")).get("maxmemory_policy", ""))
     if policy not in ("", "noeviction"):
         raise DurabilityUnverified(
-            f"the server's maxmemory-policy is {policy}: when memory runs out it deletes run logs silently. "
-            "Set it to noeviction, or use a separate server for AgentRaft",
+            f"the server's maxmemory-policy is {policy}: when memory runs out it deletes run logs "
+            "silently. Set it to noeviction, or use a separate server for AgentRaft",
             wanted=str(asked),
             found=policy,
         )
@@ -182,12 +205,18 @@ async def _check_fsync(server: _Server, asked: Durability, *, can_wait: bool) ->
         aof, fsync = {1: "yes", 0: "no", None: "unknown"}.get(enabled, "unknown"), "unknown"
     if aof == "yes" and fsync == "always":
         return Barrier()
-    if aof == "yes" and fsync in ("everysec", "unknown") and can_wait and await server.has_waitaof():
+    if (
+        aof == "yes"
+        and fsync in ("everysec", "unknown")
+        and can_wait
+        and await server.has_waitaof()
+    ):
         return Barrier("WAITAOF")
     found = f"appendonly {aof}, appendfsync {fsync}"
     raise DurabilityUnverified(
-        f"durability='fsync' was asked for, and the server has {found}. Set appendonly yes and appendfsync always there, or, "
-        "if you know that it keeps every acknowledged write, use durability='trust-server'; durability='memory' requires nothing",
+        f"durability='fsync' was asked for, and the server has {found}. Set appendonly yes and "
+        "appendfsync always there, or, if you know that it keeps every acknowledged write, use "
+        "durability='trust-server'; durability='memory' requires nothing",
         wanted=str(asked),
         found=found,
     )
@@ -199,7 +228,8 @@ async def _check_replicas(server: _Server, asked: Durability) -> Barrier:
     if role == "slave" or (replicas is not None and replicas < asked.replicas):
         found = "a replica" if role == "slave" else f"{replicas} connected replicas"
         raise DurabilityUnverified(
-            f"durability={str(asked)!r} was asked for, and the server has {found}. Connect the replicas, or ask for fewer",
+            f"durability={str(asked)!r} was asked for, and the server has {found}. Connect the "
+            "replicas, or ask for fewer",
             wanted=str(asked),
             found=found,
         )

@@ -12,15 +12,26 @@ from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["TLS_FILES", "Target", "parse_url", "redact"]
 
-_OPTION = re.compile(r"([?&](?!(?:db|client_name|username|sentinel_username|ssl_\w+)=)[^=&]*=)[^&]*")  # whose value may be a secret
+# Whose value may be a secret.
+_OPTION = re.compile(
+    r"([?&](?!(?:db|client_name|username|sentinel_username|ssl_\w+)=)[^=&]*=)[^&]*"
+)
 _FORMS = (
     "redis://[user:password@]host[:port][/db], rediss:// for TLS, unix:///path, "
-    "redis+sentinel://host:port,host:port/service[/db], redis+cluster://host:port,host:port (rediss+... for TLS)"
+    "redis+sentinel://host:port,host:port/service[/db], redis+cluster://host:port,host:port "
+    "(rediss+... for TLS)"
 )
 _SCHEME = re.compile(r"(rediss?)(?:\+(sentinel|cluster))?|unix")
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\[\]:/@,\s]+)(?::(\d{1,5}))?")
 _DB_MAX = 2**31 - 1
-_LOGIN_OPTIONS = {"username", "password", "sentinel_username", "sentinel_password", "client_name", "db"}
+_LOGIN_OPTIONS = {
+    "username",
+    "password",
+    "sentinel_username",
+    "sentinel_password",
+    "client_name",
+    "db",
+}
 TLS_FILES = {"ssl_ca_certs", "ssl_certfile", "ssl_keyfile"}
 _TLS_OPTIONS = TLS_FILES | {"ssl_cert_reqs", "ssl_check_hostname"}
 _CERT_REQS = ("required", "optional", "none")
@@ -28,7 +39,9 @@ _CERT_REQS = ("required", "optional", "none")
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What a store URL says. `hosts` are servers, sentinels or some nodes of a cluster; `path` is a unix socket."""
+    """What a store URL says. `hosts` are servers, sentinels or some nodes of a cluster; `path` is a
+    unix socket.
+    """
 
     kind: Literal["single", "sentinel", "cluster"]
     url: str  # without secrets
@@ -48,7 +61,13 @@ def redact(url: str) -> str:
     """`url` for messages: without passwords, also where it is malformed."""
     scheme, mark, rest = url.partition("://")
     if not mark:
-        return f"***{url[url.rindex('@') :]}" if "@" in url else "***" if "pass" in url.lower() else url
+        return (
+            f"***{url[url.rindex('@') :]}"
+            if "@" in url
+            else "***"
+            if "pass" in url.lower()
+            else url
+        )
     credentials, at, address = rest.rpartition("@")
     if at:
         user, colon, _ = credentials.partition(":")
@@ -57,9 +76,9 @@ def redact(url: str) -> str:
 
 
 def parse_url(url: str) -> Target:
-    """Read a store URL. Options go in the query: ``db``, ``client_name``, ``username`` and ``password`` (for unix sockets),
-    ``sentinel_username`` and ``sentinel_password``, and for TLS ``ssl_ca_certs``, ``ssl_certfile``, ``ssl_keyfile`` (paths),
-    ``ssl_cert_reqs`` (required, optional, none) and ``ssl_check_hostname`` (true, false). User, password and path are %-escaped.
+    """Read a store URL. Options go in the query:
+    ``db``, ``client_name``, ``username`` and ``password`` (for unix sockets), ``sentinel_username`` and ``sentinel_password``, and for TLS ``ssl_ca_certs``, ``ssl_certfile``, ``ssl_keyfile`` (paths), ``ssl_cert_reqs`` (required, optional, none) and ``ssl_check_hostname``
+    (true, false). User, password and path are %-escaped.
 
     Raises:
         InvalidConfig: anything else; the message shows no password.
@@ -72,37 +91,67 @@ def parse_url(url: str) -> Target:
     try:
         parts = urlsplit(url)
     except ValueError as error:
-        raise InvalidConfig(f"store URL {shown!r} is malformed ({error}); the forms are: {_FORMS}") from None
+        raise InvalidConfig(
+            f"store URL {shown!r} is malformed ({error}); the forms are: {_FORMS}"
+        ) from None
     if parts.fragment or "#" in url:
         raise InvalidConfig(f"store URL {shown!r} has a #; write %23 for one in a password")
     if "@" in parts.path + parts.query:
-        raise InvalidConfig(f"store URL {shown!r} has an @ after its host: %-escape user, password and path (/ is %2F, @ is %40)")
+        raise InvalidConfig(
+            f"store URL {shown!r} has an @ after its host: %-escape user, password and path (/ is "
+            "%2F, @ is %40)"
+        )
     options = _options(shown, parts.query)
     tls = _tls(shown, options, wanted=match[1] == "rediss")
-    login: dict[str, str] = {name: options[name] for name in ("username", "password", "client_name") if name in options}
+    login: dict[str, str] = {
+        name: options[name] for name in ("username", "password", "client_name") if name in options
+    }
     credentials, _, address = parts.netloc.rpartition("@")
     if credentials:
         user, _, password = credentials.partition(":")
-        login |= {name: unquote(text) for name, text in (("username", user), ("password", password)) if text}
+        login |= {
+            name: unquote(text)
+            for name, text in (("username", user), ("password", password))
+            if text
+        }
 
     if scheme == "unix":
         if address or not parts.path:
-            raise InvalidConfig(f"store URL {shown!r} needs three slashes and an absolute path: unix:///path/to/socket")
-        return Target("single", shown, path=unquote(parts.path), db=_db(shown, options.get("db", "0")), login=login)
+            raise InvalidConfig(
+                f"store URL {shown!r} needs three slashes and an absolute path: "
+                "unix:///path/to/socket"
+            )
+        return Target(
+            "single",
+            shown,
+            path=unquote(parts.path),
+            db=_db(shown, options.get("db", "0")),
+            login=login,
+        )
     kind = cast("Literal['single', 'sentinel', 'cluster']", match[2] or "single")
     hosts = _hosts(shown, address, 26379 if kind == "sentinel" else 6379)
     words = [unquote(word) for word in parts.path.split("/") if word]
     service = words.pop(0) if kind == "sentinel" and words else ""
     database = _db(shown, options.get("db") or (words.pop(0) if words else "0"))
     if words:
-        raise InvalidConfig(f"store URL {shown!r} has too much in its path; the forms are: {_FORMS}")
+        raise InvalidConfig(
+            f"store URL {shown!r} has too much in its path; the forms are: {_FORMS}"
+        )
     if kind == "sentinel" and not service:
-        raise InvalidConfig(f"store URL {shown!r} names no service: redis+sentinel://host:port,host:port/service")
+        raise InvalidConfig(
+            f"store URL {shown!r} names no service: redis+sentinel://host:port,host:port/service"
+        )
     if kind == "cluster" and database:
         raise InvalidConfig(f"store URL {shown!r} names db {database}, but a cluster has only db 0")
     if kind == "single" and len(hosts) > 1:
-        raise InvalidConfig(f"store URL {shown!r} has several hosts: use redis+sentinel:// or redis+cluster://")
-    sentinel_login = {name: options[f"sentinel_{name}"] for name in ("username", "password") if f"sentinel_{name}" in options}
+        raise InvalidConfig(
+            f"store URL {shown!r} has several hosts: use redis+sentinel:// or redis+cluster://"
+        )
+    sentinel_login = {
+        name: options[f"sentinel_{name}"]
+        for name in ("username", "password")
+        if f"sentinel_{name}" in options
+    }
     return Target(kind, shown, hosts, "", service, database, login, sentinel_login, tls)
 
 
@@ -111,7 +160,9 @@ def _options(shown: str, query: str) -> dict[str, str]:
     unknown = sorted(set(options) - _LOGIN_OPTIONS - _TLS_OPTIONS)
     if unknown:
         known = ", ".join(sorted(_LOGIN_OPTIONS | _TLS_OPTIONS))
-        raise InvalidConfig(f"store URL {shown!r} has the unknown option {unknown[0]!r}; there are: {known}")
+        raise InvalidConfig(
+            f"store URL {shown!r} has the unknown option {unknown[0]!r}; there are: {known}"
+        )
     return options
 
 
@@ -119,14 +170,20 @@ def _tls(shown: str, options: dict[str, str], *, wanted: bool) -> dict[str, Any]
     found: dict[str, Any] = {name: value for name, value in options.items() if name in _TLS_OPTIONS}
     if not wanted:
         if found:
-            raise InvalidConfig(f"store URL {shown!r} has the TLS option {min(found)!r} but no TLS: begin it with rediss")
+            raise InvalidConfig(
+                f"store URL {shown!r} has the TLS option {min(found)!r} but no TLS: begin it with "
+                "rediss"
+            )
         return None
     if found.get("ssl_cert_reqs", "required") not in _CERT_REQS:
-        raise InvalidConfig(f"store URL {shown!r}: ssl_cert_reqs must be one of {', '.join(_CERT_REQS)}")
+        raise InvalidConfig(
+            f"store URL {shown!r}: ssl_cert_reqs must be one of {', '.join(_CERT_REQS)}"
+        )
     check = found.get("ssl_check_hostname", "true").lower()
     if check not in ("true", "false"):
         raise InvalidConfig(f"store URL {shown!r}: ssl_check_hostname must be true or false")
-    # Without a required certificate there is no host name to compare; Python's ssl refuses the combination.
+    # Without a required certificate there is no host name to compare; Python's ssl refuses the
+    # combination.
     found["ssl_check_hostname"] = check == "true" and found.get("ssl_cert_reqs") != "none"
     return found
 
@@ -137,7 +194,9 @@ def _hosts(shown: str, address: str, default_port: int) -> tuple[tuple[str, int]
         match = _HOST.fullmatch(text)
         port = int(match[2] or default_port) if match else 0
         if match is None or not 0 < port < 2**16:
-            raise InvalidConfig(f"store URL {shown!r}: a host is no host:port; the forms are: {_FORMS}")
+            raise InvalidConfig(
+                f"store URL {shown!r}: a host is no host:port; the forms are: {_FORMS}"
+            )
         hosts.append((unquote(match[1]).strip("[]"), port))
     return tuple(hosts)
 

@@ -1,4 +1,6 @@
-"""The Lua scripts that fence appends on a Redis server, their arguments and replies, and the registry of all keys. No I/O here."""
+"""The Lua scripts that fence appends on a Redis server, their arguments and replies, and the
+registry of all keys. No I/O here.
+"""
 
 from __future__ import annotations
 
@@ -84,8 +86,9 @@ def frame_list(elements: Sequence[bytes]) -> list[bytes]:
     return [b"%d" % len(elements), *elements]
 
 
-# The keys of the index of runs (`Keys.index`) are the last five of a script. Scores are the server's time in microseconds. Those of
-# EXPIRY are the times at which logs expire, in milliseconds, because each writer may have its own retention.
+# The keys of the index of runs (`Keys.index`) are the last five of a script. Scores are the
+# server's time in microseconds. Those of EXPIRY are the times at which logs expire, in
+# milliseconds, because each writer may have its own retention.
 INDEX_FUNCTIONS = """
 local EXPIRY, FAILED, CANCELLED, OPEN, FINISHED, now = KEYS[#KEYS - 4], KEYS[#KEYS - 3], KEYS[#KEYS - 2], KEYS[#KEYS - 1], KEYS[#KEYS]
 
@@ -159,12 +162,13 @@ end
 return found
 """
 
-# KEYS: the index. ARGV: grace in microseconds, then pairs of (move, run id).
-# An entry that is younger than the grace may belong to an admission under way, so it is not swept, and a repeated admission
-# renews an older one for the same reason. "finish" is for a run that was open until now, so that an entry from before belongs to an
-# earlier run of its id; "keep" is for one that was finished when it was admitted again, and stays where it is; "reopen" is for one that
-# is tried again after its end. "finish" is followed by the milliseconds until the log expires, and the outcome. "keep" never lists a
-# run, because the run may have been archived meanwhile.
+# KEYS: the index. ARGV: grace in microseconds, then pairs of (move, run id). An entry that is
+# younger than the grace may belong to an admission under way, so it is not swept, and a repeated
+# admission renews an older one for the same reason. "finish" is for a run that was open until now,
+# so that an entry from before belongs to an earlier run of its id; "keep" is for one that was
+# finished when it was admitted again, and stays where it is; "reopen" is for one that is tried
+# again after its end. "finish" is followed by the milliseconds until the log expires, and the
+# outcome. "keep" never lists a run, because the run may have been archived meanwhile.
 INDEX = f"""{INDEX_FUNCTIONS}
 local GRACE, entries = tonumber(ARGV[1]), {{}}
 
@@ -202,11 +206,13 @@ list_entries()
 return 1
 """
 
-# Every write of a run; `append` in it is the fence.
-# ARGV: retention ms, tombstone ms, inbox limit, number of items, all items in one string (as arguments of their own they cost Valkey
-# more than all the rest), and 1 if the script keeps the index too. On a Redis Cluster it cannot: the index is in another slot.
-# An item = its `Op` in one byte, then its fields (see `frame`). A list = its length, then its elements; blobs = a list of name, data ...
-#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease valid (0/1); token, expected token, committed steps (four
+# Every write of a run; `append` in it is the fence. ARGV: retention ms, tombstone ms, inbox limit,
+# number of items, all items in one string (as arguments of their own they cost Valkey more than all
+# the rest), and 1 if the script keeps the index too. On a Redis Cluster it cannot: the index is in
+# another slot. An item = its `Op` in one byte, then its fields (see `frame`). A list = its length,
+# then its elements; blobs = a list of name, data ...
+#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease valid (0/1); token,
+#   expected token, committed steps (four
 #          bytes, signed), index (four bytes), append id, head, new head, number of records (four bytes), records;
 #          if wide: outcome, blobs, needed blobs, taken commands
 #   ADMIT  admission, records, head, nonce, owner token, append id, label, blobs
@@ -218,11 +224,12 @@ return 1
 #   PUT    name, data
 #   SWAP   expected version, new version, seconds to live or 0, list of field, value ...; its one key is the table, whose field ''
 #          is the version
-# KEYS: those of the items one after another, all six of `RunKeys`, or the first three for META and for an APPEND that is not wide,
-# or that of the documents for PUT. Then those of the index.
-# Answers: a number = done (1 for APPEND, and for an ADMIT that has made the run); an array starting with a word = refused; META, and
-# ADMIT for a run that exists, answer {created, token, index, head, status, admission, outcome, expired, size}, and the pointer of
-# an archived run. A tombstone is {admission, outcome, head, token, append id}, and for an archived run its pointer and expiry.
+# KEYS: those of the items one after another, all six of `RunKeys`, or the first three for META and
+# for an APPEND that is not wide, or that of the documents for PUT. Then those of the index.
+# Answers: a number = done (1 for APPEND, and for an ADMIT that has made the run); an array starting
+# with a word = refused; META, and ADMIT for a run that exists, answer {created, token, index, head,
+# status, admission, outcome, expired, size}, and the pointer of an archived run. A tombstone is
+# {admission, outcome, head, token, append id}, and for an archived run its pointer and expiry.
 _TRANSITION = """
 local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[6] == '1', {'open', 'parked', 'finished'}
 local RETENTION_MS, TOMBSTONE_MS, INBOX_MAX = ARGV[1], ARGV[2], tonumber(ARGV[3])
@@ -555,8 +562,8 @@ TRANSITION = INDEX_FUNCTIONS + _TRANSITION
 REVOKED = b"revoked"
 """The value of a lease that was revoked; "1" for others."""
 
-# KEYS: lease. ARGV: milliseconds. 0: it was revoked.
-# DEL comes first, so that a full server accepts the SET. Only processes with a lease archive runs, which frees memory.
+# KEYS: lease. ARGV: milliseconds. 0: it was revoked. DEL comes first, so that a full server accepts
+# the SET. Only processes with a lease archive runs, which frees memory.
 RENEW = """
 if redis.call('GET', KEYS[1]) == 'revoked' then return 0 end
 redis.call('DEL', KEYS[1])
@@ -578,8 +585,9 @@ if redis.call('GET', KEYS[1]) ~= 'revoked' then redis.call('DEL', KEYS[1]) end
 return 1
 """
 
-# KEYS: any key of ours. The names of the commands that this user may not use on it: found at open, because a script that is
-# refused a command halfway has written the first half. Servers before 7.0 cannot be asked.
+# KEYS: any key of ours. The names of the commands that this user may not use on it: found at open,
+# because a script that is refused a command halfway has written the first half. Servers before 7.0
+# cannot be asked.
 DENIED = """
 local key, denied = KEYS[1], {}
 if not redis.acl_check_cmd then return denied end
@@ -596,7 +604,8 @@ end
 return denied
 """
 
-# KEYS: saved. ARGV: the entry, "<step index>:<nonce>:<json>"; the nonce keeps our own retry from saving twice.
+# KEYS: saved. ARGV: the entry, "<step index>:<nonce>:<json>"; the nonce keeps our own retry from
+# saving twice.
 SAVE = """
 if not redis.call('LPOS', KEYS[1], ARGV[1]) then redis.call('RPUSH', KEYS[1], ARGV[1]) end
 return 1
@@ -621,7 +630,9 @@ DOCUMENTS = "documents"
 
 
 class RunKeys(NamedTuple):
-    """The keys of one run, in the order in which the script gets them. All share the hash tag `{run_id}`."""
+    """The keys of one run, in the order in which the script gets them. All share the hash tag
+    `{run_id}`.
+    """
 
     meta: str
     log: str
@@ -650,7 +661,14 @@ class Keys:
     def run(self, run_id: str) -> RunKeys:
         """All keys of a run."""
         stem = f"{self.prefix}:{{{run_id}}}:"
-        return RunKeys(stem + "meta", stem + "log", stem + "tombstone", stem + "blobs", stem + "inbox", stem + "commands")
+        return RunKeys(
+            stem + "meta",
+            stem + "log",
+            stem + "tombstone",
+            stem + "blobs",
+            stem + "inbox",
+            stem + "commands",
+        )
 
     def core(self, run_id: str) -> tuple[str, str, str]:
         """The first three of `run`, which is all that most appends need."""
@@ -674,7 +692,9 @@ class Keys:
         return f"{self.prefix}:lease:{{{owner}}}"
 
     def queue(self, owner: str) -> str:
-        """The stream of the ids of runs that a coordinator should check. It is in the slot of the coordinator's lease."""
+        """The stream of the ids of runs that a coordinator should check. It is in the slot of the
+        coordinator's lease.
+        """
         return f"{self.prefix}:queue:{{{owner}}}"
 
     def is_ours(self, key: str) -> bool:
@@ -685,7 +705,11 @@ class Keys:
         inside, _, suffix = rest.partition("}")
         if head in {f"{self.prefix}:lease", f"{self.prefix}:queue"}:
             return bool(inside) and not suffix
-        return head == self.prefix and bool(inside) and suffix[1:] in {*RunKeys._fields, "saved", "table", "barrier"}
+        return (
+            head == self.prefix
+            and bool(inside)
+            and suffix[1:] in {*RunKeys._fields, "saved", "table", "barrier"}
+        )
 
 
 _NOT_DONE = {kind.value.encode(): kind for kind in AnswerKind}
@@ -697,46 +721,94 @@ def _packed(token: OwnerToken) -> bytes:
 
 
 @lru_cache(maxsize=4096)
-def _append_header(wide: int, status: str, leased: bool, token: OwnerToken, claim: OwnerToken | None) -> bytes:
+def _append_header(
+    wide: int, status: str, leased: bool, token: OwnerToken, claim: OwnerToken | None
+) -> bytes:
     """What most appends of one owner have in common."""
-    return Op.APPEND + bytes((wide, _STATUS[status], leased)) + frame((_packed(token), _packed(claim or token)))
+    return (
+        Op.APPEND
+        + bytes((wide, _STATUS[status], leased))
+        + frame((_packed(token), _packed(claim or token)))
+    )
 
 
 def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
-    """The item of an append and the keys that it touches. `leased`: the lease of the owner that it claims from is alive."""
-    wide = 2 if entry.reopens else 1 if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished" else 0
+    """The item of an append and the keys that it touches. `leased`: the lease of the owner that it
+    claims from is alive.
+    """
+    wide = (
+        2
+        if entry.reopens
+        else 1
+        if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished"
+        else 0
+    )
     item = _append_header(wide, entry.status, leased, entry.token, entry.claim)
     name, head, new_head, records = entry.append_id, entry.head, entry.new_head, entry.records
-    if len(records) == 1 and len(name) == len(head) == len(new_head) == 32:  # most are; the same bytes as below
-        item += _one_record(entry.committed, entry.index, 32, name, 32, head, 32, new_head, 1, len(records[0])) + records[0]
+    # Most are; the same bytes as below.
+    if len(records) == 1 and len(name) == len(head) == len(new_head) == 32:
+        item += (
+            _one_record(
+                entry.committed, entry.index, 32, name, 32, head, 32, new_head, 1, len(records[0])
+            )
+            + records[0]
+        )
     else:
-        item += _numbers(entry.committed, entry.index) + frame((name, head, new_head)) + _length(len(records)) + frame(records)
+        item += (
+            _numbers(entry.committed, entry.index)
+            + frame((name, head, new_head))
+            + _length(len(records))
+            + frame(records)
+        )
     if not wide:
         return item, keys.core(entry.run_id)
     taken = [command_id.encode() for command_id in entry.taken]
-    more = (entry.outcome.encode(), *frame_list(_flat(entry.blobs)), *frame_list(entry.needs_blobs), *frame_list(taken))
+    more = (
+        entry.outcome.encode(),
+        *frame_list(_flat(entry.blobs)),
+        *frame_list(entry.needs_blobs),
+        *frame_list(taken),
+    )
     return item + frame(more), keys.run(entry.run_id)
 
 
 def admit_item(new: NewRun, nonce: bytes) -> bytes:
     """The item of an admission; `nonce` identifies our own retry."""
     claim = new.claim
-    token, head, append_id = (NO_OWNER, new.head, b"") if claim is None else (claim.token, claim.new_head, claim.append_id)
-    fields = (new.admission, *frame_list(new.records), head, nonce, _packed(token), append_id, new.label, *frame_list(_flat(new.blobs)))
+    token, head, append_id = (
+        (NO_OWNER, new.head, b"")
+        if claim is None
+        else (claim.token, claim.new_head, claim.append_id)
+    )
+    fields = (
+        new.admission,
+        *frame_list(new.records),
+        head,
+        nonce,
+        _packed(token),
+        append_id,
+        new.label,
+        *frame_list(_flat(new.blobs)),
+    )
     return Op.ADMIT + frame(fields)
 
 
 def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
     """What the script's `reply` says about an append."""
     if reply == 1:
-        return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+        return Answer(
+            AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
+        )
     if isinstance(reply, Exception):
         return as_store_error(reply)
     word = reply[0]
     if word == b"foreign":
         return Answer(AnswerKind.FOREIGN, entry.token, entry.index, entry.head)
     if word == b"error":
-        return StoreError(f"the store at {url} refused an append to run {entry.run_id!r}: {reply[1].decode()}", run_id=entry.run_id)
+        return StoreError(
+            f"the store at {url} refused an append to run {entry.run_id!r}: {reply[1].decode()}",
+            run_id=entry.run_id,
+        )
     return Answer(_NOT_DONE[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
 
 
@@ -744,7 +816,10 @@ def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
     """What the script's `reply` says about an admission. Raises StoreError."""
     meta = meta_of(run_id, reply, url)
     if meta is None:
-        raise StoreError(f"the store at {url} did not create run {run_id!r} and does not have it; read its log", run_id=run_id)
+        raise StoreError(
+            f"the store at {url} did not create run {run_id!r} and does not have it; read its log",
+            run_id=run_id,
+        )
     return Admission(reply[0] == 1, meta)
 
 
@@ -757,17 +832,39 @@ def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
     _, token, index, head, status, admission, outcome, expired, size, *more = reply
     if more and (pointer := ArchivePointer.decode(more[0])):
         return RunMeta(
-            _token(token), pointer.record_count, head, "finished", admission, outcome.decode(), False, pointer.size_bytes, pointer
+            _token(token),
+            pointer.record_count,
+            head,
+            "finished",
+            admission,
+            outcome.decode(),
+            False,
+            pointer.size_bytes,
+            pointer,
         )
-    return RunMeta(_token(token), index, head, status.decode(), admission, outcome.decode(), bool(expired), size)
+    return RunMeta(
+        _token(token),
+        index,
+        head,
+        status.decode(),
+        admission,
+        outcome.decode(),
+        bool(expired),
+        size,
+    )
 
 
 def refused(run_id: str, reply: list[Any], url: str) -> StoreError:
     """The error for a reply that begins with a word."""
     text = reply[1].decode()
     if reply[0] == b"foreign":
-        return ForeignKey(f"key {text!r} holds a value of a type that is not ours; choose another prefix=", key=text)
-    return StoreError(f"the store at {url} refused a write to {run_id!r}: {text}; check its permissions")
+        return ForeignKey(
+            f"key {text!r} holds a value of a type that is not ours; choose another prefix=",
+            key=text,
+        )
+    return StoreError(
+        f"the store at {url} refused a write to {run_id!r}: {text}; check its permissions"
+    )
 
 
 def _token(packed: bytes) -> OwnerToken:
@@ -780,5 +877,7 @@ def _flat(blobs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
 
 
 def as_store_error(error: Exception) -> StoreError:
-    """What went wrong, as the port gives it: a setting that keeps our server from starting is a failure of the store too."""
+    """What went wrong, as the port gives it: a setting that keeps our server from starting is a
+    failure of the store too.
+    """
     return error if isinstance(error, StoreError) else StoreError(str(error))

@@ -12,7 +12,13 @@ from typing import Any, TypeVar
 from redis.exceptions import NoScriptError, RedisError
 
 from agentraft_ray._blocking import runtime_threads
-from agentraft_ray.checkpoint._connections import OwnServer, ServerConnections, StoreRetries, as_lost, pack
+from agentraft_ray.checkpoint._connections import (
+    OwnServer,
+    ServerConnections,
+    StoreRetries,
+    as_lost,
+    pack,
+)
 from agentraft_ray.checkpoint._group_commit import CommitTally, GroupCommit
 from agentraft_ray.checkpoint._redis_client import connect
 from agentraft_ray.checkpoint._redis_durability import Barrier, Durability, verify_durability
@@ -30,10 +36,12 @@ __all__ = ["LoopState", "ServerAddress", "ServerCalls"]
 
 T = TypeVar("T")
 _VISIT_S = 1.0  # without reading
-_MAX_QUEUE_READERS = 1_024  # owners on one event loop that block on their queues, each on its own connection
+# Owners on one event loop that block on their queues, each on its own connection.
+_MAX_QUEUE_READERS = 1_024
 _QUEUE_BATCH = 1_000
 _MAX_ARCHIVE_READS = 4
-_RESERVED = 3  # connections that reads leave free: for the writer, the check of its durability, and leases
+# Connections that reads leave free: for the writer, the check of its durability, and leases.
+_RESERVED = 3
 
 
 @dataclass(slots=True)
@@ -46,7 +54,8 @@ class LoopState:
     leases: asyncio.Semaphore
     guard: AsyncGenerator[None, None]
     queues: ServerConnections
-    archive_writer: GroupCommit  # its writes free memory, so they must not queue behind those that wait for memory
+    # Its writes free memory, so they must not queue behind those that wait for memory.
+    archive_writer: GroupCommit
     archive_reads: asyncio.Semaphore
 
 
@@ -67,7 +76,10 @@ class ServerCalls:
 
     def __init__(self, address: ServerAddress, keys: Keys, limits: Limits) -> None:
         if address.max_connections <= _RESERVED:
-            raise InvalidConfig(f"max_connections={address.max_connections} is too few: it takes {_RESERVED} and some to read")
+            raise InvalidConfig(
+                f"max_connections={address.max_connections} is too few: it takes {_RESERVED} and "
+                "some to read"
+            )
         self.shown_url = parse_url(address.url).url
         self._address = address
         self._keys = keys
@@ -79,7 +91,8 @@ class ServerCalls:
         self._blocking: Any = None
         self._blocking_lock = threading.Lock()
         self._readers = 0  # threads that read now, on those connections
-        self._visit: threading.Timer | None = None  # ends the use of a server that was joined for reading alone
+        # Ends the use of a server that was joined for reading alone.
+        self._visit: threading.Timer | None = None
 
     async def here(self) -> LoopState:
         """The connections of the running event loop; not connected yet at the first time."""
@@ -88,17 +101,42 @@ class ServerCalls:
         if here is not None:
             return here
         most = self._address.max_connections
-        connections = ServerConnections(self._connect(blocking=False, max_connections=most), self.verify, self.revive)
+        connections = ServerConnections(
+            self._connect(blocking=False, max_connections=most), self.verify, self.revive
+        )
         wait_ms = self._wait_ms
-        writer = GroupCommit(connections, self._keys, self._limits, self.shown_url, self.tally, wait_ms)
-        queues = ServerConnections(self._connect(blocking=False, max_connections=_MAX_QUEUE_READERS), self.verify, self.revive)
+        writer = GroupCommit(
+            connections, self._keys, self._limits, self.shown_url, self.tally, wait_ms
+        )
+        queues = ServerConnections(
+            self._connect(blocking=False, max_connections=_MAX_QUEUE_READERS),
+            self.verify,
+            self.revive,
+        )
         guard = _closing(connections, queues)
-        archive_writer = GroupCommit(connections, self._keys, self._limits, self.shown_url, CommitTally(), wait_ms)
-        reads, archive_reads = asyncio.Semaphore(most - _RESERVED), asyncio.Semaphore(_MAX_ARCHIVE_READS)
-        here = LoopState(connections, writer, reads, asyncio.Semaphore(1), guard, queues, archive_writer, archive_reads)
+        archive_writer = GroupCommit(
+            connections, self._keys, self._limits, self.shown_url, CommitTally(), wait_ms
+        )
+        reads, archive_reads = (
+            asyncio.Semaphore(most - _RESERVED),
+            asyncio.Semaphore(_MAX_ARCHIVE_READS),
+        )
+        here = LoopState(
+            connections,
+            writer,
+            reads,
+            asyncio.Semaphore(1),
+            guard,
+            queues,
+            archive_writer,
+            archive_reads,
+        )
         with self._loops_lock:
-            self._loops = {one: held for one, held in self._loops.items() if not one.is_closed()} | {loop: here}
-        # An event loop closes its asynchronous generators when it ends: a store that was not closed then closes its sockets.
+            self._loops = {
+                one: held for one, held in self._loops.items() if not one.is_closed()
+            } | {loop: here}
+        # An event loop closes its asynchronous generators when it ends: a store that was not closed
+        # then closes its sockets.
         await anext(here.guard)
         return here
 
@@ -109,7 +147,9 @@ class ServerCalls:
 
     async def verify(self, client: Any, node: Any = None, replicas: int = 0) -> Barrier:
         """See `verify_durability`."""
-        return await verify_durability(client, self._address.durability, can_wait=True, node=node, replicas=replicas)
+        return await verify_durability(
+            client, self._address.durability, can_wait=True, node=node, replicas=replicas
+        )
 
     async def revive(self) -> None:
         """Start or join the server if it is ours."""
@@ -117,7 +157,9 @@ class ServerCalls:
             await runtime_threads.run(self._address.server.ensure)
 
     async def close(self) -> None:
-        """Finish the calls in flight on this loop, close its connections, and leave an embedded server."""
+        """Finish the calls in flight on this loop, close its connections, and leave an embedded
+        server.
+        """
         with self._blocking_lock:
             client, self._blocking = self._blocking, None
         if client is not None:
@@ -131,8 +173,12 @@ class ServerCalls:
         if self._address.server is not None:
             await runtime_threads.run(self._address.server.leave)
 
-    async def read(self, call: Callable[[Any], Awaitable[T]], key: str, *, lease: bool = False) -> T:
-        """Make a call that may be repeated. Bounded in number, so that there is always a connection for it."""
+    async def read(
+        self, call: Callable[[Any], Awaitable[T]], key: str, *, lease: bool = False
+    ) -> T:
+        """Make a call that may be repeated. Bounded in number, so that there is always a connection
+        for it.
+        """
         here = await self.here()
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         async with here.leases if lease else here.reads:
@@ -140,22 +186,33 @@ class ServerCalls:
                 try:
                     return await _heeding_cancellation(call(here.connections.client))
                 except (RedisError, OSError) as error:
-                    await here.connections.repair(await retries.wait_out(error, key), (TRANSITION, INDEX))
+                    await here.connections.repair(
+                        await retries.wait_out(error, key), (TRANSITION, INDEX)
+                    )
 
-    async def read_stream(self, key: str, cursor: str, timeout_s: float) -> list[tuple[bytes, dict[bytes, bytes]]]:
-        """Wait for the entries of a stream after `cursor`, on a connection that no other call needs."""
+    async def read_stream(
+        self, key: str, cursor: str, timeout_s: float
+    ) -> list[tuple[bytes, dict[bytes, bytes]]]:
+        """Wait for the entries of a stream after `cursor`, on a connection that no other call
+        needs.
+        """
         queues = (await self.here()).queues
-        block_ms = max(1, int(min(timeout_s, self._address.timeout_s / 2) * 1000))  # the reply must come before the socket times out
+        # The reply must come before the socket times out.
+        block_ms = max(1, int(min(timeout_s, self._address.timeout_s / 2) * 1000))
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         while True:
             try:
-                reply = await _heeding_cancellation(queues.client.xread({key: cursor}, _QUEUE_BATCH, block_ms))
+                reply = await _heeding_cancellation(
+                    queues.client.xread({key: cursor}, _QUEUE_BATCH, block_ms)
+                )
             except (RedisError, OSError) as error:
                 await queues.repair(await retries.wait_out(error, key))
             else:
                 return list(reply[0][1]) if reply else []
 
-    async def run_script(self, script: str, keys: Sequence[str], args: Sequence[Any], *, lease: bool = False) -> Any:
+    async def run_script(
+        self, script: str, keys: Sequence[str], args: Sequence[Any], *, lease: bool = False
+    ) -> Any:
         """Run a script that may be repeated."""
 
         async def run(client: Any) -> Any:
@@ -167,7 +224,9 @@ class ServerCalls:
         return await self.read(run, keys[0], lease=lease)
 
     async def load_scripts(self) -> None:
-        """Load the writer's scripts on the server. Raises StoreError where the user may not do that, because no write would go."""
+        """Load the writer's scripts on the server. Raises StoreError where the user may not do
+        that, because no write would go.
+        """
 
         async def load(client: Any) -> None:
             for script in (TRANSITION, INDEX):
@@ -176,16 +235,29 @@ class ServerCalls:
         await self.read(load, "")
 
     async def write_script(self, script: str, keys: Sequence[str], args: Sequence[Any]) -> Any:
-        """Run a repeatable script in the slot of the index of runs. Its writes are durable on return."""
-        return await self.ask_as_writer(keys[0], pack("EVAL", script, len(keys), *keys, *args), self._wait_ms, self._keys.barrier("runs"))
+        """Run a repeatable script in the slot of the index of runs. Its writes are durable on
+        return.
+        """
+        return await self.ask_as_writer(
+            keys[0],
+            pack("EVAL", script, len(keys), *keys, *args),
+            self._wait_ms,
+            self._keys.barrier("runs"),
+        )
 
-    async def ask_as_writer(self, key: str, command: bytes, wait_ms: int = 0, mark: str = "") -> Any:
-        """Make a repeatable call over the connection that writes, which connects it and has its durability checked."""
+    async def ask_as_writer(
+        self, key: str, command: bytes, wait_ms: int = 0, mark: str = ""
+    ) -> Any:
+        """Make a repeatable call over the connection that writes, which connects it and has its
+        durability checked.
+        """
         here = await self.here()
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         while True:
             try:
-                reply = await _heeding_cancellation(here.connections.exchange(key, command, wait_ms, mark))
+                reply = await _heeding_cancellation(
+                    here.connections.exchange(key, command, wait_ms, mark)
+                )
                 if isinstance(reply, Exception):
                     raise reply
                 return reply
@@ -212,7 +284,9 @@ class ServerCalls:
             self._has_read()
 
     def _has_read(self) -> None:
-        """A read from a closed store, as by the steps of a result, may have started its server: that ends soon after."""
+        """A read from a closed store, as by the steps of a result, may have started its server:
+        that ends soon after.
+        """
         server = self._address.server
         with self._blocking_lock:
             self._readers -= 1
@@ -236,15 +310,17 @@ class ServerCalls:
             client, self._blocking = self._blocking, None
         if client is not None:
             client.close()
-        with contextlib.suppress(StoreUnavailable, OSError):  # the next one that uses the directory finds it
+        # The next one that uses the directory finds it.
+        with contextlib.suppress(StoreUnavailable, OSError):
             server.leave()
 
 
 async def _heeding_cancellation(work: Awaitable[T]) -> T:
     """Await a call of the client; a cancellation always comes through.
 
-    The client uses `asyncio.wait_for`, which before Python 3.12 swallows a cancellation that arrives together with the reply (CPython issue
-    86296): the cancelling task would then wait forever. In a separate task it can only swallow that task's.
+    The client uses `asyncio.wait_for`, which before Python 3.12 swallows a cancellation that
+    arrives together with the reply (CPython issue 86296): the cancelling task would then wait
+    forever. In a separate task it can only swallow that task's.
     """
     task = asyncio.ensure_future(work)
     try:

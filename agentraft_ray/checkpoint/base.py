@@ -1,10 +1,13 @@
-"""The store port: `RunStore`, run logs that only their owner can extend. `CheckpointStore` is a simpler one that only mirrors commits.
+"""The store port: `RunStore`, run logs that only their owner can extend. `CheckpointStore` is a
+simpler one that only mirrors commits.
 
-To add a store, implement `RunStore`, check it with `agentraft_ray.testing.store_conformance`, and pass it as ``wrap(store=)``. Names and
-URLs of stores are resolved in `api.py`. Appends are fenced in `scripts.py` (Redis, in Lua) and in `memory.py`.
+To add a store, implement `RunStore`, check it with `agentraft_ray.testing.store_conformance`, and
+pass it as
+``wrap(store=)``. Names and URLs of stores are resolved in `api.py`. Appends are fenced in `scripts.py` (Redis, in Lua) and in `memory.py`.
 
-A log is a list of opaque records under a hash chain. What is in a record is the protocol's business; the store guards who may
-append, where, and that it happens once. Every call that changes a log is atomic: all of it or nothing.
+A log is a list of opaque records under a hash chain. What is in a record is the protocol's
+business; the store guards who may append, where, and that it happens once. Every call that changes
+a log is atomic: all of it or nothing.
 """
 
 from __future__ import annotations
@@ -55,14 +58,17 @@ LEASE_REVOKED_S = 24 * 3600  # how long an owner that was declared dead cannot r
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
 RunPart = Literal["unfinished", "finished", "failed", "cancelled"]
-"""A part of the index of runs. "failed" and "cancelled" are the finished runs with these outcomes."""
+"""A part of the index of runs. "failed" and "cancelled" are the finished runs with these outcomes.
+"""
 
 MAX_QUEUE_ENTRIES = 50_000
 """The number of entries that the queue of an owner keeps. Older entries are dropped."""
 
 
 class ArchivePointer(NamedTuple):
-    """The place of an archived run: the name of its file without `.parquet`, its row, and the size of its log."""
+    """The place of an archived run: the name of its file without `.parquet`, its row, and the size
+    of its log.
+    """
 
     file: str
     row: int
@@ -83,9 +89,11 @@ class ArchivePointer(NamedTuple):
 
 
 class RunMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A run as the store sees it. `index` = number of records; `head` = hash chain over them; `admission` = digest of the
-    task; `outcome` is "" until the run finished; `expired` = only the tombstone is left (index 0); `size_bytes` counts
-    records and blobs. `archived` is set if the log is in the archive, from where the store reads it."""
+    """A run as the store sees it. `index` = number of records; `head` = hash chain over them;
+    `admission` = digest of the task; `outcome` is "" until the run finished; `expired` = only the
+    tombstone is left (index 0); `size_bytes` counts records and blobs. `archived` is set if the log
+    is in the archive, from where the store reads it.
+    """
 
     token: OwnerToken
     index: int
@@ -106,11 +114,14 @@ class Admission(NamedTuple):
 
 
 class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One admission: the run, the digest of its task, its first record, the head hash after it, and its blobs.
+    """One admission: the run, the digest of its task, its first record, the head hash after it, and
+    its blobs.
 
-    With a random `nonce` it can be sent again after an unknown outcome: the run that it made the first time is `created` then too.
-    `claim` = the append by which its first owner takes it, with records only. A store may write it together with a run that it creates,
-    which saves a write; the answer's `meta` shows whether it has. `label` is opaque data for lists; see `RunStore.list_labels`.
+    With a random `nonce` it can be sent again after an unknown outcome: the run that it made the
+    first time is `created` then too. `claim` = the append by which its first owner takes it, with
+    records only. A store may write it together with a run that it creates, which saves a write; the
+    answer's `meta` shows whether it has. `label` is opaque data for lists; see
+    `RunStore.list_labels`.
     """
 
     run_id: str
@@ -129,21 +140,33 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def meta(self) -> RunMeta:
         """The run when it has just been created, with its claim."""
-        token, head = (NO_OWNER, self.head) if self.claim is None else (self.claim.token, self.claim.new_head)
+        token, head = (
+            (NO_OWNER, self.head) if self.claim is None else (self.claim.token, self.claim.new_head)
+        )
         records = self.records
-        return RunMeta(token, len(records), head, "open", self.admission, size_bytes=sum(map(len, (*records, *dict(self.blobs).values()))))
+        return RunMeta(
+            token,
+            len(records),
+            head,
+            "open",
+            self.admission,
+            size_bytes=sum(map(len, (*records, *dict(self.blobs).values()))),
+        )
 
 
 class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One append to one run. A retry after an unknown outcome sends the very same entry again.
 
-    `append_id` names this append among those of `token`; `index` and `head` are what the log must be before it, `new_head` what
-    it is after it. `claim` is the token that the log must still be owned by when this append takes the run over (`token` becomes
-    the owner); None = `token` must own the run already. `blobs` are written with the records; `needs_blobs` must be there.
-    `taken` are ids of commands that leave the inbox with this append. `status` is the run's status after it.
+    `append_id` names this append among those of `token`; `index` and `head` are what the log must
+    be before it, `new_head` what it is after it. `claim` is the token that the log must still be
+    owned by when this append takes the run over (`token` becomes the owner); None = `token` must
+    own the run already. `blobs` are written with the records; `needs_blobs` must be there. `taken`
+    are ids of commands that leave the inbox with this append. `status` is the run's status after
+    it.
 
-    A finished run takes an append only if it `reopens` it: its log and its tombstone then no longer expire, and unread commands in its
-    inbox are gone. `committed` is the number of committed steps after the append, for lists; -1 keeps the previous number.
+    A finished run takes an append only if it `reopens` it: its log and its tombstone then no longer
+    expire, and unread commands in its inbox are gone. `committed` is the number of committed steps
+    after the append, for lists; -1 keeps the previous number.
     """
 
     run_id: str
@@ -164,11 +187,13 @@ class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AnswerKind(str, Enum):
-    """APPENDED: it is in the log (also if a retry finds that it already was). Everything else: nothing was written.
+    """APPENDED: it is in the log (also if a retry finds that it already was). Everything else:
+    nothing was written.
 
-    FENCED: another token owns the run. MOVED: the token is right but index or head are not (as after a rewind of the log). FINISHED: the
-    run has ended. LEASED: a claim was refused because the owner's lease is alive and it has not parked the run. MISSING: no such run.
-    FOREIGN: a key of the run has a type that is not ours. NO_BLOB: a needed blob is not there.
+    FENCED: another token owns the run. MOVED: the token is right but index or head are not (as
+    after a rewind of the log). FINISHED: the run has ended. LEASED: a claim was refused because the
+    owner's lease is alive and it has not parked the run. MISSING: no such run. FOREIGN: a key of
+    the run has a type that is not ours. NO_BLOB: a needed blob is not there.
     """
 
     APPENDED = "appended"
@@ -191,21 +216,26 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Command(NamedTuple):
-    """A command from outside that waits in a run's inbox: its id (unique per run) and its encoded content."""
+    """A command from outside that waits in a run's inbox: its id (unique per run) and its encoded
+    content.
+    """
 
     id: str
     body: bytes
 
 
 class RunPlace(NamedTuple):
-    """The position of a run in its part of the index of runs. `number` grows with the time at which runs came there."""
+    """The position of a run in its part of the index of runs. `number` grows with the time at which
+    runs came there.
+    """
 
     number: int
     run_id: str
 
 
 class RunBrief(NamedTuple):
-    """The data of one line in a list of runs. A field that the store does not keep is empty, and readers then use the log.
+    """The data of one line in a list of runs. A field that the store does not keep is empty, and
+    readers then use the log.
 
     Attributes:
         label: `NewRun.label`.
@@ -241,10 +271,12 @@ class Checkpoint:
 
 
 class CheckpointStore(ABC):
-    """Committed outputs by task and step. For a user's own subclass they are a mirror of the log, never the truth.
+    """Committed outputs by task and step. For a user's own subclass they are a mirror of the log,
+    never the truth.
 
-    In our stores `latest`, `at`, `history` and `outputs` read the run's log if there is one; `save`, `rollback_to` and `clear` called by
-    hand use separate keys, so that nothing unverified ever enters a log.
+    In our stores `latest`, `at`, `history` and `outputs` read the run's log if there is one;
+    `save`, `rollback_to` and `clear` called by hand use separate keys, so that nothing unverified
+    ever enters a log.
     """
 
     @abstractmethod
@@ -270,7 +302,9 @@ class CheckpointStore(ABC):
 
     async def at(self, task_id: str, step_index: int) -> Checkpoint | None:
         """The checkpoint of the step at `step_index`, or None."""
-        return next((one for one in await self.history(task_id) if one.step_index == step_index), None)
+        return next(
+            (one for one in await self.history(task_id) if one.step_index == step_index), None
+        )
 
     async def outputs(self, task_id: str) -> dict[str, Any]:
         """Step name -> output, of all checkpoints."""
@@ -278,17 +312,21 @@ class CheckpointStore(ABC):
 
 
 class RunStore(ABC):
-    """Durable, fenced run logs. Calls may be made from any number of runs at a time; the store batches appends by itself.
+    """Durable, fenced run logs. Calls may be made from any number of runs at a time; the store
+    batches appends by itself.
 
-    Every method raises StoreUnavailable when the server cannot be reached within the store's deadline; for `append` that leaves
-    the outcome unknown until the same entry is sent again or the log is read.
+    Every method raises StoreUnavailable when the server cannot be reached within the store's
+    deadline; for `append` that leaves the outcome unknown until the same entry is sent again or the
+    log is read.
     """
 
     durability: str
 
     @abstractmethod
     async def open(self) -> None:
-        """Connect and check the promised durability. Raises StoreUnavailable, DurabilityUnverified. May be called again."""
+        """Connect and check the promised durability. Raises StoreUnavailable, DurabilityUnverified.
+        May be called again.
+        """
 
     @abstractmethod
     async def close(self) -> None:
@@ -296,33 +334,46 @@ class RunStore(ABC):
 
     @abstractmethod
     async def admit(
-        self, run_id: str, admission: bytes, record: bytes, head: bytes, blobs: Sequence[tuple[bytes, bytes]] = ()
+        self,
+        run_id: str,
+        admission: bytes,
+        record: bytes,
+        head: bytes,
+        blobs: Sequence[tuple[bytes, bytes]] = (),
     ) -> Admission:
-        """Create the run with its first record unless it exists (then nothing changes, `created` is False). Durable on return.
+        """Create the run with its first record unless it exists (then nothing changes, `created` is
+        False). Durable on return.
 
         `admission` is the digest of the task, `head` the hash after `record`. Raises ForeignKey.
         """
 
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
-        """Admit many runs at once, each answered alone and in order; errors are values. Raises InvalidConfig for a bad run id.
+        """Admit many runs at once, each answered alone and in order; errors are values. Raises
+        InvalidConfig for a bad run id.
 
-        This one forgets `claim`, `label` and `nonce`; a store that may get the same admissions twice needs its own.
+        This one forgets `claim`, `label` and `nonce`; a store that may get the same admissions
+        twice needs its own.
         """
-        return await _each(self.admit(new.run_id, new.admission, new.record, new.head, new.blobs) for new in admissions)
+        return await _each(
+            self.admit(new.run_id, new.admission, new.record, new.head, new.blobs)
+            for new in admissions
+        )
 
     @abstractmethod
     async def append(self, entry: AppendEntry) -> Answer:
-        """Append under the rules of `AppendEntry`; joins the group commit in progress. APPENDED means durable.
+        """Append under the rules of `AppendEntry`; joins the group commit in progress. APPENDED
+        means durable.
 
-        An owner sends its next append to a run when this one is answered: only the latest append is deduplicated on a retry.
+        An owner sends its next append to a run when this one is answered: only the latest append is
+        deduplicated on a retry.
         """
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
         """Append to many runs at once, each answered alone and in order; errors are values.
 
-        A StoreUnavailable or StoreFull among them leaves the outcome of its entry unknown: send the very same entry again. Entries of one
-        run are appended in their order. Raises InvalidConfig for a bad run id, and for several appends of one owner to one run, before
-        anything is sent.
+        A StoreUnavailable or StoreFull among them leaves the outcome of its entry unknown: send the
+        very same entry again. Entries of one run are appended in their order. Raises InvalidConfig
+        for a bad run id, and for several appends of one owner to one run, before anything is sent.
         """
         check_entries(entries)
         return await _each(self.append(entry) for entry in entries)
@@ -333,10 +384,14 @@ class RunStore(ABC):
 
     @abstractmethod
     async def meta(self, run_id: str) -> RunMeta | None:
-        """The store entry of the run, or None. An expired run answers from its tombstone. Raises ForeignKey."""
+        """The store entry of the run, or None. An expired run answers from its tombstone. Raises
+        ForeignKey.
+        """
 
     async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
-        """The store entries of many runs, in order, with few round trips; an error of one of them (ForeignKey) is a value."""
+        """The store entries of many runs, in order, with few round trips; an error of one of them
+        (ForeignKey) is a value.
+        """
         return await _each(self.meta(run_id) for run_id in run_ids)
 
     @abstractmethod
@@ -349,7 +404,9 @@ class RunStore(ABC):
 
     @abstractmethod
     def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        """One record, read on a separate connection without an event loop: for outputs that a step reads."""
+        """One record, read on a separate connection without an event loop: for outputs that a step
+        reads.
+        """
 
     @abstractmethod
     def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
@@ -370,12 +427,14 @@ class RunStore(ABC):
     async def notify(self, owner: str, run_id: str) -> None:
         """Append a run id to the queue of an owner. Does nothing unless the owner's lease is alive.
 
-        The queue is a hint and need not be durable: commands stay in the inbox of their run until an append takes them.
+        The queue is a hint and need not be durable: commands stay in the inbox of their run until
+        an append takes them.
         """
 
     @abstractmethod
     async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
-        """Wait for entries in the queue of an owner. Reading again with the same cursor returns the same entries.
+        """Wait for entries in the queue of an owner. Reading again with the same cursor returns the
+        same entries.
 
         Args:
             cursor: The cursor that the previous call returned, or "" to start at the beginning.
@@ -390,25 +449,35 @@ class RunStore(ABC):
         """The commands that wait, in the order they came."""
 
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
-        """Return the inboxes of these runs that are not empty. An unreadable inbox counts as empty, so that it does not hide the others."""
+        """Return the inboxes of these runs that are not empty. An unreadable inbox counts as empty,
+        so that it does not hide the others.
+        """
         found = await _each(self.inbox(run_id) for run_id in run_ids)
-        return {run_id: commands for run_id, commands in zip(run_ids, found, strict=True) if isinstance(commands, list) and commands}
+        return {
+            run_id: commands
+            for run_id, commands in zip(run_ids, found, strict=True)
+            if isinstance(commands, list) and commands
+        }
 
     @abstractmethod
     async def renew_lease(self, owner: str, ttl_s: float) -> None:
-        """Keep the lease of a coordinator alive for `ttl_s` seconds of the server's clock; not through the batch queue.
+        """Keep the lease of a coordinator alive for `ttl_s` seconds of the server's clock; not
+        through the batch queue.
 
         Raises OwnershipLost if it was revoked: this coordinator counts as dead, and must stop.
         """
 
     @abstractmethod
     async def release_lease(self, owner: str) -> None:
-        """Give the lease back, so that others may claim its runs at once. One that was revoked stays revoked."""
+        """Give the lease back, so that others may claim its runs at once. One that was revoked
+        stays revoked.
+        """
 
     @abstractmethod
     async def revoke_lease(self, owner: str) -> None:
-        """Declare a coordinator dead: its lease ends now, and cannot be renewed for a day, so that a suspended
-        one does not return between its successor's claims."""
+        """Declare a coordinator dead: its lease ends now, and cannot be renewed for a day, so that
+        a suspended one does not return between its successor's claims.
+        """
 
     @abstractmethod
     async def lease_alive(self, owner: str) -> bool:
@@ -416,54 +485,79 @@ class RunStore(ABC):
 
     @abstractmethod
     async def open_runs(self) -> list[str]:
-        """Ids of the runs that are not finished (open or parked), oldest first. Dangling entries are removed, too."""
+        """Ids of the runs that are not finished (open or parked), oldest first. Dangling entries
+        are removed, too.
+        """
 
     @abstractmethod
     async def finished_runs(self, older_than_s: float = 0) -> list[str]:
-        """Ids of the runs that finished at least `older_than_s` ago and whose logs are still there, oldest first."""
-
-    @abstractmethod
-    async def list_runs(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[RunPlace]:
-        """Up to `count` runs of one part of the index, newest first: those after `before`, or the newest.
-
-        A shorter answer means that there are no more. What goes from one part to the other meanwhile is seen in at least one of them
-        by who reads the unfinished ones first; a run that finished just now may still be missing among the finished ones.
+        """Ids of the runs that finished at least `older_than_s` ago and whose logs are still there,
+        oldest first.
         """
 
-    async def list_labels(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[tuple[RunPlace, bytes]]:
-        """Return the result of `list_runs` with the `NewRun.label` of each run, or b"" for a run without a label."""
+    @abstractmethod
+    async def list_runs(
+        self, part: RunPart, count: int, before: RunPlace | None = None
+    ) -> list[RunPlace]:
+        """Up to `count` runs of one part of the index, newest first: those after `before`, or the
+        newest.
+
+        A shorter answer means that there are no more. What goes from one part to the other
+        meanwhile is seen in at least one of them by who reads the unfinished ones first; a run that
+        finished just now may still be missing among the finished ones.
+        """
+
+    async def list_labels(
+        self, part: RunPart, count: int, before: RunPlace | None = None
+    ) -> list[tuple[RunPlace, bytes]]:
+        """Return the result of `list_runs` with the `NewRun.label` of each run, or b"" for a run
+        without a label.
+        """
         return [(place, b"") for place in await self.list_runs(part, count, before)]
 
     async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
-        """Return the data that lists show for these runs, in order. `RunBrief.last` is the last record as of the given meta."""
+        """Return the data that lists show for these runs, in order. `RunBrief.last` is the last
+        record as of the given meta.
+        """
         return [RunBrief() for _ in runs]
 
     @abstractmethod
     async def count_finished(self) -> dict[RunPart, int]:
-        """Return the number of runs in the parts "finished", "failed" and "cancelled", without reading the runs."""
+        """Return the number of runs in the parts "finished", "failed" and "cancelled", without
+        reading the runs.
+        """
 
     async def count_unlisted(self) -> int:
-        """Return the number of finished runs that lists skip, because their archive files are missing."""
+        """Return the number of finished runs that lists skip, because their archive files are
+        missing.
+        """
         return 0
 
     @abstractmethod
     async def delete_run(self, run_id: str) -> int:
-        """Remove a finished run's log and blobs but its tombstone; the bytes freed. Raises StoreError if it is not finished."""
+        """Remove a finished run's log and blobs but its tombstone; the bytes freed. Raises
+        StoreError if it is not finished.
+        """
 
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
-        """Move the runs that finished at least `older_than_s` ago to the archive, and delete expired files.
+        """Move the runs that finished at least `older_than_s` ago to the archive, and delete
+        expired files.
 
         Raises:
             InvalidConfig: The store has no archive.
             StoreUnavailable: The archive cannot be written. The runs stay in the store.
         """
-        raise InvalidConfig(f"An archive requires a Redis or embedded store, got {type(self).__name__}.")
+        raise InvalidConfig(
+            f"An archive requires a Redis or embedded store, got {type(self).__name__}."
+        )
 
     @abstractmethod
     async def put_document(self, name: str, data: bytes) -> None:
-        """Store a small document under a name, over the last one; durable on return, as an append is.
+        """Store a small document under a name, over the last one; durable on return, as an append
+        is.
 
-        For what belongs to no run: a breaker's snapshot, a pipeline's definition. Raises PayloadTooLarge, ForeignKey.
+        For what belongs to no run: a breaker's snapshot, a pipeline's definition. Raises
+        PayloadTooLarge, ForeignKey.
         """
 
     @abstractmethod
@@ -476,11 +570,15 @@ class RunStore(ABC):
 
     @property
     def history_s(self) -> int:
-        """How long the store keeps the id, log or archived copy of a finished run, in seconds. 0 means forever."""
+        """How long the store keeps the id, log or archived copy of a finished run, in seconds. 0
+        means forever.
+        """
         return 0
 
     @abstractmethod
-    async def read_table(self, name: str, fields: Sequence[str]) -> tuple[bytes, list[bytes | None]]:
+    async def read_table(
+        self, name: str, fields: Sequence[str]
+    ) -> tuple[bytes, list[bytes | None]]:
         """Return the version of a table and the values of some fields, as of one moment.
 
         A table is a map, such as the rows of a batch. Its name has the form of a run id, and its
@@ -488,10 +586,18 @@ class RunStore(ABC):
         """
 
     @abstractmethod
-    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes], ttl_s: int = 0) -> bool:
+    async def write_table(
+        self,
+        name: str,
+        expected: bytes,
+        version: bytes,
+        values: Mapping[str, bytes],
+        ttl_s: int = 0,
+    ) -> bool:
         """Set the version and some fields of a table atomically, if its version is `expected`.
 
-        The table expires after `ttl_s` seconds unless it is written again. With 0, it never expires.
+        The table expires after `ttl_s` seconds unless it is written again. With 0, it never
+        expires.
 
         Returns:
             True if the table now durably has `version`, which must be new and not empty.
@@ -517,9 +623,16 @@ _run_id = attrgetter("run_id")
 
 
 def check_entries(entries: Sequence[AppendEntry]) -> None:
-    """Raises InvalidConfig if an owner would have several appends to one run in flight; shared by the stores."""
-    if len(set(map(_run_id, entries))) < len(entries) and len({(entry.run_id, entry.token) for entry in entries}) < len(entries):
-        raise InvalidConfig("a call holds several appends of one owner to one run; send each when the one before it is answered")
+    """Raises InvalidConfig if an owner would have several appends to one run in flight; shared by
+    the stores.
+    """
+    if len(set(map(_run_id, entries))) < len(entries) and len(
+        {(entry.run_id, entry.token) for entry in entries}
+    ) < len(entries):
+        raise InvalidConfig(
+            "a call holds several appends of one owner to one run; send each when the one before "
+            "it is answered"
+        )
 
 
 def check_document(name: str, data: bytes) -> None:
@@ -536,13 +649,17 @@ def check_document(name: str, data: bytes) -> None:
 def revoked(owner: str) -> OwnershipLost:
     """The error for renewing a lease that was revoked; shared by the stores."""
     return OwnershipLost(
-        f"the lease of coordinator {owner} was revoked: it counts as dead and must stop; its runs continue elsewhere", owner=owner
+        f"the lease of coordinator {owner} was revoked: it counts as dead and must stop; its runs "
+        "continue elsewhere",
+        owner=owner,
     )
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveReport:
-    """The number of runs that were moved to the archive, and the number and total size of their files."""
+    """The number of runs that were moved to the archive, and the number and total size of their
+    files.
+    """
 
     runs: int
     files: int
@@ -551,7 +668,9 @@ class ArchiveReport:
 
 @dataclass(frozen=True, slots=True)
 class PruneReport:
-    """What a prune removed, or would remove: runs, their ids, and the bytes of their records and blobs."""
+    """What a prune removed, or would remove: runs, their ids, and the bytes of their records and
+    blobs.
+    """
 
     runs: int
     freed_bytes: int
@@ -560,9 +679,11 @@ class PruneReport:
 
 
 async def prune(store: RunStore, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
-    """Remove the logs of the runs that finished at least `older_than_s` seconds ago; with `dry_run` only count them.
+    """Remove the logs of the runs that finished at least `older_than_s` seconds ago; with `dry_run`
+    only count them.
 
-    A pruned run keeps its tombstone, so that its id is not run again by mistake. Raises StoreUnavailable.
+    A pruned run keeps its tombstone, so that its id is not run again by mistake. Raises
+    StoreUnavailable.
     """
     freed_bytes = 0
     run_ids: list[str] = []

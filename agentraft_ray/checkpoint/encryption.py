@@ -1,9 +1,10 @@
 """Encryption: turns encoded records and blobs into stored bytes, and back. Plain, or AES-256-GCM.
 
-An encrypted value is bound to its run and its place, and a record to all records before it, so that a writer on the server cannot move,
-swap or forge one. Encrypted bytes: a mark, key id (1 byte), nonce (12 bytes), for records the head hash before it (32 bytes), ciphertext
-and tag. The mark is 0xC0 for records, since none begins with it, and else 0xC1, which begins no msgpack value. The first release wrote
-records with 0xC1, too, bound to run and position alone.
+An encrypted value is bound to its run and its place, and a record to all records before it, so that
+a writer on the server cannot move, swap or forge one. Encrypted bytes: a mark, key id (1 byte),
+nonce (12 bytes), for records the head hash before it (32 bytes), ciphertext and tag. The mark is
+0xC0 for records, since none begins with it, and else 0xC1, which begins no msgpack value. The first
+release wrote records with 0xC1, too, bound to run and position alone.
 """
 
 from __future__ import annotations
@@ -38,22 +39,30 @@ _RUN_KEYS_KEPT = 4096  # derived keys in memory, about 1 KB each
 
 
 class Cipher(Protocol):
-    """Between the codec and the store. All calls are pure but for the nonce, and safe from any thread.
+    """Between the codec and the store. All calls are pure but for the nonce, and safe from any
+    thread.
 
-    `decrypt` and `decrypt_blob` raise LogCorrupted for bytes that this cipher did not make for that run and place.
+    `decrypt` and `decrypt_blob` raise LogCorrupted for bytes that this cipher did not make for that
+    run and place.
     """
 
     def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
-        """The bytes to store for the record at `index`; `head` = the head hash of the log before it."""
+        """The bytes to store for the record at `index`; `head` = the head hash of the log before
+        it.
+        """
 
     def decrypt(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
-        """The record that `encrypt` was given. Who reads a log from its begin gives the `head` that this led to; None: a record alone."""
+        """The record that `encrypt` was given. Who reads a log from its begin gives the `head` that
+        this led to; None: a record alone.
+        """
 
     def blob_name(self, digest: bytes) -> bytes:
         """The name under which to write the blob with this content digest."""
 
     def blob_names(self, digest: bytes) -> tuple[bytes, ...]:
-        """All names under which it may be stored, the one to write under first; more than one after a change of keys."""
+        """All names under which it may be stored, the one to write under first; more than one after
+        a change of keys.
+        """
 
     def encrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
         """The bytes to store for a blob."""
@@ -95,14 +104,17 @@ class NoCipher:
 
 
 class EncryptingCipher:
-    """AES-256-GCM with a random nonce, the run and the place as associated data, and blob names that only the key can compute.
+    """AES-256-GCM with a random nonce, the run and the place as associated data, and blob names
+    that only the key can compute.
 
-    `key` is 32 bytes, or their base64 text; or several, newest first: the first one encrypts, all of them decrypt, so that a key is changed
-    by putting the new one in front and dropping the old one when no run needs it any more. Every run gets its own key, derived from the
-    master key, so that the limit of 2^32 messages for random nonces counts per run.
+    `key` is 32 bytes, or their base64 text; or several, newest first: the first one encrypts, all
+    of them decrypt, so that a key is changed by putting the new one in front and dropping the old
+    one when no run needs it any more. Every run gets its own key, derived from the master key, so
+    that the limit of 2^32 messages for random nonces counts per run.
 
-    Still visible: run ids, the number and sizes of records and blobs, times, whether a run has succeeded, and which blobs or tasks of one
-    deployment are equal. A fork copies records to another run id, so they are decrypted and encrypted again.
+    Still visible: run ids, the number and sizes of records and blobs, times, whether a run has
+    succeeded, and which blobs or tasks of one deployment are equal. A fork copies records to
+    another run id, so they are decrypted and encrypted again.
 
     Raises:
         InvalidConfig: a key that is not 32 bytes, or the package `cryptography` is missing.
@@ -111,7 +123,10 @@ class EncryptingCipher:
     def __init__(self, key: bytes | str | Sequence[bytes | str]) -> None:
         given = [key] if isinstance(key, (bytes, str)) else list(key)
         if not given:
-            raise InvalidConfig("encryption needs at least one key of 32 bytes; make one with `openssl rand -base64 32`")
+            raise InvalidConfig(
+                "encryption needs at least one key of 32 bytes; make one with `openssl rand "
+                "-base64 32`"
+            )
         self._keys = tuple(map(_key_bytes, given))
         self._ids = tuple(map(_key_id, self._keys))
         self._name_keys = tuple(_derive(one, b"blob name") for one in self._keys)
@@ -128,17 +143,32 @@ class EncryptingCipher:
         return f"EncryptingCipher({len(self._keys)} key(s))"
 
     def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
-        """`data` encrypted for the record at `index` of the run, after the records that led to `head`."""
+        """`data` encrypted for the record at `index` of the run, after the records that led to
+        `head`.
+        """
         return self._encrypt(run_id, _record_place(run_id, index), data, head)
 
     def decrypt(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
-        """The record. Raises LogCorrupted for a wrong key, another run, index or history, or changed bytes."""
-        if data[:1] == _MARKS[1] and head is not None and data[_HEADER_BYTES : _HEADER_BYTES + len(head)] != head:
-            raise _corrupted(run_id, index, "does not follow the records before it: it belongs to another log, or one of them was changed")
+        """The record. Raises LogCorrupted for a wrong key, another run, index or history, or
+        changed bytes.
+        """
+        if (
+            data[:1] == _MARKS[1]
+            and head is not None
+            and data[_HEADER_BYTES : _HEADER_BYTES + len(head)] != head
+        ):
+            raise _corrupted(
+                run_id,
+                index,
+                "does not follow the records before it: it belongs to another log, or one of them "
+                "was changed",
+            )
         return self._decrypt(run_id, index, _record_place(run_id, index), data)
 
     def blob_name(self, digest: bytes) -> bytes:
-        """HMAC-SHA256 of the digest under the newest key: equal contents share a name, outsiders cannot test a guess."""
+        """HMAC-SHA256 of the digest under the newest key: equal contents share a name, outsiders
+        cannot test a guess.
+        """
         return hmac.digest(self._name_keys[0], digest, "sha256")
 
     def blob_names(self, digest: bytes) -> tuple[bytes, ...]:
@@ -156,23 +186,43 @@ class EncryptingCipher:
     def _encrypt(self, run_id: str, place: bytes, data: bytes, head: bytes = b"") -> bytes:
         nonce = os.urandom(_NONCE_BYTES)
         mark = _RECORD_MARK if head else _MARK
-        return bytes((mark, self._ids[0])) + nonce + head + self._cipher(0, run_id).encrypt(nonce, data, place + head)
+        return (
+            bytes((mark, self._ids[0]))
+            + nonce
+            + head
+            + self._cipher(0, run_id).encrypt(nonce, data, place + head)
+        )
 
     def _decrypt(self, run_id: str, index: int | None, place: bytes, data: bytes) -> bytes:
         from cryptography.exceptions import InvalidTag  # noqa: PLC0415
 
         start = _HEADER_BYTES + (len(GENESIS) if index is not None and data[:1] == _MARKS[1] else 0)
         if len(data) < start + _TAG_BYTES or (data[0] != _MARK and start == _HEADER_BYTES):
-            raise _corrupted(run_id, index, "is not encrypted, but this store was opened with a key: open it without one")
+            raise _corrupted(
+                run_id,
+                index,
+                "is not encrypted, but this store was opened with a key: open it without one",
+            )
         numbers = [number for number, key_id in enumerate(self._ids) if key_id == data[1]]
         if not numbers:
-            raise _corrupted(run_id, index, f"was encrypted with a key that was not given (key id {data[1]}): add it to the keys")
+            raise _corrupted(
+                run_id,
+                index,
+                f"was encrypted with a key that was not given (key id {data[1]}): add it to the "
+                "keys",
+            )
         for number in numbers:
             try:
-                return self._cipher(number, run_id).decrypt(data[2:_HEADER_BYTES], data[start:], place + data[_HEADER_BYTES:start])
+                return self._cipher(number, run_id).decrypt(
+                    data[2:_HEADER_BYTES], data[start:], place + data[_HEADER_BYTES:start]
+                )
             except InvalidTag:
                 continue
-        raise _corrupted(run_id, index, "does not open: it was changed, moved from another place, or the key is not the one")
+        raise _corrupted(
+            run_id,
+            index,
+            "does not open: it was changed, moved from another place, or the key is not the one",
+        )
 
 
 def _record_place(run_id: str, index: int) -> bytes:
@@ -197,11 +247,16 @@ def _key_bytes(key: bytes | str) -> bytes:
         return key
     try:
         text = key if isinstance(key, str) else key.decode("ascii")
-        raw = base64.b64decode(text.strip().replace("-", "+").replace("_", "/") + "===", validate=False)
+        raw = base64.b64decode(
+            text.strip().replace("-", "+").replace("_", "/") + "===", validate=False
+        )
     except (binascii.Error, ValueError):
         raw = b""
     if len(raw) != _KEY_BYTES:
-        raise InvalidConfig("an encryption key must be 32 bytes or their base64 text; make one with `openssl rand -base64 32`")
+        raise InvalidConfig(
+            "an encryption key must be 32 bytes or their base64 text; make one with `openssl rand "
+            "-base64 32`"
+        )
     return raw
 
 

@@ -1,4 +1,6 @@
-"""The store in memory: `LogTable` has the rules, `InMemoryCheckpointStore` hosts it for one process."""
+"""The store in memory: `LogTable` has the rules, `InMemoryCheckpointStore` hosts it for one
+process.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,15 @@ class RunRow:
 
     def meta(self) -> RunMeta:
         """The run as the port shows it."""
-        return RunMeta(self.token, len(self.records), self.head, self.status, self.admission, self.outcome, size_bytes=self.size_bytes)
+        return RunMeta(
+            self.token,
+            len(self.records),
+            self.head,
+            self.status,
+            self.admission,
+            self.outcome,
+            size_bytes=self.size_bytes,
+        )
 
 
 class Tombstone(NamedTuple):
@@ -76,9 +86,11 @@ class Tombstone(NamedTuple):
 
 
 class LogTable:
-    """All runs of a store, with exactly the rules of `RunStore`; every call is atomic because nothing here waits.
+    """All runs of a store, with exactly the rules of `RunStore`; every call is atomic because
+    nothing here waits.
 
-    `clock` gives the time in seconds (for leases and retention only); it is called, never read from the system.
+    `clock` gives the time in seconds (for leases and retention only); it is called, never read from
+    the system.
     """
 
     def __init__(self, clock: Callable[[], float], limits: Limits | None = None) -> None:
@@ -95,17 +107,27 @@ class LogTable:
         self.documents: dict[str, bytes] = {}
         self._numbers = itertools.count(1)
 
-    # --- writing -------------------------------------------------------------------------------------------------------------
+    # --- writing ---
 
     def admit(
-        self, run_id: str, admission: bytes, record: bytes, head: bytes, blobs: Sequence[tuple[bytes, bytes]] = (), nonce: bytes = b""
+        self,
+        run_id: str,
+        admission: bytes,
+        record: bytes,
+        head: bytes,
+        blobs: Sequence[tuple[bytes, bytes]] = (),
+        nonce: bytes = b"",
     ) -> Admission:
         """Create the run with its first record unless it exists or has left a tombstone."""
         present = self.meta(run_id)
         if present is not None:
-            return Admission(not present.expired and self.runs[run_id].nonce == nonce != b"", present)
+            return Admission(
+                not present.expired and self.runs[run_id].nonce == nonce != b"", present
+            )
         size = len(record) + sum(len(data) for _, data in blobs)
-        row = self.runs[run_id] = RunRow(admission, head, [record], dict(blobs), size, nonce=nonce, number=next(self._numbers))
+        row = self.runs[run_id] = RunRow(
+            admission, head, [record], dict(blobs), size, nonce=nonce, number=next(self._numbers)
+        )
         return Admission(True, row.meta())
 
     def append(self, entry: AppendEntry) -> Answer:
@@ -114,7 +136,9 @@ class LogTable:
         if row is None:
             return self._answer_without_log(entry)
         if self.is_duplicate(row, entry):
-            return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+            return Answer(
+                AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
+            )
         refusal = self.refusal(row, entry)
         if refusal is not None:
             return Answer(refusal, row.token, len(row.records), row.head)
@@ -122,7 +146,9 @@ class LogTable:
         return Answer(AnswerKind.APPENDED, row.token, len(row.records), row.head)
 
     def is_duplicate(self, row: RunRow, entry: AppendEntry) -> bool:
-        """Whether this very append is in the log already; one of an earlier owner does not matter, since that owner is fenced."""
+        """Whether this very append is in the log already; one of an earlier owner does not matter,
+        since that owner is fenced.
+        """
         return row.token == entry.token and row.last_append == entry.append_id
 
     def is_owner(self, row: RunRow, entry: AppendEntry) -> bool:
@@ -130,7 +156,9 @@ class LogTable:
         return row.token == (entry.token if entry.claim is None else entry.claim)
 
     def refusal(self, row: RunRow, entry: AppendEntry) -> AnswerKind | None:
-        """Why this append cannot be written, or None; the order of these checks is part of the port."""
+        """Why this append cannot be written, or None; the order of these checks is part of the
+        port.
+        """
         if not self.is_owner(row, entry):
             return AnswerKind.FENCED
         if row.status == "finished" and not entry.reopens:
@@ -153,7 +181,12 @@ class LogTable:
                 row.size_bytes += len(data)
         row.records.extend(entry.records)
         row.size_bytes += sum(map(len, entry.records))
-        row.token, row.head, row.last_append, row.status = entry.token, entry.new_head, entry.append_id, entry.status
+        row.token, row.head, row.last_append, row.status = (
+            entry.token,
+            entry.new_head,
+            entry.append_id,
+            entry.status,
+        )
         for command_id in entry.taken:
             row.inbox.pop(command_id, None)
         if entry.committed >= 0:
@@ -165,7 +198,9 @@ class LogTable:
         self._forget_expired()
         now, row.outcome = self.clock(), outcome
         until = now + max(self.limits.idempotency_ttl_s, self.limits.retention_s)
-        self.tombstones[run_id] = Tombstone(row.admission, outcome, row.head, row.token, row.last_append, until)
+        self.tombstones[run_id] = Tombstone(
+            row.admission, outcome, row.head, row.token, row.last_append, until
+        )
         self.finished_at[run_id] = now
         self.outcomes[outcome] += 1
         row.number = next(self._numbers)
@@ -183,22 +218,28 @@ class LogTable:
         if stone is None:
             return Answer(AnswerKind.MISSING, NO_OWNER, 0, GENESIS)
         if stone.token == entry.token and stone.last_append == entry.append_id:
-            return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+            return Answer(
+                AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
+            )
         expected = entry.token if entry.claim is None else entry.claim
         kind = AnswerKind.FINISHED if stone.token == expected else AnswerKind.FENCED
         return Answer(kind, stone.token, 0, stone.head)
 
     def delete_run(self, run_id: str) -> int:
-        """Remove a finished run, leaving its tombstone; the bytes freed. Raises StoreError if it is not finished."""
+        """Remove a finished run, leaving its tombstone; the bytes freed. Raises StoreError if it is
+        not finished.
+        """
         row = self._row(run_id)
         if row is None:
             return 0
         if row.status != "finished":
-            raise StoreError(f"run {run_id!r} is {row.status}, so its log stays; cancel it first", run_id=run_id)
+            raise StoreError(
+                f"run {run_id!r} is {row.status}, so its log stays; cancel it first", run_id=run_id
+            )
         self._drop(run_id)
         return row.size_bytes
 
-    # --- reading -------------------------------------------------------------------------------------------------------------
+    # --- reading ---
 
     def meta(self, run_id: str) -> RunMeta | None:
         """The run's store entry, from its tombstone if only that is left, or None."""
@@ -208,7 +249,9 @@ class LogTable:
         stone = self._tombstone(run_id)
         if stone is None:
             return None
-        return RunMeta(stone.token, 0, stone.head, "finished", stone.admission, stone.outcome, expired=True)
+        return RunMeta(
+            stone.token, 0, stone.head, "finished", stone.admission, stone.outcome, expired=True
+        )
 
     def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
         """Records from position `start`."""
@@ -232,33 +275,53 @@ class LogTable:
         before = self.clock() - older_than_s
         return [run_id for run_id, finished_at in self.finished_at.items() if finished_at <= before]
 
-    def list_runs(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[RunPlace]:
+    def list_runs(
+        self, part: RunPart, count: int, before: RunPlace | None = None
+    ) -> list[RunPlace]:
         """Runs of one part, newest first, behind `before`."""
         self._forget_expired()
         newest_first = reversed(self.runs) if part == "unfinished" else reversed(self.finished_at)
-        places = (RunPlace(self.runs[run_id].number, run_id) for run_id in newest_first if self._is_in(part, run_id))
-        return list(itertools.islice((place for place in places if before is None or place < before), count))
+        places = (
+            RunPlace(self.runs[run_id].number, run_id)
+            for run_id in newest_first
+            if self._is_in(part, run_id)
+        )
+        return list(
+            itertools.islice((place for place in places if before is None or place < before), count)
+        )
 
     def _is_in(self, part: RunPart, run_id: str) -> bool:
         row = self.runs[run_id]
-        return part in {"finished", row.outcome} if row.status == "finished" else part == "unfinished"
+        return (
+            part in {"finished", row.outcome} if row.status == "finished" else part == "unfinished"
+        )
 
     def count_finished(self) -> dict[RunPart, int]:
         """Return the number of finished runs by part."""
         self._forget_expired()
-        return {"finished": len(self.finished_at), "failed": self.outcomes["failed"], "cancelled": self.outcomes["cancelled"]}
+        return {
+            "finished": len(self.finished_at),
+            "failed": self.outcomes["failed"],
+            "cancelled": self.outcomes["cancelled"],
+        }
 
     def brief(self, run_id: str, index: int) -> RunBrief:
         """Return the brief of a run whose log had `index` records."""
         row = self._row(run_id)
         if row is None:
             return RunBrief()
-        return RunBrief(row.label, row.committed, row.records[index - 1] if 1 < index <= len(row.records) else b"")
+        return RunBrief(
+            row.label,
+            row.committed,
+            row.records[index - 1] if 1 < index <= len(row.records) else b"",
+        )
 
-    # --- commands and leases -------------------------------------------------------------------------------------------------
+    # --- commands and leases ---
 
     def push_command(self, run_id: str, command: Command) -> bool:
-        """Put a command into the inbox; False if its id came before or the run is finished or unknown."""
+        """Put a command into the inbox; False if its id came before or the run is finished or
+        unknown.
+        """
         row = self._row(run_id)
         if row is None or row.status == "finished" or command.id in row.command_ids:
             return False
@@ -273,7 +336,9 @@ class LogTable:
         """Append a run id to the queue of an owner whose lease is alive."""
         if self.lease_alive(owner):
             self._queued += 1
-            self.queues.setdefault(owner, deque(maxlen=MAX_QUEUE_ENTRIES)).append((self._queued, run_id))
+            self.queues.setdefault(owner, deque(maxlen=MAX_QUEUE_ENTRIES)).append(
+                (self._queued, run_id)
+            )
 
     def read_queue(self, owner: str, cursor: str) -> tuple[str, list[str]]:
         """Return the next cursor and the entries after `cursor`. Earlier entries are removed."""
@@ -321,7 +386,7 @@ class LogTable:
             return False
         return True
 
-    # --- time ----------------------------------------------------------------------------------------------------------------
+    # --- time ---
 
     def _row(self, run_id: str) -> RunRow | None:
         row = self.runs.get(run_id)
@@ -341,7 +406,11 @@ class LogTable:
         """Both dicts are in the order of finishing, so the expired ones come first."""
         for run_id in list(itertools.takewhile(self._is_expired, self.finished_at)):
             self._drop(run_id)
-        for run_id in list(itertools.takewhile(lambda one: self.clock() >= self.tombstones[one].until, self.tombstones)):
+        for run_id in list(
+            itertools.takewhile(
+                lambda one: self.clock() >= self.tombstones[one].until, self.tombstones
+            )
+        ):
             del self.tombstones[run_id]
 
     def _tombstone(self, run_id: str) -> Tombstone | None:
@@ -355,7 +424,8 @@ class LogTable:
 def inbox_full(run_id: str, limit: int) -> StoreError:
     """The error for a command that finds no room; shared with the Redis store."""
     return StoreError(
-        f"the inbox of run {run_id!r} holds {limit} commands that no coordinator has taken; resume the run, then send again",
+        f"the inbox of run {run_id!r} holds {limit} commands that no coordinator has taken; "
+        "resume the run, then send again",
         run_id=run_id,
         limit=limit,
     )
@@ -366,11 +436,14 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
 
     durability = "memory"
 
-    def __init__(self, *, limits: Limits | None = None, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, *, limits: Limits | None = None, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self.table = LogTable(clock, limits)
         self.limits = self.table.limits
         self._turn = threading.RLock()  # event loops in several threads may share the store
-        self._readers: dict[asyncio.Future[None], str] = {}  # the calls of `read_queue` that wait, with their owners
+        # The calls of `read_queue` that wait, with their owners.
+        self._readers: dict[asyncio.Future[None], str] = {}
         self._saved: dict[str, list[tuple[int, bytes]]] = {}
         self._tables: dict[str, dict[str, bytes]] = {}  # the field "" holds the version
         self._table_expiries: dict[str, float] = {}
@@ -382,7 +455,12 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         """Nothing to close; the runs stay as long as this object does."""
 
     async def admit(
-        self, run_id: str, admission: bytes, record: bytes, head: bytes, blobs: Sequence[tuple[bytes, bytes]] = ()
+        self,
+        run_id: str,
+        admission: bytes,
+        record: bytes,
+        head: bytes,
+        blobs: Sequence[tuple[bytes, bytes]] = (),
     ) -> Admission:
         """See `RunStore.admit`."""
         with self._turn:
@@ -394,7 +472,9 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             return list(map(self._admit, admissions))
 
     def _admit(self, new: NewRun) -> Admission:
-        admission = self.table.admit(check_run_id(new.run_id), new.admission, new.record, new.head, new.blobs, new.nonce)
+        admission = self.table.admit(
+            check_run_id(new.run_id), new.admission, new.record, new.head, new.blobs, new.nonce
+        )
         if admission.created:
             self.table.runs[new.run_id].label = new.label
         if admission.created and new.claim is not None and self.append_now([new.claim]):
@@ -408,7 +488,10 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
 
     def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
         """See `RunStore.append_now`. A subclass with its own `append` gets them there."""
-        if type(self).append is not InMemoryCheckpointStore.append or type(self).append_many is not RunStore.append_many:
+        if (
+            type(self).append is not InMemoryCheckpointStore.append
+            or type(self).append_many is not RunStore.append_many
+        ):
             return None
         with self._turn:
             return list(map(self.table.append, entries))
@@ -488,7 +571,9 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
         """See `RunStore.inboxes`."""
         with self._turn:
-            return {run_id: commands for run_id in run_ids if (commands := self.table.inbox(run_id))}
+            return {
+                run_id: commands for run_id in run_ids if (commands := self.table.inbox(run_id))
+            }
 
     async def inbox(self, run_id: str) -> list[Command]:
         """See `RunStore.inbox`."""
@@ -525,15 +610,22 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         with self._turn:
             return self.table.finished_runs(older_than_s)
 
-    async def list_runs(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[RunPlace]:
+    async def list_runs(
+        self, part: RunPart, count: int, before: RunPlace | None = None
+    ) -> list[RunPlace]:
         """See `RunStore.list_runs`."""
         with self._turn:
             return self.table.list_runs(part, count, before)
 
-    async def list_labels(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[tuple[RunPlace, bytes]]:
+    async def list_labels(
+        self, part: RunPart, count: int, before: RunPlace | None = None
+    ) -> list[tuple[RunPlace, bytes]]:
         """See `RunStore.list_labels`."""
         with self._turn:
-            return [(place, self.table.runs[place.run_id].label) for place in self.table.list_runs(part, count, before)]
+            return [
+                (place, self.table.runs[place.run_id].label)
+                for place in self.table.list_runs(part, count, before)
+            ]
 
     async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
         """See `RunStore.briefs`."""
@@ -572,13 +664,22 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             del self._tables[name], self._table_expiries[name]
         return self._tables.get(check_run_id(name), {})
 
-    async def read_table(self, name: str, fields: Sequence[str]) -> tuple[bytes, list[bytes | None]]:
+    async def read_table(
+        self, name: str, fields: Sequence[str]
+    ) -> tuple[bytes, list[bytes | None]]:
         """See `RunStore.read_table`."""
         with self._turn:
             table = self._unexpired_table(name)
             return table.get("", b""), [table.get(field) for field in fields]
 
-    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes], ttl_s: int = 0) -> bool:
+    async def write_table(
+        self,
+        name: str,
+        expected: bytes,
+        version: bytes,
+        values: Mapping[str, bytes],
+        ttl_s: int = 0,
+    ) -> bool:
         """See `RunStore.write_table`."""
         with self._turn:
             found = self._unexpired_table(name).get("", b"")
@@ -600,7 +701,11 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         return [text for _, text in self._saved.get(task_id, [])]
 
     async def _keep_texts(self, task_id: str, step_index: int | None) -> None:
-        kept = [] if step_index is None else [one for one in self._saved.get(task_id, []) if one[0] <= step_index]
+        kept = (
+            []
+            if step_index is None
+            else [one for one in self._saved.get(task_id, []) if one[0] <= step_index]
+        )
         if kept:
             self._saved[task_id] = kept
         else:

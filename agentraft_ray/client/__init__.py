@@ -1,4 +1,6 @@
-"""Reading the runs of a store and deciding about them: shared by the command line, the HTTP API and the monitor."""
+"""Reading the runs of a store and deciding about them: shared by the command line, the HTTP API and
+the monitor.
+"""
 
 from agentraft_ray.client._audit import AuditReport, audit_file
 from agentraft_ray.client._change_feed import Change, FeedUpdate

@@ -1,10 +1,12 @@
-"""An audit of one log, from its bytes alone: the hash chain is whole, every record follows from those before it, every commit has a passing
-verdict about exactly its output and its step's trace, and all outputs and arguments match their digests. Needs no code of the pipeline and
-no cluster.
+"""An audit of one log, from its bytes alone: the hash chain is whole, every record follows from
+those before it, every commit has a passing verdict about exactly its output and its step's trace,
+and all outputs and arguments match their digests. Needs no code of the pipeline and no cluster.
 
-Every guarded effect must also have started with a passing verdict on exactly its arguments from each of its rules.
+Every guarded effect must also have started with a passing verdict on exactly its arguments from
+each of its rules.
 
-It cannot see whether a verifier was right, or whether a log was forged as a whole by someone who can write to the store.
+It cannot see whether a verifier was right, or whether a log was forged as a whole by someone who
+can write to the store.
 """
 
 from __future__ import annotations
@@ -45,9 +47,11 @@ Blob = Callable[[Payload], Awaitable[bytes | None]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditReport:
-    """What an audit found. `head` = the hash over the whole log, hex; compare it with one that was written down earlier. `verdicts` counts
-    passing verdicts of present and former commits by who gave them; `approvals` are those that persons gave; `rollbacks` = those of
-    `RunResult`. `guarded_effects` counts the starts of effects whose verdicts were checked, and `blocked` the blocked calls.
+    """What an audit found. `head` = the hash over the whole log, hex; compare it with one that was
+    written down earlier. `verdicts` counts passing verdicts of present and former commits by who
+    gave them; `approvals` are those that persons gave; `rollbacks` = those of `RunResult`.
+    `guarded_effects` counts the starts of effects whose verdicts were checked, and `blocked` the
+    blocked calls.
     """
 
     run_id: str
@@ -73,25 +77,40 @@ class AuditReport:
 
 
 async def audit(logs: RunLogs, run_id: str) -> AuditReport:
-    """Audit a run of a store. Raises RunNotFound, RunExpired, StoreUnavailable; what is wrong with the log is in the report."""
+    """Audit a run of a store. Raises RunNotFound, RunExpired, StoreUnavailable; what is wrong with
+    the log is in the report.
+    """
     meta = await refuse_absent(logs, run_id)
 
     async def blob(payload: Payload) -> bytes | None:
         return await logs.blob(run_id, payload.digest)
 
     report = await _audited(run_id, _records(logs, run_id), logs.cipher, blob)
-    moved = await logs.meta(run_id) != meta  # a run that continues while it is audited is compared with nothing
+    # A run that continues while it is audited is compared with nothing.
+    moved = await logs.meta(run_id) != meta
     return report if moved else _compared(report, meta.index, meta.head.hex(), _ending(meta))
 
 
 async def export(logs: RunLogs, run_id: str) -> str:
-    """The run as text that `audit_file` can audit anywhere: its stored records, the stored head, and its blobs.
+    """The run as text that `audit_file` can audit anywhere: its stored records, the stored head,
+    and its blobs.
 
-    An encrypted log stays encrypted. Raises RunNotFound, RunExpired, LogCorrupted, StoreUnavailable.
+    An encrypted log stays encrypted. Raises RunNotFound, RunExpired, LogCorrupted,
+    StoreUnavailable.
     """
     meta = await refuse_absent(logs, run_id)
     stored = [one async for one in _records(logs, run_id)][: meta.index]
-    lines = [json.dumps({"format": _FORMAT, "run_id": run_id, "records": meta.index, "head": meta.head.hex(), "outcome": _ending(meta)})]
+    lines = [
+        json.dumps(
+            {
+                "format": _FORMAT,
+                "run_id": run_id,
+                "records": meta.index,
+                "head": meta.head.hex(),
+                "outcome": _ending(meta),
+            }
+        )
+    ]
     lines += [json.dumps({"record": base64.b64encode(one).decode()}) for one in stored]
     for name in await _blob_names(logs, run_id, stored):
         data = await logs.store.blob(run_id, name)
@@ -105,13 +124,26 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
     try:
         head, *rest = [json.loads(line) for line in text.splitlines()]
         is_ours = head["format"] == _FORMAT
-        run_id, expected = str(head["run_id"]), (int(head["records"]), str(head["head"]), head.get("outcome"))
-        stored = [base64.b64decode(line["record"], validate=True) for line in rest if "record" in line]
-        blobs = {bytes.fromhex(line["blob"]): base64.b64decode(line["data"], validate=True) for line in rest if "blob" in line}
+        run_id, expected = (
+            str(head["run_id"]),
+            (int(head["records"]), str(head["head"]), head.get("outcome")),
+        )
+        stored = [
+            base64.b64decode(line["record"], validate=True) for line in rest if "record" in line
+        ]
+        blobs = {
+            bytes.fromhex(line["blob"]): base64.b64decode(line["data"], validate=True)
+            for line in rest
+            if "blob" in line
+        }
     except (KeyError, TypeError, ValueError) as error:
-        raise InvalidConfig(f"this is no exported log ({error}); `agentraft audit RUN --export FILE` writes one") from None
+        raise InvalidConfig(
+            f"this is no exported log ({error}); `agentraft audit RUN --export FILE` writes one"
+        ) from None
     if not is_ours:
-        raise InvalidConfig(f"this log was exported as {head['format']!r:.100}; this release reads {_FORMAT!r}")
+        raise InvalidConfig(
+            f"this log was exported as {head['format']!r:.100}; this release reads {_FORMAT!r}"
+        )
     opened = cipher or NoCipher()
 
     async def records() -> AsyncIterator[bytes]:
@@ -139,11 +171,16 @@ class _Findings:
     def note(self, record: Record) -> None:
         """Count one record."""
         self.counts[type(record).__name__] += 1
-        if isinstance(record, StepCommitted) and record.certificate.passed:  # a person approved the others
+        # A person approved the others.
+        if isinstance(record, StepCommitted) and record.certificate.passed:
             self.verdicts[record.certificate.verifier] += 1
         elif isinstance(record, CommandTaken) and record.applied and record.kind == "approve":
             self.counts["approvals"] += 1
-        elif isinstance(record, CallRecorded) and record.stage == "began" and record.check is not None:
+        elif (
+            isinstance(record, CallRecorded)
+            and record.stage == "began"
+            and record.check is not None
+        ):
             self.counts["guarded"] += 1
 
     def problem(self, index: int, what: str) -> None:
@@ -152,7 +189,9 @@ class _Findings:
             self.problems.append(f"record {index}: {what}")
 
 
-async def _audited(run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, blob: Blob) -> AuditReport:
+async def _audited(
+    run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, blob: Blob
+) -> AuditReport:
     state, found = RunState(run_id), _Findings()
     admitted: RunAdmitted | None = None
     async for data in stored:
@@ -189,7 +228,9 @@ async def _audited(run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, bl
     )
 
 
-async def _check_output(found: _Findings, index: int, record: Record, payload: Payload, blob: Blob) -> None:
+async def _check_output(
+    found: _Findings, index: int, record: Record, payload: Payload, blob: Blob
+) -> None:
     """An output's bytes exist and match its digest; blobs are checked only here."""
     try:
         data = payload.data if payload.data is not None else await blob(payload)
@@ -210,14 +251,22 @@ def _ending(meta: RunMeta) -> str:
 
 
 def _compared(report: AuditReport, records: int, head: str, outcome: str | None) -> AuditReport:
-    """With what the store holds beside the log, or an export says, compared with what was read. Older exports have no `outcome`."""
+    """With what the store holds beside the log, or an export says, compared with what was read.
+    Older exports have no `outcome`.
+    """
     if report.problems:
         return report
     if (report.records, report.head) != (records, head):
         ending = f"{records} records and {head[:16]}..."
-        problem = f"the chain over {report.records} records ends in {report.head[:16]}..., but {ending} are on file"
+        problem = (
+            f"the chain over {report.records} records ends in {report.head[:16]}..., but {ending} "
+            "are on file"
+        )
     elif outcome is not None and report.outcome != outcome:
-        problem = f"by its log the run has {report.outcome or 'not ended'}, but on file it has {outcome or 'not ended'}"
+        problem = (
+            f"by its log the run has {report.outcome or 'not ended'}, but on file it has "
+            f"{outcome or 'not ended'}"
+        )
     else:
         return report
     return replace(report, problems=(problem,))

@@ -1,4 +1,5 @@
-"""Reads labelled cases from the log of a run: outputs that were committed, rolled back, approved or denied.
+"""Reads labelled cases from the log of a run: outputs that were committed, rolled back, approved or
+denied.
 
 A log holds a rejected output only if the run kept it (``wrap(..., keep_rejected=True)``).
 """
@@ -46,14 +47,18 @@ async def cases_of_run(logs: RunLogs, run_id: str) -> list[LabelledCase]:
 
 
 class _Made(NamedTuple):
-    """An output with what a verifier is given beside it, and what names the request: the same for all outputs to it."""
+    """An output with what a verifier is given beside it, and what names the request: the same for
+    all outputs to it.
+    """
 
     request: VerifyInput
     group: str
 
 
 class _Reader:
-    """One pass over a log. A later label of an output replaces an earlier one: a person's one replaces a verifier's."""
+    """One pass over a log. A later label of an output replaces an earlier one: a person's one
+    replaces a verifier's.
+    """
 
     def __init__(self, logs: RunLogs, run_id: str) -> None:
         self._logs = logs
@@ -68,14 +73,18 @@ class _Reader:
         self._traces: dict[int, Trace] = {}  # of the latest output of each step
 
     def note_trace(self, state: RunState, record: Record) -> None:
-        """Note the trace of the output that `record` is about. `state` is the state before the record."""
+        """Note the trace of the output that `record` is about. `state` is the state before the
+        record.
+        """
         if isinstance(record, OutputProposed | StepCommitted | AttemptRejected):
             about = record if isinstance(record, OutputProposed) else record.certificate
             if isinstance(record, OutputProposed) or about.step not in state.proposed:
                 self._traces[about.step] = state.trace_of(about.step, about.sample)
 
     def _key(self, step: int, output: bytes) -> tuple[int, bytes]:
-        """Return the identity of a case. The same output is another case if the step's calls provide other evidence."""
+        """Return the identity of a case. The same output is another case if the step's calls
+        provide other evidence.
+        """
         return step, output + self._traces.get(step, EMPTY_TRACE).evidence
 
     async def take(self, record: Any, position: int) -> None:
@@ -92,10 +101,15 @@ class _Reader:
             certificate = record.certificate
             key = self._key(certificate.step, certificate.output)
             if key not in self._made:
-                await self._keep(certificate.step, certificate.attempt, Payload(certificate.output, 0, None))
+                await self._keep(
+                    certificate.step, certificate.attempt, Payload(certificate.output, 0, None)
+                )
             self._judge(key, certificate)
             denied = self._said(key) == "log:denied"
-            self._labels[key] = (ErrorType(certificate.error_type), "log:denied" if denied else "log:rejected")
+            self._labels[key] = (
+                ErrorType(certificate.error_type),
+                "log:denied" if denied else "log:rejected",
+            )
         elif isinstance(record, RolledBack):
             self._roll_back(record)
         elif isinstance(record, CommandTaken) and record.applied and record.output:
@@ -106,9 +120,13 @@ class _Reader:
         earlier = self._verdicts.get(key, verdict)
         self._verdicts[key] = verdict
         if earlier.kind != verdict.kind and earlier.inputs == verdict.inputs:
-            self._doubts[key] = f"{earlier.verifier} said {earlier.kind}, {verdict.verifier} {verdict.kind}"
+            self._doubts[key] = (
+                f"{earlier.verifier} said {earlier.kind}, {verdict.verifier} {verdict.kind}"
+            )
         elif verdict.confidence < BORDERLINE_BELOW:
-            self._doubts[key] = f"{verdict.verifier} said {verdict.kind}, and was {verdict.confidence:.0%} sure"
+            self._doubts[key] = (
+                f"{verdict.verifier} said {verdict.kind}, and was {verdict.confidence:.0%} sure"
+            )
 
     def _command(self, record: CommandTaken) -> None:
         key = self._key(record.step, record.output)
@@ -117,12 +135,16 @@ class _Reader:
                 self._doubts[key] = f"{verdict.verifier} said {verdict.kind}, a person approved it"
             self._labels[key] = (ErrorType.NONE, "log:approved")
         elif record.kind == "deny":
-            self._labels[key] = (ErrorType.GOAL_DRIFT, "log:denied")  # a person says that it is wrong, not of which class
+            # A person says that it is wrong, not of which class.
+            self._labels[key] = (ErrorType.GOAL_DRIFT, "log:denied")
 
     async def _commit(self, record: StepCommitted, position: int) -> None:
         step = record.certificate.step
         key = self._key(step, record.output.digest)
-        self._outputs[step] = (await self._keep(step, record.certificate.attempt, record.output), record.output.digest)
+        self._outputs[step] = (
+            await self._keep(step, record.certificate.attempt, record.output),
+            record.output.digest,
+        )
         self._positions[position] = key
         self._judge(key, record.certificate)
         if self._said(key) != "log:approved":
@@ -139,36 +161,69 @@ class _Reader:
             if key is not None and step == record.suspect:
                 self._labels[key] = (ErrorType(record.certificate.error_type), "log:rolled-back")
             elif key is not None:
-                self._labels.pop(key, None)  # it was rolled back with its inputs, and its quality is unknown
+                # It was rolled back with its inputs, and its quality is unknown.
+                self._labels.pop(key, None)
 
     def _said(self, key: tuple[int, bytes]) -> str:
         """The source of an output's label, "" if it has none."""
         return self._labels[key][1] if key in self._labels else ""
 
     async def _keep(self, step: int, attempt: int, payload: Payload) -> Any:
-        data = payload.data if payload.data is not None else await self._logs.blob(self._run_id, payload.digest)
+        data = (
+            payload.data
+            if payload.data is not None
+            else await self._logs.blob(self._run_id, payload.digest)
+        )
         if data is None:
             return None
         output = with_attributes(decode_output(data))
         assert self._admitted is not None  # the first record of every log
         plan, stored = plan_of(self._admitted.plan), self._admitted.task
         spec = plan.step(step)
-        before = [(plan.name(one), *self._outputs[one]) for one in _seen_by(plan, step) if one in self._outputs]
+        before = [
+            (plan.name(one), *self._outputs[one])
+            for one in _seen_by(plan, step)
+            if one in self._outputs
+        ]
         task = Task(stored.goal, decode_output(stored.inputs), self._run_id)
-        judged = Step(plan.name(step), _never_run, spec.goal or None, Criticality(spec.criticality), may_be_empty=spec.may_be_empty)
+        judged = Step(
+            plan.name(step),
+            _never_run,
+            spec.goal or None,
+            Criticality(spec.criticality),
+            may_be_empty=spec.may_be_empty,
+        )
         alone = VerifyInput(task, judged, output, attempt=attempt)
-        names = [plan.spec.name, spec.name, request_text(alone), *(digest.hex() for _, _, digest in before)]
+        names = [
+            plan.spec.name,
+            spec.name,
+            request_text(alone),
+            *(digest.hex() for _, _, digest in before),
+        ]
         group = hashlib.sha256("\0".join(names).encode()).hexdigest()[:16]
-        calls = tuple(await CallReader(self._logs.store, self._logs.cipher, self._run_id).trace(self._traces[step].positions))
+        calls = tuple(
+            await CallReader(self._logs.store, self._logs.cipher, self._run_id).trace(
+                self._traces[step].positions
+            )
+        )
         history = [(name, earlier) for name, earlier, _ in before]
-        self._made[self._key(step, payload.digest)] = _Made(replace(alone, history=history, calls=calls), group)
+        self._made[self._key(step, payload.digest)] = _Made(
+            replace(alone, history=history, calls=calls), group
+        )
         return output
 
     def cases(self) -> list[LabelledCase]:
         """All outputs that are known together with a label."""
         assert self._admitted is not None  # the first record of every log
         return [
-            LabelledCase(made.request, label, made.group, self._admitted.plan.name, origin, self._doubts.get(key, ""))
+            LabelledCase(
+                made.request,
+                label,
+                made.group,
+                self._admitted.plan.name,
+                origin,
+                self._doubts.get(key, ""),
+            )
             for key, (label, origin) in self._labels.items()
             if (made := self._made.get(key)) is not None
         ]

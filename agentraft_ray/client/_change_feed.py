@@ -1,8 +1,8 @@
-"""The change feed of a store, for any number of subscribers: one poll serves all, as often as it is cheap, and none runs without
-subscribers.
+"""The change feed of a store, for any number of subscribers: one poll serves all, as often as it is
+cheap, and none runs without subscribers.
 
-A poll reads no logs, only their lengths. Coordinators in this process report which runs have changed, so that these are read at once; all
-others are found by scanning the unfinished ones.
+A poll reads no logs, only their lengths. Coordinators in this process report which runs have
+changed, so that these are read at once; all others are found by scanning the unfinished ones.
 """
 
 from __future__ import annotations
@@ -44,8 +44,9 @@ class Change(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FeedUpdate:
-    """One update of the feed. `running`, `waiting`, `succeeded`, `failed` and `cancelled` count the runs of the whole store. Rates are per
-    second. `is_partial`: more has changed than is listed, so list again.
+    """One update of the feed. `running`, `waiting`, `succeeded`, `failed` and `cancelled` count the
+    runs of the whole store. Rates are per second. `is_partial`: more has changed than is listed, so
+    list again.
     """
 
     number: int
@@ -62,7 +63,9 @@ class FeedUpdate:
 
 
 class ChangeFeed:
-    """Sends an update every `update_s` seconds while it has subscribers. Scans all runs every `scan_s`, less often if that is slow."""
+    """Sends an update every `update_s` seconds while it has subscribers. Scans all runs every
+    `scan_s`, less often if that is slow.
+    """
 
     def __init__(self, logs: RunLogs, *, update_s: float = 0.5, scan_s: float = 2.0) -> None:
         self._logs = logs
@@ -84,7 +87,9 @@ class ChangeFeed:
             self._moved.add(run_id)
 
     async def updates(self) -> AsyncIterator[FeedUpdate]:
-        """Every update from now on; the first one has the current state, and comes at once if the feed is running already."""
+        """Every update from now on; the first one has the current state, and comes at once if the
+        feed is running already.
+        """
         queue: asyncio.Queue[FeedUpdate] = asyncio.Queue(_QUEUED_UPDATES_MAX)
         if self._subscribers:
             queue.put_nowait(replace(self._last, changed=(), is_partial=True))
@@ -104,7 +109,7 @@ class ChangeFeed:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    # --- polling ---------------------------------------------------------------------------------------------------------------
+    # --- polling ---
 
     async def _run(self) -> None:
         self._known.clear()
@@ -113,8 +118,12 @@ class ChangeFeed:
         while self._subscribers:
             started = time.monotonic()
             try:
-                changed, records = await (self._scan(is_first) if started >= scan_at else self._read_moved())
-                if started >= scan_at or any(change.status not in _UNFINISHED for change in changed.values()):
+                changed, records = await (
+                    self._scan(is_first) if started >= scan_at else self._read_moved()
+                )
+                if started >= scan_at or any(
+                    change.status not in _UNFINISHED for change in changed.values()
+                ):
                     self._counts = await self._logs.store.count_finished()
                 is_lost = False
             except StoreError as error:
@@ -124,7 +133,9 @@ class ChangeFeed:
             else:
                 now = time.monotonic()
                 if started >= scan_at:
-                    scan_at = now + max(self._scan_s, min(_SCAN_S_MAX, (now - started) / _SCAN_SHARE))
+                    scan_at = now + max(
+                        self._scan_s, min(_SCAN_S_MAX, (now - started) / _SCAN_SHARE)
+                    )
                 self._publish(changed, records, now - sent_at, is_first)
                 sent_at, is_first = now, False
             await asyncio.sleep(max(0.0, started + self._update_s - time.monotonic()))
@@ -191,13 +202,21 @@ class ChangeFeed:
                 break
         self._ended_until = newest[0] if newest else until
         return (
-            [] if is_first else [place.run_id for place in newest if (until is None or place > until) and place.run_id not in self._ended]
+            []
+            if is_first
+            else [
+                place.run_id
+                for place in newest
+                if (until is None or place > until) and place.run_id not in self._ended
+            ]
         )
 
     def _note_end(self, run_id: str, meta: RunMeta) -> None:
         _remember(self._ended, run_id, meta.index)
 
-    def _publish(self, changed: dict[str, Change], records: int, elapsed_s: float, is_first: bool) -> None:
+    def _publish(
+        self, changed: dict[str, Change], records: int, elapsed_s: float, is_first: bool
+    ) -> None:
         ended = sum(change.status not in _UNFINISHED for change in changed.values())
         counts = self._counts
         waiting = sum(status == "waiting" for status, _ in self._known.values())

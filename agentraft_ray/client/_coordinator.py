@@ -1,4 +1,6 @@
-"""`Coordinator`: a pipeline, a `Client`, and a connection to the `RunManager` that executes its runs, in this process or on a cluster."""
+"""`Coordinator`: a pipeline, a `Client`, and a connection to the `RunManager` that executes its
+runs, in this process or on a cluster.
+"""
 
 from __future__ import annotations
 
@@ -46,37 +48,57 @@ _EVENTS_PER_READ = 1_000
 
 
 class Submitted(NamedTuple):
-    """A run in the background: whether the submission created it, and a function that waits for its end."""
+    """A run in the background: whether the submission created it, and a function that waits for its
+    end.
+    """
 
     created: bool
     result: Callable[[], Awaitable[RunResult]]
 
 
-async def background_result(work: asyncio.Task[RunResult], run_id: str, steps_total: int) -> RunResult:
-    """Wait on any event loop for the task that follows a background run. If that task is cancelled, the result is waiting."""
+async def background_result(
+    work: asyncio.Task[RunResult], run_id: str, steps_total: int
+) -> RunResult:
+    """Wait on any event loop for the task that follows a background run. If that task is cancelled,
+    the result is waiting.
+    """
     started = time.perf_counter()
     if not work.done() and work.get_loop() is asyncio.get_running_loop():
         await asyncio.wait([work])
     elif not work.done():
         ended: concurrent.futures.Future[object] = concurrent.futures.Future()
-        ended.set_running_or_notify_cancel()  # so that it stays settable when the caller is cancelled
+        # So that it stays settable when the caller is cancelled.
+        ended.set_running_or_notify_cancel()
         work.get_loop().call_soon_threadsafe(work.add_done_callback, ended.set_result)
         await asyncio.wrap_future(ended)
     if work.cancelled():
-        error = RunWaiting(f"run {run_id}: its coordinator was closed before the run had finished", run_id=run_id)
+        error = RunWaiting(
+            f"run {run_id}: its coordinator was closed before the run had finished", run_id=run_id
+        )
         return error_result(run_id, error, steps_total, started)
     return work.result()
 
 
 class ManagerConnection(Protocol):
-    """The way from a coordinator to the manager that executes its pipeline. A `task` of None stands for a run that must exist."""
+    """The way from a coordinator to the manager that executes its pipeline. A `task` of None stands
+    for a run that must exist.
+    """
 
     async def run(
-        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting | None = None
+        self,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None = None,
     ) -> RunResult:
-        """Start or resume a run, and return its result when it finishes or waits. With `on_waiting`, a wait is reported there instead."""
+        """Start or resume a run, and return its result when it finishes or waits. With
+        `on_waiting`, a wait is reported there instead.
+        """
 
-    async def submit(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> Submitted:
+    async def submit(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> Submitted:
         """Start or resume a run in the background."""
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
@@ -86,7 +108,9 @@ class ManagerConnection(Protocol):
         """Return True if a caller of this connection is waiting for the run."""
 
     async def changed(self, run_id: str, *, created: bool = False) -> None:
-        """Report that the client has just changed or created a run, so that a manager in this process reacts immediately."""
+        """Report that the client has just changed or created a run, so that a manager in this
+        process reacts immediately.
+        """
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Run a coroutine for a caller without an event loop, or with one that it `may_block_loop`."""
@@ -100,10 +124,12 @@ Rewrap = Callable[[Pipeline | str], "Coordinator"]
 
 
 class Coordinator:
-    """Runs one pipeline, in this process or on a cluster. Create it with `wrap`; `run` is all that most programs need.
+    """Runs one pipeline, in this process or on a cluster. Create it with `wrap`; `run` is all that
+    most programs need.
 
-    A coordinator can be used from any number of threads and event loops. In one process, a run stays on the event loop where it started,
-    and `close` (or ``async with``) drains the runs of the running loop.
+    A coordinator can be used from any number of threads and event loops. In one process, a run
+    stays on the event loop where it started, and `close` (or ``async with``) drains the runs of the
+    running loop.
     """
 
     def __init__(
@@ -123,17 +149,23 @@ class Coordinator:
     def __new__(cls, *args: object, **_: object) -> Coordinator:
         """Reject the constructor call of the first SDK with an error that names its replacement."""
         if args and isinstance(args[0], Pipeline):
-            raise InvalidConfig("a coordinator is made by wrap: write wrap(pipeline, config=config)")
+            raise InvalidConfig(
+                "a coordinator is made by wrap: write wrap(pipeline, config=config)"
+            )
         return super().__new__(cls)
 
-    # --- running -------------------------------------------------------------------------------------------------------------
+    # --- running ---
 
-    async def run(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunResult:
-        """Run a task until it finishes or waits for something external. A failed run is returned, not raised.
+    async def run(
+        self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
+    ) -> RunResult:
+        """Run a task until it finishes or waits for something external. A failed run is returned,
+        not raised.
 
-        An existing run resumes from its log. A finished run returns its result, and its events are sent again. If another coordinator owns
-        the run, this call waits until the run ends or that coordinator's lease expires. Cancelling the call drains a run in this process;
-        a run on a cluster continues.
+        An existing run resumes from its log. A finished run returns its result, and its events are
+        sent again. If another coordinator owns the run, this call waits until the run ends or that
+        coordinator's lease expires. Cancelling the call drains a run in this process; a run on a
+        cluster continues.
 
         Args:
             run_id: The id of the run. Defaults to `task.id`.
@@ -144,31 +176,40 @@ class Coordinator:
             OutputNotEncodable: The task's inputs are not plain data.
             RunIdConflict: The id belongs to another task.
         """
-        return await self.connection.run(check_run_id(run_id_of(task, run_id)), task, budget, self.on_event)
+        return await self.connection.run(
+            check_run_id(run_id_of(task, run_id)), task, budget, self.on_event
+        )
 
     def run_sync(self, task: Task, *, run_id: str | None = None) -> RunResult:
         """Call `run` from a program without an event loop, in any thread.
 
         Raises:
-            InvalidConfig: An event loop is running in this thread, and the run would execute in this process.
+            InvalidConfig: An event loop is running in this thread, and the run would execute in
+                this process.
         """
         return self.connection.block_on(self.run(task, run_id=run_id))
 
     async def run_or_raise(self, task: Task, *, run_id: str | None = None) -> Any:
-        """Return the output of the run, or raise its error, such as MaxRetriesExceeded, CircuitBreakerOpen or RunWaiting."""
+        """Return the output of the run, or raise its error, such as MaxRetriesExceeded,
+        CircuitBreakerOpen or RunWaiting.
+        """
         result = await self.run(task, run_id=run_id)
         result.raise_for_error()
         return result.output
 
     async def stream(self, task: Task, *, run_id: str | None = None) -> AsyncIterator[Event]:
-        """Run a task and yield its events as they happen, RUN_START first. Leaving the loop early is like cancelling `run`."""
+        """Run a task and yield its events as they happen, RUN_START first. Leaving the loop early
+        is like cancelling `run`.
+        """
         queue: asyncio.Queue[Event | None] = asyncio.Queue()
 
         def hook(event: Event) -> Awaitable[None] | None:
             queue.put_nowait(event)
             return None if self.on_event is None else self.on_event(event)
 
-        work = asyncio.create_task(self.connection.run(check_run_id(run_id_of(task, run_id)), task, None, hook))
+        work = asyncio.create_task(
+            self.connection.run(check_run_id(run_id_of(task, run_id)), task, None, hook)
+        )
         work.add_done_callback(lambda _: queue.put_nowait(None))
         try:
             while (event := await queue.get()) is not None:
@@ -179,22 +220,29 @@ class Coordinator:
             with contextlib.suppress(asyncio.CancelledError):
                 await work
 
-    async def map(self, tasks: Iterable[Task], *, max_concurrency: int | None = None) -> AsyncIterator[RunResult]:
+    async def map(
+        self, tasks: Iterable[Task], *, max_concurrency: int | None = None
+    ) -> AsyncIterator[RunResult]:
         """Run many tasks, and yield their results in the order in which the runs end.
 
-        A task that cannot start gives a failed result. Transient failures, such as provider outages, are waited out. Runs that wait for a
-        human do not count towards `max_concurrency`, and continue as soon as they are decided. They are yielded as waiting results when
-        nothing else is running, or when there are a thousand of them. Tasks with their own ids can be mapped again after a crash: finished
-        runs are answered from their logs, and the others resume.
+        A task that cannot start gives a failed result. Transient failures, such as provider
+        outages, are waited out. Runs that wait for a human do not count towards `max_concurrency`,
+        and continue as soon as they are decided. They are yielded as waiting results when nothing
+        else is running, or when there are a thousand of them. Tasks with their own ids can be
+        mapped again after a crash: finished runs are answered from their logs, and the others
+        resume.
 
         Args:
             tasks: The tasks. The next one is taken only when it can start.
-            max_concurrency: The maximum number of runs in progress. By default it is 1,000, and reaching it logs a warning.
+            max_concurrency: The maximum number of runs in progress. By default it is 1,000, and
+                reaching it logs a warning.
 
         Raises:
             InvalidConfig: An item is not a `Task`, or `max_concurrency` is less than 1.
         """
-        async with contextlib.aclosing(window_of(self, max_concurrency).results(map(_checked, tasks))) as results:
+        async with contextlib.aclosing(
+            window_of(self, max_concurrency).results(map(_checked, tasks))
+        ) as results:
             async for result in results:
                 yield result
 
@@ -235,20 +283,35 @@ class Coordinator:
             InvalidConfig: The name or a setting is invalid.
         """
         settings = checked_settings(
-            id_column=id_column, goal=goal, budget=budget, max_concurrency=max_concurrency, max_failure_rate=max_failure_rate, canary=canary
+            id_column=id_column,
+            goal=goal,
+            budget=budget,
+            max_concurrency=max_concurrency,
+            max_failure_rate=max_failure_rate,
+            canary=canary,
         )
-        return Batch(AsyncBatch(self.client, name, coordinator=self, source=rows, settings=settings), self.connection)
+        return Batch(
+            AsyncBatch(self.client, name, coordinator=self, source=rows, settings=settings),
+            self.connection,
+        )
 
-    async def submit(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunHandle:
-        """Start a run in the background, and return when it is stored. The arguments are those of `run`.
+    async def submit(
+        self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
+    ) -> RunHandle:
+        """Start a run in the background, and return when it is stored. The arguments are those of
+        `run`.
 
-        The run continues automatically when approvals arrive, and calls an unavailable verifier again every `Limits.verifier_park_retry_s`.
+        The run continues automatically when approvals arrive, and calls an unavailable verifier
+        again every `Limits.verifier_park_retry_s`.
         """
         run_id = check_run_id(run_id_of(task, run_id))
-        return RunHandle(self, run_id, await self.connection.submit(run_id, task, budget, self.on_event))
+        return RunHandle(
+            self, run_id, await self.connection.submit(run_id, task, budget, self.on_event)
+        )
 
     async def recover(self, run_id: str) -> RunHandle:
-        """Resume an existing run in the background, as `submit` does. A run that is parked as poisoned or rewound needs `resume`.
+        """Resume an existing run in the background, as `submit` does. A run that is parked as
+        poisoned or rewound needs `resume`.
 
         Raises:
             RunNotFound: There is no such run.
@@ -256,28 +319,37 @@ class Coordinator:
             FingerprintMismatch: The run was started with another pipeline.
         """
         await self.connection.call(self.client.refuse_changed(run_id, self.compiled))
-        return RunHandle(self, run_id, await self.connection.submit(run_id, None, None, self.on_event))
+        return RunHandle(
+            self, run_id, await self.connection.submit(run_id, None, None, self.on_event)
+        )
 
     def handle(self, run_id: str) -> RunHandle:
-        """Return the handle of an existing run without resuming it. Waiting for its result calls `recover`."""
+        """Return the handle of an existing run without resuming it. Waiting for its result calls
+        `recover`.
+        """
         return RunHandle(self, check_run_id(run_id), None)
 
     async def resume(self, run_id: str) -> RunResult:
         """Resume a run from its log until it finishes or waits. Raises the errors of `recover`.
 
-        If the log has lost records that were acknowledged to this coordinator, the run is parked as rewound. The next call continues it.
+        If the log has lost records that were acknowledged to this coordinator, the run is parked as
+        rewound. The next call continues it.
         """
         return await self.connection.run(check_run_id(run_id), None, None, self.on_event)
 
-    async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> RunResult:
+    async def retry(
+        self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
+    ) -> RunResult:
         """Run a failed or cancelled run again until it finishes or waits.
 
-        The run keeps its id, committed outputs and idempotency keys, and the failed step gets new retries. Effects never run again.
+        The run keeps its id, committed outputs and idempotency keys, and the failed step gets new
+        retries. Effects never run again.
 
         Args:
             budget: Higher limits for the run. Earlier spending still counts.
             by: The name to record in the log.
-            fresh: Whether to replay none of the failed step's calls. By default they are replayed through the turn of its last effect.
+            fresh: Whether to replay none of the failed step's calls. By default they are replayed
+                through the turn of its last effect.
 
         Raises:
             AgentRaftError: The run has succeeded, is running or is waiting. See also `recover`.
@@ -285,12 +357,16 @@ class Coordinator:
         await self.reopen(run_id, budget=budget, by=by, fresh=fresh)
         return await self.resume(run_id)
 
-    async def reopen(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> None:
+    async def reopen(
+        self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
+    ) -> None:
         """Prepare a `retry` without running it. The run then waits for `resume` or `recover`."""
-        await self.connection.call(self.client.refuse_changed(run_id, self.compiled, even_finished=True))
+        await self.connection.call(
+            self.client.refuse_changed(run_id, self.compiled, even_finished=True)
+        )
         await self.connection.call(self.client.retry(run_id, budget=budget, by=by, fresh=fresh))
 
-    # --- reading and deciding ------------------------------------------------------------------------------------------------
+    # --- reading and deciding ---
 
     async def result(self, run_id: str) -> RunResult:
         """Return the current state of a run from its log. Raises RunNotFound or RunExpired."""
@@ -304,7 +380,8 @@ class Coordinator:
         """Yield the events in a run's log, each once, in order, and with its original id.
 
         Args:
-            after: The id of the last known event. Only later events are yielded, so nothing is missed after a reconnect.
+            after: The id of the last known event. Only later events are yielded, so nothing is
+                missed after a reconnect.
 
         Raises:
             InvalidConfig: `after` belongs to another run.
@@ -315,27 +392,37 @@ class Coordinator:
             for event in batch:
                 yield event
 
-    async def approve(self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str | None = "") -> None:
-        """Approve the output of a step, or its start. A submitted run then continues; otherwise call `resume`.
+    async def approve(
+        self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str | None = ""
+    ) -> None:
+        """Approve the output of a step, or its start. A submitted run then continues; otherwise
+        call `resume`.
 
         Args:
             by: The name to record in the log.
-            digest: The digest of the output that was reviewed, as in `WaitView.digest`. None approves only the start of the step, and ""
-                approves whatever is waiting.
+            digest: The digest of the output that was reviewed, as in `WaitView.digest`. None
+                approves only the start of the step, and "" approves whatever is waiting.
 
         Raises:
             AgentRaftError: The step waits for no decision, or for a decision about another output.
         """
-        await self.connection.call(self.client.approve(run_id, step, by=by, note=note, digest=digest))
+        await self.connection.call(
+            self.client.approve(run_id, step, by=by, note=note, digest=digest)
+        )
         await self.connection.changed(run_id)
 
-    async def deny(self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str = "") -> None:
-        """Reject the output of a step, with `note` as the hint for the retry. Denying the start of a step ends the run. See `approve`."""
+    async def deny(
+        self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str = ""
+    ) -> None:
+        """Reject the output of a step, with `note` as the hint for the retry. Denying the start of
+        a step ends the run. See `approve`.
+        """
         await self.connection.call(self.client.deny(run_id, step, by=by, note=note, digest=digest))
         await self.connection.changed(run_id)
 
     async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
-        """Answer a question (`StepContext.ask`) of the run or one of its child runs. The first answer counts.
+        """Answer a question (`StepContext.ask`) of the run or one of its child runs. The first
+        answer counts.
 
         Args:
             question: The text or id of the question, if there are several.
@@ -351,12 +438,15 @@ class Coordinator:
 
         Args:
             by: The name to record in the log.
-            by_parent: Whether this is a child run whose parent has ended. Such a run is retried automatically when its parent is.
+            by_parent: Whether this is a child run whose parent has ended. Such a run is retried
+                automatically when its parent is.
         """
         events: list[Event] = []
         is_followed = self.connection.follows(run_id)  # then the follower receives the events
         with contextlib.suppress(RunExpired):
-            await self.connection.call(self.client.cancel(run_id, by=by, by_parent=by_parent, on_event=events.append))
+            await self.connection.call(
+                self.client.cancel(run_id, by=by, by_parent=by_parent, on_event=events.append)
+            )
         if self.on_event is not None and not is_followed:
             sink = EventSink(self.on_event)
             for event in events:
@@ -364,25 +454,36 @@ class Coordinator:
             await sink.flush()
         await self.connection.changed(run_id)
 
-    async def fork(self, run_id: str, step: str, *, new_id: str | None = None, new_keys: bool = False) -> str:
-        """Create a run that shares the work of `run_id` except for `step` and its dependents, and return its id. `resume` runs it.
+    async def fork(
+        self, run_id: str, step: str, *, new_id: str | None = None, new_keys: bool = False
+    ) -> str:
+        """Create a run that shares the work of `run_id` except for `step` and its dependents, and
+        return its id. `resume` runs it.
 
-        The pipeline may have changed. Unchanged steps keep their outputs, but the steps before `step` must not have changed, and a
-        rollback must still follow from the retries. A call with a `new_id` is safe to repeat, and completes an interrupted copy.
+        The pipeline may have changed. Unchanged steps keep their outputs, but the steps before
+        `step` must not have changed, and a rollback must still follow from the retries. A call with
+        a `new_id` is safe to repeat, and completes an interrupted copy.
 
         Args:
-            new_keys: Whether the fork gets its own idempotency keys. By default it has those of `run_id`, so that it does not pay twice.
+            new_keys: Whether the fork gets its own idempotency keys. By default it has those of
+                `run_id`, so that it does not pay twice.
 
         Raises:
             FingerprintMismatch: The pipeline has changed in a way that the fork cannot follow.
             RunIdConflict: `new_id` belongs to another run.
         """
-        made = await self.connection.call(self.client.fork(run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys))
+        made = await self.connection.call(
+            self.client.fork(
+                run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys
+            )
+        )
         await self.connection.changed(made, created=True)
         return made
 
     async def close(self) -> None:
-        """Drain the runs in this process and release the store. A drained `run` returns a waiting result. Runs on a cluster continue."""
+        """Drain the runs in this process and release the store. A drained `run` returns a waiting
+        result. Runs on a cluster continue.
+        """
         await self.connection.close()
 
     async def __aenter__(self) -> Coordinator:
@@ -392,18 +493,29 @@ class Coordinator:
         await self.close()
 
 
-def window_of(coordinator: Coordinator, max_concurrency: int | None, on_change: Callable[[], None] = lambda: None) -> RunWindow:
+def window_of(
+    coordinator: Coordinator,
+    max_concurrency: int | None,
+    on_change: Callable[[], None] = lambda: None,
+) -> RunWindow:
     """Return a window for runs of this coordinator."""
     store, call = coordinator.client.store, coordinator.connection.call
     return RunWindow(
-        functools.partial(follow_item, coordinator), lambda run_ids: call(undecided(store, run_ids)), max_concurrency, on_change
+        functools.partial(follow_item, coordinator),
+        lambda run_ids: call(undecided(store, run_ids)),
+        max_concurrency,
+        on_change,
     )
 
 
-async def follow_item(coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None) -> RunResult:
+async def follow_item(
+    coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None
+) -> RunResult:
     """Run a task, or resume a run by its id. See `ManagerConnection.run`."""
     run_id, task = (item.id, item) if isinstance(item, Task) else (item, None)
-    return await coordinator.connection.run(check_run_id(run_id), task, None, coordinator.on_event, on_waiting)
+    return await coordinator.connection.run(
+        check_run_id(run_id), task, None, coordinator.on_event, on_waiting
+    )
 
 
 def _checked(task: Task) -> Task:
@@ -440,17 +552,23 @@ class RunHandle:
         return f"RunHandle({self.run_id!r})"
 
     async def result(self) -> RunResult:
-        """Wait until the run has finished, also while it waits for a human or a verifier. Cancelling the call does not affect the run.
+        """Wait until the run has finished, also while it waits for a human or a verifier.
+        Cancelling the call does not affect the run.
 
-        If the coordinator is closed meanwhile, or the event loop of the run ends, the result is waiting. The next call recovers the run.
-        If the run has failed and was retried since, the call waits for the result of the retry.
+        If the coordinator is closed meanwhile, or the event loop of the run ends, the result is
+        waiting. The next call recovers the run. If the run has failed and was retried since, the
+        call waits for the result of the retry.
         """
         with waits_for_run():
             result = await (self._submitted or await self._follow()).result()
-            return await (await self._follow()).result() if await self._is_outdated(result) else result
+            return (
+                await (await self._follow()).result() if await self._is_outdated(result) else result
+            )
 
     async def _follow(self) -> Submitted:
-        self._submitted = await self.coordinator.connection.submit(self.run_id, None, None, self.coordinator.on_event)
+        self._submitted = await self.coordinator.connection.submit(
+            self.run_id, None, None, self.coordinator.on_event
+        )
         return self._submitted
 
     async def _is_outdated(self, known: RunResult) -> bool:
@@ -466,7 +584,9 @@ class RunHandle:
         """Return the current state of the run from its log."""
         return await self.coordinator.result(self.run_id)
 
-    async def approve(self, step: str, *, by: str = "", note: str = "", digest: str | None = "") -> None:
+    async def approve(
+        self, step: str, *, by: str = "", note: str = "", digest: str | None = ""
+    ) -> None:
         """See `Coordinator.approve`."""
         await self.coordinator.approve(self.run_id, step, by=by, note=note, digest=digest)
 
@@ -494,7 +614,9 @@ def _blocking(
 
 
 class BlockingRunHandle:
-    """A `RunHandle` whose methods block, as `Cluster.submit` returns it. In a coroutine, ``await handle`` gives the result."""
+    """A `RunHandle` whose methods block, as `Cluster.submit` returns it. In a coroutine,
+    ``await handle`` gives the result.
+    """
 
     def __init__(self, handle: RunHandle, loop: EventLoopThread) -> None:
         self.handle = handle
@@ -508,7 +630,9 @@ class BlockingRunHandle:
         return self.loop.wait(self.handle.result()).__await__()
 
     def result(self, timeout_s: float | None = None) -> RunResult:
-        """Wait until the run has finished. Raises TimeoutError after `timeout_s` seconds; the run continues."""
+        """Wait until the run has finished. Raises TimeoutError after `timeout_s` seconds; the run
+        continues.
+        """
         return self.loop.run(self.handle.result(), timeout_s)
 
     status = _blocking(RunHandle.status)

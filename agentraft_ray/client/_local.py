@@ -1,4 +1,6 @@
-"""The connection of a coordinator whose runs execute in this process. It hosts one `RunManager` on each event loop that uses it."""
+"""The connection of a coordinator whose runs execute in this process. It hosts one `RunManager` on
+each event loop that uses it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,13 @@ from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import Submitted, background_result
-from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, RunWaiting, StoreError
+from agentraft_ray.errors import (
+    AgentRaftError,
+    DurabilityUnverified,
+    InvalidConfig,
+    RunWaiting,
+    StoreError,
+)
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult, add_actions, error_result, result_with
@@ -61,7 +69,8 @@ class _Host:
             del self.background[run_id]
 
     async def close(self) -> None:
-        await asyncio.sleep(0)  # a task that is cancelled before it starts would not release its run
+        # A task that is cancelled before it starts would not release its run.
+        await asyncio.sleep(0)
         background = list(self.background.values())
         for work in background:
             work.cancel()
@@ -73,27 +82,54 @@ class _Host:
                 async with asyncio.timeout(2 * self.manager.scheduler.drain_s):
                     await self.has_no_callers.wait()
         if left or self.callers:
-            _log.warning("%d runs did not end when their coordinator was closed; their store is closed under them", left or self.callers)
+            _log.warning(
+                "%d runs did not end when their coordinator was closed; their store is closed "
+                "under them",
+                left or self.callers,
+            )
         await self.manager.owner.release()
         await self.hosted.children.close()
 
 
 class _Caller:
-    """The `Follower` for a task of this process that waits for a run. It holds the owner's lease from `start` to the end of `result`."""
+    """The `Follower` for a task of this process that waits for a run. It holds the owner's lease
+    from `start` to the end of `result`.
+    """
 
-    __slots__ = ("_client", "_events", "_host", "_on_waiting", "_outcome", "_run", "_run_id", "_started", "_task", "_woken")
+    __slots__ = (
+        "_client",
+        "_events",
+        "_host",
+        "_on_waiting",
+        "_outcome",
+        "_run",
+        "_run_id",
+        "_started",
+        "_task",
+        "_woken",
+    )
 
-    def __init__(self, host: _Host, client: Client, run_id: str, hook: EventHook | None, on_waiting: OnWaiting | None) -> None:
+    def __init__(
+        self,
+        host: _Host,
+        client: Client,
+        run_id: str,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None,
+    ) -> None:
         self._host = host
         self._client = client
         self._run_id = run_id
         self._on_waiting = on_waiting  # None means that a wait ends the call
-        self._events = None if hook is None else EventSequencer(client.logs, run_id, host.hosted.plan, hook)
+        self._events = (
+            None if hook is None else EventSequencer(client.logs, run_id, host.hosted.plan, hook)
+        )
         self._started = time.perf_counter()
         self._task: asyncio.Task[Any] | None = None
         self._run: ManagedRun[Any] | None = None
         self._outcome: RunReport | RunResult | Exception | None = None
-        self._woken: asyncio.Future[None] | None = None  # an `asyncio.Event` would add a kilobyte to each live run
+        # An `asyncio.Event` would add a kilobyte to each live run.
+        self._woken: asyncio.Future[None] | None = None
 
     async def start(self, submission: RunRequest[LocalPipeline]) -> bool:
         """Submit the run, and return whether it was created. `result` must follow."""
@@ -108,7 +144,9 @@ class _Caller:
             raise
 
     async def result(self) -> RunResult:
-        """Wait for the run. Cancelling the call drains the run, unless another caller waits for it too."""
+        """Wait for the run. Cancelling the call drains the run, unless another caller waits for it
+        too.
+        """
         manager = self._host.manager
         self._task = asyncio.current_task()
         try:
@@ -116,7 +154,9 @@ class _Caller:
             return await self._result()
         except (StoreError, RunWaiting) as error:
             commits = None if self._run is None else self._run.commits
-            return error_result(self._run_id, error, self._host.hosted.plan.size, self._started, commits)
+            return error_result(
+                self._run_id, error, self._host.hosted.plan.size, self._started, commits
+            )
         except asyncio.CancelledError:
             self._run = self._run or manager.runs.get(self._run_id)
             if self._outcome is None and manager.release(self._run_id, self):
@@ -141,12 +181,15 @@ class _Caller:
         elif isinstance(outcome, RunReport) and outcome.run is not None:
             outcome.run.remove(self)  # a cycle would hold the run's data until a garbage collection
         try:
-            if self._run is not None and self._run.stopping:  # a step that ignores its cancellation is left behind
+            # A step that ignores its cancellation is left behind.
+            if self._run is not None and self._run.stopping:
                 await asyncio.wait(self._run.stopping, timeout=manager.scheduler.drain_s)
             await manager.stop_if_idle()
         finally:
             try:
-                await manager.owner.leave(keeps_lease=isinstance(outcome, RunReport) and outcome.output is not None)
+                await manager.owner.leave(
+                    keeps_lease=isinstance(outcome, RunReport) and outcome.output is not None
+                )
                 if self._events is not None:
                     await self._events.flush()
             finally:
@@ -161,7 +204,11 @@ class _Caller:
         if isinstance(outcome, RunReport):
             assert outcome.commits is not None
             state = outcome.state
-            outputs = self._client.outputs_of(state, self._host.hosted.compiled) if outcome.run is None else outcome.run.outputs
+            outputs = (
+                self._client.outputs_of(state, self._host.hosted.compiled)
+                if outcome.run is None
+                else outcome.run.outputs
+            )
             result = result_with(state, outputs, outcome.commits, self._started, outcome.output)
         else:
             assert outcome is not None
@@ -176,7 +223,7 @@ class _Caller:
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
-    # --- Follower ------------------------------------------------------------------------------------------------------------
+    # --- Follower ---
 
     @property
     def is_cancelled(self) -> bool:
@@ -195,14 +242,21 @@ class _Caller:
         if self._on_waiting is None or run.is_gone or any(wait.kind == "rewound" for wait in waits):
             self._end_waiting(run)
             return False
-        stop = partial(self._stop_following, run) if needs_people(waits, run.machine.wake_at) else None
+        stop = (
+            partial(self._stop_following, run) if needs_people(waits, run.machine.wake_at) else None
+        )
         self._on_waiting(RunWait(waits, run.machine.wake_at, stop))
         return True
 
     def _stop_following(self, run: ManagedRun[Any]) -> None:
         """End the call with a waiting result, unless the run has continued meanwhile."""
         is_idle = run.is_gone or (run.ready is None and run.machine.idle)
-        if self._outcome is None and is_idle and run.state.parked is not None and needs_people(run.state.parked, run.machine.wake_at):
+        if (
+            self._outcome is None
+            and is_idle
+            and run.state.parked is not None
+            and needs_people(run.state.parked, run.machine.wake_at)
+        ):
             self._end_waiting(run)
             self._host.manager.unfollow(self._run_id, self)
 
@@ -220,7 +274,9 @@ class _Caller:
 
 
 class _LoopState:
-    """The host of one event loop once the store is open there, and the number of `run_sync` calls that use it."""
+    """The host of one event loop once the store is open there, and the number of `run_sync` calls
+    that use it.
+    """
 
     def __init__(self) -> None:
         self.host: _Host | None = None
@@ -259,7 +315,12 @@ class LocalConnection:
         self._loops_lock = threading.Lock()
 
     async def run(
-        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting | None = None
+        self,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None = None,
     ) -> RunResult:
         """See `ManagerConnection.run`."""
         started = time.perf_counter()
@@ -273,7 +334,9 @@ class LocalConnection:
             return error_result(run_id, error, self._compiled.plan.size, started)
         return await caller.result()
 
-    async def submit(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> Submitted:
+    async def submit(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> Submitted:
         """See `ManagerConnection.submit`."""
         created, work = await self._follow(run_id, task, budget, hook)
 
@@ -290,23 +353,39 @@ class LocalConnection:
     ) -> tuple[bool, asyncio.Task[RunResult]]:
         """Return whether the run was created, and the one task that waits for it in the background."""
         host = await self._open()
-        submission, created = self._submission(host, run_id, task, budget, in_background=True), False
+        submission, created = (
+            self._submission(host, run_id, task, budget, in_background=True),
+            False,
+        )
         work = host.background.get(run_id)
         if work is None or work.done():
             caller = _Caller(host, self._client, run_id, hook, lambda _: None)
             created = await caller.start(submission)
-            work = host.background[run_id] = asyncio.create_task(caller.result(), name=f"run {run_id}")
+            work = host.background[run_id] = asyncio.create_task(
+                caller.result(), name=f"run {run_id}"
+            )
             work.add_done_callback(lambda done: host.forget(run_id, done))
-            await asyncio.sleep(0)  # the task must have started before the event loop can shut down, or it would not release the run
+            # The task must have started before the event loop can shut down, or it would not
+            # release the run.
+            await asyncio.sleep(0)
         elif submission.task is not None:
-            await self._client.logs.admit(run_id, submission.task, host.hosted.plan)  # raises for another task under this id
+            # Raises for another task under this id.
+            await self._client.logs.admit(run_id, submission.task, host.hosted.plan)
         return created, work
 
     def _submission(
-        self, host: _Host, run_id: str, task: Task | None, budget: Budget | None, *, in_background: bool
+        self,
+        host: _Host,
+        run_id: str,
+        task: Task | None,
+        budget: Budget | None,
+        *,
+        in_background: bool,
     ) -> RunRequest[LocalPipeline]:
         if self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore):
-            reject_in_evaluation("start a run in a durable store, which would record stubbed effects as real")
+            reject_in_evaluation(
+                "start a run in a durable store, which would record stubbed effects as real"
+            )
         return RunRequest(
             run_id,
             host.hosted,
@@ -325,7 +404,10 @@ class LocalConnection:
 
     def follows(self, run_id: str) -> bool:
         """See `ManagerConnection.follows`."""
-        return any(state.host is not None and state.host.manager.holds(run_id) for state in self._loops.values())
+        return any(
+            state.host is not None and state.host.manager.holds(run_id)
+            for state in self._loops.values()
+        )
 
     async def changed(self, run_id: str, *, created: bool = False) -> None:
         """See `ManagerConnection.changed`."""
@@ -335,19 +417,25 @@ class LocalConnection:
                 await manager.deliver([run_id])
                 return
             meta = await manager.logs.meta(run_id)
-            if meta.status == "open" and meta.token.owner == manager.owner.id:  # dropped after an error; the lease keeps others away
+            # Dropped after an error; the lease keeps others away.
+            if meta.status == "open" and meta.token.owner == manager.owner.id:
                 async with manager.owner as owner:
                     await end_unattended(manager.logs, owner.id, run_id, poll_s=manager.poll_s)
             elif created and meta.status != "finished" and self._known.get(run_id) is None:
                 self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
-        """See `ManagerConnection.block_on`. The work runs on an event loop that lasts as long as the process."""
+        """See `ManagerConnection.block_on`. The work runs on an event loop that lasts as long as
+        the process.
+        """
         with contextlib.suppress(RuntimeError):
             asyncio.get_running_loop()  # raises if there is none
             if not may_block_loop:
                 work.close()
-                raise InvalidConfig("run_sync was called inside a running event loop; write `await coordinator.run(task)` there")
+                raise InvalidConfig(
+                    "run_sync was called inside a running event loop; write `await "
+                    "coordinator.run(task)` there"
+                )
         return lasting_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
 
     async def _close_after(self, work: Coroutine[Any, Any, T]) -> T:
@@ -367,7 +455,8 @@ class LocalConnection:
             host, state.host = state.host, None
             if host is not None:
                 await host.close()
-                if self._owns_store and not any(other.host for other in self._loops.values()):  # else each loop releases it when it ends
+                # Else each loop releases it when it ends.
+                if self._owns_store and not any(other.host for other in self._loops.values()):
                     await self._client.store.close()
 
     async def manager(self) -> RunManager[LocalPipeline]:
@@ -380,7 +469,9 @@ class LocalConnection:
         if state is None:
             state = _LoopState()
             with self._loops_lock:
-                self._loops = {other: one for other, one in self._loops.items() if not other.is_closed()} | {loop: state}
+                self._loops = {
+                    other: one for other, one in self._loops.items() if not other.is_closed()
+                } | {loop: state}
         return state
 
     async def _open(self) -> _Host:

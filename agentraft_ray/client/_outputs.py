@@ -1,7 +1,9 @@
-"""The outputs of a run for people: a step's current output, or the one at a position of the log, discarded or not.
+"""The outputs of a run for people: a step's current output, or the one at a position of the log,
+discarded or not.
 
-The terminal, the HTTP API and the monitor display a value alike: a text word for word, everything else as Python would write it. Nothing is
-hidden. Two values that look the same have the same bytes, so a person approves the digest of exactly what was displayed.
+The terminal, the HTTP API and the monitor display a value alike: a text word for word, everything
+else as Python would write it. Nothing is hidden. Two values that look the same have the same bytes,
+so a person approves the digest of exactly what was displayed.
 """
 
 from __future__ import annotations
@@ -43,8 +45,9 @@ _DIGITS_MAX = 1_000  # of a whole number; Python takes long to write more of the
 
 @dataclass(frozen=True, slots=True)
 class DisplayText:
-    """A part of a value as text. `is_text`: the value is a text, shown word for word. `next` = where the next part
-    begins; None where this one is the last."""
+    """A part of a value as text. `is_text`: the value is a text, shown word for word. `next` =
+    where the next part begins; None where this one is the last.
+    """
 
     text: str
     is_text: bool
@@ -52,9 +55,13 @@ class DisplayText:
 
 
 def display_text(data: bytes, start: int = 0, count: int | None = None) -> DisplayText:
-    """The value that was encoded as `data`: `count` characters of it from the one at `start` on. Raises LogCorrupted."""
+    """The value that was encoded as `data`: `count` characters of it from the one at `start` on.
+    Raises LogCorrupted.
+    """
     value = taken_apart(data)
-    is_text = isinstance(value, str) and value.replace("\r\n", "\n") == written_out(value.replace("\r\n", "\n"), _escaped)
+    is_text = isinstance(value, str) and value.replace("\r\n", "\n") == written_out(
+        value.replace("\r\n", "\n"), _escaped
+    )
     pieces: Iterable[str] = [value] if is_text else _written(value, "\n")
     end = None if count is None else start + count
     text = _between(pieces, start, None if end is None else end + 1)
@@ -81,7 +88,8 @@ def _written(value: Any, line: str) -> Iterator[str]:
         case str():
             yield _quoted(value, line)
         case float() if math.isnan(value):
-            bits = struct.pack(">d", value).hex()  # there are many that are no number, and each has other bytes
+            # There are many that are no number, and each has other bytes.
+            bits = struct.pack(">d", value).hex()
             yield _NANS.get(bits, f"nan_{bits}")
         case list():
             yield from _items("[", value, "]", line)
@@ -109,7 +117,12 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
         case "text" | "collection":
             yield from _items(f"{content[0]}(", content[1:], ")", line)
         case "moment":
-            yield from _items("datetime(" if "T" in content[0] else "time(" if ":" in content[0] else "date(", content, ")", line)
+            yield from _items(
+                "datetime(" if "T" in content[0] else "time(" if ":" in content[0] else "date(",
+                content,
+                ")",
+                line,
+            )
         case "duration":
             yield from _items("timedelta(", content, ")", line)
         case "instance":
@@ -148,12 +161,19 @@ def _pairs(opening: str, flat: Iterable[Any], closing: str, line: str) -> Iterat
 
 
 def _fields(name: str, fields: dict[str, Any], rest: list[Any], line: str) -> Iterator[str]:
-    """An instance of a class. `rest` = what its library keeps beside the fields: which are not set, which were given, private ones."""
+    """An instance of a class. `rest` = what its library keeps beside the fields: which are not set,
+    which were given, private ones.
+    """
     yield f"{name}("
     inner, comma = line + "  ", ""
     is_usual = not rest or rest == [[], sorted(fields), False, None]
     for field, item in [*fields.items(), *([] if is_usual else [("_besides", rest)])]:
-        yield comma + inner + (field if field.isidentifier() and field.isascii() else f"**{_quoted(field, inner)}") + "="
+        yield (
+            comma
+            + inner
+            + (field if field.isidentifier() and field.isascii() else f"**{_quoted(field, inner)}")
+            + "="
+        )
         yield from _written(item, inner)
         comma = ","
     yield line + ")" if comma else ")"
@@ -161,7 +181,9 @@ def _fields(name: str, fields: dict[str, Any], rest: list[Any], line: str) -> It
 
 def _quoted(text: str, line: str) -> str:
     """A text in quotes, a line of its own for each of its lines."""
-    escaped = written_out(text.replace("\\", "\\\\").replace('"', '\\"'), _escaped).replace("\t", "\\t")
+    escaped = written_out(text.replace("\\", "\\\\").replace('"', '\\"'), _escaped).replace(
+        "\t", "\\t"
+    )
     lines = escaped.split("\n")
     last = lines.pop()
     parts = [f'"{one}\\n"' for one in lines] + ([f'"{last}"'] if last or not lines else [])
@@ -181,19 +203,30 @@ _REJECTED_MAX = 100
 _MAX_HIGHLIGHTS = 200
 
 
-async def output_now(logs: RunLogs, state: RunState, step: int, part: tuple[int, int | None] = ALL) -> OutputView:
-    """The output that waits for a decision, else the one that is committed. Raises AgentRaftError for none, LogCorrupted."""
+async def output_now(
+    logs: RunLogs, state: RunState, step: int, part: tuple[int, int | None] = ALL
+) -> OutputView:
+    """The output that waits for a decision, else the one that is committed. Raises AgentRaftError
+    for none, LogCorrupted.
+    """
     proposal = state.proposed.get(step)
     if proposal is not None:
-        return await _output_view(logs, state, step, proposal.output, "proposed", proposal.certificate, -1, part)
+        return await _output_view(
+            logs, state, step, proposal.output, "proposed", proposal.certificate, -1, part
+        )
     if state.is_committed(step):
         return await output_at(logs, state, state.position(step), part)
     name = state.plan.name(step)
-    raise AgentRaftError(f"run {state.run_id}: step {name!r} has no output now", run_id=state.run_id, step=name)
+    raise AgentRaftError(
+        f"run {state.run_id}: step {name!r} has no output now", run_id=state.run_id, step=name
+    )
 
 
-async def output_at(logs: RunLogs, state: RunState, position: int, part: tuple[int, int | None] = ALL) -> OutputView:
-    """The output that a record is about, also that of a call inside of a step; at 0 the inputs of the task.
+async def output_at(
+    logs: RunLogs, state: RunState, position: int, part: tuple[int, int | None] = ALL
+) -> OutputView:
+    """The output that a record is about, also that of a call inside of a step; at 0 the inputs of
+    the task.
 
     Raises AgentRaftError for none, or for one that was not kept.
     """
@@ -206,7 +239,8 @@ async def output_at(logs: RunLogs, state: RunState, position: int, part: tuple[i
             found = await _rejected(logs, state, record, position, part)
             if found is None:
                 raise AgentRaftError(
-                    f"run {state.run_id}: the rejected output at record {position} was not kept; wrap(keep_rejected=True) keeps them",
+                    f"run {state.run_id}: the rejected output at record {position} was not kept; "
+                    "wrap(keep_rejected=True) keeps them",
                     run_id=state.run_id,
                 )
             return found
@@ -214,14 +248,34 @@ async def output_at(logs: RunLogs, state: RunState, position: int, part: tuple[i
             step = certificate.step
             is_current = state.is_committed(step) and state.position(step) == position
             return await _output_view(
-                logs, state, step, record.output, "committed" if is_current else "rolled_back", certificate, position, part
+                logs,
+                state,
+                step,
+                record.output,
+                "committed" if is_current else "rolled_back",
+                certificate,
+                position,
+                part,
             )
         case CallRecorded(output=Payload() as output):
-            return await _output_view(logs, state, record.step, output, "called", None, position, part)
+            return await _output_view(
+                logs, state, record.step, output, "called", None, position, part
+            )
         case OutputProposed():
-            return await _output_view(logs, state, record.step, record.output, "proposed", record.certificate, position, part)
+            return await _output_view(
+                logs,
+                state,
+                record.step,
+                record.output,
+                "proposed",
+                record.certificate,
+                position,
+                part,
+            )
         case _:
-            raise AgentRaftError(f"run {state.run_id}: record {position} has no output", run_id=state.run_id)
+            raise AgentRaftError(
+                f"run {state.run_id}: record {position} has no output", run_id=state.run_id
+            )
 
 
 async def rejected_outputs(logs: RunLogs, state: RunState) -> list[OutputView]:
@@ -237,7 +291,11 @@ async def rejected_outputs(logs: RunLogs, state: RunState) -> list[OutputView]:
 
 
 async def _rejected(
-    logs: RunLogs, state: RunState, record: AttemptRejected, position: int, part: tuple[int, int | None]
+    logs: RunLogs,
+    state: RunState,
+    record: AttemptRejected,
+    position: int,
+    part: tuple[int, int | None],
 ) -> OutputView | None:
     """The output that was rejected; None where it was not kept."""
     certificate = verdict_in(record)
@@ -245,7 +303,9 @@ async def _rejected(
     if data is None:
         return None
     payload = Payload(certificate.output, len(data), data)
-    return await _output_view(logs, state, certificate.step, payload, "rejected", certificate, position, part)
+    return await _output_view(
+        logs, state, certificate.step, payload, "rejected", certificate, position, part
+    )
 
 
 async def _output_view(
@@ -263,12 +323,17 @@ async def _output_view(
         data = await logs.blob(state.run_id, payload.digest)
         if data is None:
             raise LogCorrupted(
-                f"run {state.run_id}: the output at position {position} is not in the store any more; audit the log",
+                f"run {state.run_id}: the output at position {position} is not in the store any "
+                "more; audit the log",
                 run_id=state.run_id,
                 index=position,
             )
     is_small = payload.size <= _VALUE_BYTES_MAX
-    found = display_text(data, *part) if is_small else await runtime_threads.run(display_text, data, *part)
+    found = (
+        display_text(data, *part)
+        if is_small
+        else await runtime_threads.run(display_text, data, *part)
+    )
     return OutputView(
         step="" if step is None else state.plan.name(step),
         state=standing,
@@ -297,9 +362,24 @@ def _highlights(shown: DisplayText, certificate: Certificate | None) -> tuple[tu
 
 
 def _pattern(value: str, *, is_quoted: bool) -> str:
-    """Return a regular expression for a value as a whole word or number, so that "5" matches neither "150" nor "5.2"."""
+    """Return a regular expression for a value as a whole word or number, so that "5" matches
+    neither "150" nor "5.2".
+    """
     words = [_quoted(word, "")[1:-1] if is_quoted else word for word in value.split()]
-    before = r"(?<!\d)(?<!\d[.,])" if value[0].isdigit() else r"(?<![A-Za-z])" if value[0].isalpha() else ""
-    after = r"(?![.,]?\d)" if value[-1].isdigit() else r"(?![A-Za-z])" if value[-1].isalpha() else ""
+    before = (
+        r"(?<!\d)(?<!\d[.,])"
+        if value[0].isdigit()
+        else r"(?<![A-Za-z])"
+        if value[0].isalpha()
+        else ""
+    )
+    after = (
+        r"(?![.,]?\d)" if value[-1].isdigit() else r"(?![A-Za-z])" if value[-1].isalpha() else ""
+    )
     space = r'(?:\s|\\n"\n *"|\\t)+' if is_quoted else r"\s+"
-    return before + space.join(map(re.escape, words)) + ("" if len(value) >= MAX_QUOTED_CHARS else after)  # a long value was cut
+    # A long value was cut.
+    return (
+        before
+        + space.join(map(re.escape, words))
+        + ("" if len(value) >= MAX_QUOTED_CHARS else after)
+    )

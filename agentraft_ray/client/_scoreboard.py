@@ -1,4 +1,6 @@
-"""Figures about verifiers, counted from all logs of a store. Only counts: no log says whether a verdict was right."""
+"""Figures about verifiers, counted from all logs of a store. Only counts: no log says whether a
+verdict was right.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ _MAX_SCANNED_RUNS = 100_000  # finished runs in one scan: an archive may hold mi
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VerifierScore:
-    """One verifier, under one calibration. `by_class` = its rejections; `cost` = of its verdicts, `cost.seconds` the time they took."""
+    """One verifier, under one calibration. `by_class` = its rejections; `cost` = of its verdicts,
+    `cost.seconds` the time they took.
+    """
 
     verifier: str
     calibration: str
@@ -65,15 +69,24 @@ class Scoreboard:
         self._rows: dict[tuple[str, str], _Row] = {}
 
     def note(self, record: Record, run_id: str = "") -> None:
-        """Count the verdict in a record, if there is one. A pass of an output that waits for a person counts when that is over; another
-        verdict counts at once, and not again when a person approves the output. With `run_id`, what a fork has copied from another
-        run does not count: it is counted there."""
+        """Count the verdict in a record, if there is one. A pass of an output that waits for a
+        person counts when that is over; another verdict counts at once, and not again when a person
+        approves the output. With `run_id`, what a fork has copied from another run does not count:
+        it is counted there.
+        """
         certificate = getattr(record, "certificate", None)
-        if certificate is None or not isinstance(record, StepCommitted | AttemptRejected | OutputProposed | RolledBack | SuspectCleared):
+        if certificate is None or not isinstance(
+            record, StepCommitted | AttemptRejected | OutputProposed | RolledBack | SuspectCleared
+        ):
             return
         if isinstance(record, OutputProposed if certificate.passed else StepCommitted):
             return
-        if isinstance(record, OutputProposed) and certificate.kind == "reject" and certificate.cached:  # it is earlier in the log
+        # It is earlier in the log.
+        if (
+            isinstance(record, OutputProposed)
+            and certificate.kind == "reject"
+            and certificate.cached
+        ):
             return
         if run_id and certificate.run != run_id:
             return
@@ -91,7 +104,10 @@ class Scoreboard:
 
     def scores(self) -> list[VerifierScore]:
         """Those who judged most first."""
-        found = [_score(verifier, calibration, row) for (verifier, calibration), row in self._rows.items()]
+        found = [
+            _score(verifier, calibration, row)
+            for (verifier, calibration), row in self._rows.items()
+        ]
         return sorted(found, key=lambda score: (-score.judged, score.verifier))
 
 
@@ -111,12 +127,15 @@ def _score(verifier: str, calibration: str, row: _Row) -> VerifierScore:
 
 
 class StoreScores:
-    """The tally over the newest 100,000 runs of a store and all later ones. It reads each record once. For one event loop."""
+    """The tally over the newest 100,000 runs of a store and all later ones. It reads each record
+    once. For one event loop.
+    """
 
     def __init__(self, logs: RunLogs) -> None:
         self._logs = logs
         self._board = Scoreboard()
-        self._counted: dict[str, int] = {}  # how many records of a run are counted, for those that may get more
+        # How many records of a run are counted, for those that may get more.
+        self._counted: dict[str, int] = {}
         self._succeeded: set[str] = set()  # of those, the ones that get none
         self._finished_until: RunPlace | None = None  # all finished runs up to here are counted
         self._newest: RunPlace | None = None  # the last finished one when the present scan began,
@@ -125,7 +144,8 @@ class StoreScores:
         self._looked_at = float("-inf")
 
     async def current(self, wait_s: float) -> tuple[list[VerifierScore], bool]:
-        """The scores, and whether all logs are in them. If reading them takes longer than `wait_s`, it continues in the background.
+        """The scores, and whether all logs are in them. If reading them takes longer than `wait_s`,
+        it continues in the background.
 
         Raises StoreError.
         """
@@ -147,7 +167,9 @@ class StoreScores:
             await asyncio.wait([look])
 
     async def _read_on(self) -> None:
-        """Read what is new. The unfinished runs come first, so that none is missed that ends meanwhile."""
+        """Read what is new. The unfinished runs come first, so that none is missed that ends
+        meanwhile.
+        """
         store, before = self._logs.store, None
         while places := await store.list_runs("unfinished", _RUNS_AT_A_TIME, before):
             before = places[-1]
@@ -156,7 +178,11 @@ class StoreScores:
             if not (places := await store.list_runs("finished", _RUNS_AT_A_TIME, self._before)):
                 break
             self._newest = self._newest or places[0]
-            new = [place for place in places if self._finished_until is None or place > self._finished_until]
+            new = [
+                place
+                for place in places
+                if self._finished_until is None or place > self._finished_until
+            ]
             await self._count_all([place.run_id for place in new])
             for run_id in self._succeeded.intersection(place.run_id for place in new):
                 self._counted.pop(run_id, None)
@@ -164,7 +190,11 @@ class StoreScores:
             self._before = places[-1]
             if len(new) < len(places):
                 break
-        self._finished_until, self._newest, self._before = self._newest or self._finished_until, None, None
+        self._finished_until, self._newest, self._before = (
+            self._newest or self._finished_until,
+            None,
+            None,
+        )
 
     async def _count_all(self, run_ids: Iterable[str]) -> None:
         found = await asyncio.gather(*map(self._count, run_ids), return_exceptions=True)
@@ -177,7 +207,10 @@ class StoreScores:
             start = self._counted.get(run_id, 0)
             try:
                 stored = await self._logs.store.read(run_id, start, _RECORDS_AT_A_TIME)
-                records = [decode_record(self._logs.cipher.decrypt(run_id, index, one)) for index, one in enumerate(stored, start)]
+                records = [
+                    decode_record(self._logs.cipher.decrypt(run_id, index, one))
+                    for index, one in enumerate(stored, start)
+                ]
             except (LogCorrupted, ArchiveFileMissing):  # a log that cannot be read has no scores
                 return
             for record in records:

@@ -8,16 +8,39 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import get_args
 
-from agentraft_ray._protocol.records import ErrorInfo, Record, RunAdmitted, RunFinished, RunParked, RunReopened, abbreviated, decode_record
+from agentraft_ray._protocol.records import (
+    ErrorInfo,
+    Record,
+    RunAdmitted,
+    RunFinished,
+    RunParked,
+    RunReopened,
+    abbreviated,
+    decode_record,
+)
 from agentraft_ray._protocol.state import REOPENED, RunState, fold
 from agentraft_ray._runtime.labels import RunLabel, decode_label, label_of
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunBrief, RunMeta, RunPart, RunPlace
 from agentraft_ray.client._views import RunPage, RunSummary
-from agentraft_ray.errors import AgentRaftError, ForeignKey, InvalidConfig, LogCorrupted, StoreUnavailable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    ForeignKey,
+    InvalidConfig,
+    LogCorrupted,
+    StoreUnavailable,
+)
 from agentraft_ray.result import RunStatusName
 
-__all__ = ["PAGE_RUNS_MAX", "STATUSES", "RunFilter", "list_page", "status_of", "statuses_of", "summaries_of"]
+__all__ = [
+    "PAGE_RUNS_MAX",
+    "STATUSES",
+    "RunFilter",
+    "list_page",
+    "status_of",
+    "statuses_of",
+    "summaries_of",
+]
 
 _TAIL_RECORDS = (8, 300)  # the numbers of records to try if the last one is not enough
 _MAX_CONCURRENT_READS = 32
@@ -37,18 +60,29 @@ def _outcome(name: str) -> RunStatusName:
 
 
 async def summaries_of(logs: RunLogs, runs: Sequence[tuple[str, RunMeta]]) -> list[RunSummary]:
-    """Return one summary for each run, in order. The summary of an unreadable run has the error. Raises StoreUnavailable."""
+    """Return one summary for each run, in order. The summary of an unreadable run has the error.
+    Raises StoreUnavailable.
+    """
     pairs = list(zip(runs, await logs.store.briefs(runs), strict=True))
     found: list[RunSummary] = []
     for start in range(0, len(pairs), _MAX_CONCURRENT_READS):
-        found += await asyncio.gather(*(_summary(logs, *run, brief) for run, brief in pairs[start : start + _MAX_CONCURRENT_READS]))
+        found += await asyncio.gather(
+            *(
+                _summary(logs, *run, brief)
+                for run, brief in pairs[start : start + _MAX_CONCURRENT_READS]
+            )
+        )
     return found
 
 
 async def _summary(logs: RunLogs, run_id: str, meta: RunMeta, brief: RunBrief) -> RunSummary:
     try:
-        label = decode_label(logs.cipher, run_id, brief.label) or label_of(await _admitted(logs, run_id))
-        return _summary_of(run_id, meta, label, brief.committed, await _tail(logs, run_id, meta, brief.last))
+        label = decode_label(logs.cipher, run_id, brief.label) or label_of(
+            await _admitted(logs, run_id)
+        )
+        return _summary_of(
+            run_id, meta, label, brief.committed, await _tail(logs, run_id, meta, brief.last)
+        )
     except StoreUnavailable:
         raise
     except AgentRaftError as error:
@@ -60,15 +94,21 @@ async def _admitted(logs: RunLogs, run_id: str) -> RunState:
     stored = await logs.store.read(run_id, 0, 1)
     record = _decoded(logs, run_id, 0, stored[0]) if stored else None
     if not isinstance(record, RunAdmitted):
-        raise LogCorrupted(f"run {run_id}: its log does not start with its admission", run_id=run_id, index=0)
+        raise LogCorrupted(
+            f"run {run_id}: its log does not start with its admission", run_id=run_id, index=0
+        )
     return fold(run_id, [(record, stored[0])])
 
 
 async def _tail(logs: RunLogs, run_id: str, meta: RunMeta, last: bytes) -> list[Record]:
-    """Return the last records of a run, newest first: as many as show its time, its error and its reasons to wait."""
+    """Return the last records of a run, newest first: as many as show its time, its error and its
+    reasons to wait.
+    """
     tail = [_decoded(logs, run_id, meta.index - 1, last)] if last else []
     for count in _TAIL_RECORDS:
-        if len(tail) >= meta.index - 1 or (any(hasattr(one, "at") for one in tail) and (meta.status != "parked" or _reasons(tail))):
+        if len(tail) >= meta.index - 1 or (
+            any(hasattr(one, "at") for one in tail) and (meta.status != "parked" or _reasons(tail))
+        ):
             break
         start = max(1, meta.index - count)
         stored = await logs.store.read(run_id, start, meta.index - start)
@@ -80,7 +120,9 @@ def _decoded(logs: RunLogs, run_id: str, index: int, stored: bytes) -> Record:
     return decode_record(logs.cipher.decrypt(run_id, index, stored))
 
 
-def _summary_of(run_id: str, meta: RunMeta, label: RunLabel, committed: int | None, tail: Sequence[Record]) -> RunSummary:
+def _summary_of(
+    run_id: str, meta: RunMeta, label: RunLabel, committed: int | None, tail: Sequence[Record]
+) -> RunSummary:
     status = status_of(meta)
     error = tail[0].error if tail and isinstance(tail[0], RunFinished) else None
     return RunSummary(
@@ -95,7 +137,10 @@ def _summary_of(run_id: str, meta: RunMeta, label: RunLabel, committed: int | No
         records=meta.index,
         size_bytes=meta.size_bytes,
         started_at=label.started_at,
-        updated_at=next((at for record in tail if (at := getattr(record, "at", None)) is not None), label.started_at),
+        updated_at=next(
+            (at for record in tail if (at := getattr(record, "at", None)) is not None),
+            label.started_at,
+        ),
         forked_from=label.forked_from,
     )
 
@@ -138,19 +183,27 @@ _CURSOR = re.compile(r"([uf])\.(\d{1,20})\.([A-Za-z0-9._-]{1,128})")
 
 @dataclass(frozen=True, slots=True)
 class RunFilter:
-    """Which runs are wanted: of these statuses (none given: all), of this pipeline, with this text in their id or goal."""
+    """Which runs are wanted: of these statuses (none given: all), of this pipeline, with this text
+    in their id or goal.
+    """
 
     statuses: frozenset[RunStatusName] = frozenset()
     pipeline: str = ""
     text: str = ""
 
     def parts(self, *, finished: bool) -> tuple[RunPart, ...]:
-        """Return the parts of the index that hold the matching runs that have finished, or those that have not."""
+        """Return the parts of the index that hold the matching runs that have finished, or those
+        that have not.
+        """
         statuses = self.statuses or frozenset(STATUSES)
         if not finished:
             return ("unfinished",) if statuses - _ENDED else ()
         outcomes: tuple[RunPart, ...] = ("failed", "cancelled")
-        return ("finished",) if "succeeded" in statuses else tuple(part for part in outcomes if part in statuses)
+        return (
+            ("finished",)
+            if "succeeded" in statuses
+            else tuple(part for part in outcomes if part in statuses)
+        )
 
     def matches(self, run_id: str, pipeline: str, goal: str) -> bool:
         """Return True if a run has the wanted pipeline and text."""
@@ -170,7 +223,9 @@ def statuses_of(names: Iterable[str]) -> frozenset[RunStatusName]:
 
 
 async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | None) -> RunPage:
-    """Up to `limit` runs behind the place `after`. Raises InvalidConfig for a place that is none, StoreError."""
+    """Up to `limit` runs behind the place `after`. Raises InvalidConfig for a place that is none,
+    StoreError.
+    """
     if not 1 <= limit <= PAGE_RUNS_MAX:
         raise InvalidConfig(f"a page has 1 to {PAGE_RUNS_MAX} runs, not {limit}")
     is_finished, before = _place_of(after)
@@ -185,7 +240,9 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
             continue
         before, scanned, count = listed[-1][0], scanned + len(listed), min(_MAX_CHUNK, 4 * count)
         places = await _matching(logs, wanted, listed)
-        for place, meta in zip(places, await logs.store.metas([place.run_id for place in places]), strict=True):
+        for place, meta in zip(
+            places, await logs.store.metas([place.run_id for place in places]), strict=True
+        ):
             if _has_status(wanted, meta, is_finished=is_finished):
                 assert isinstance(meta, RunMeta)
                 found.append((place.run_id, meta))
@@ -193,23 +250,38 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
                     before = place
                     break
     assert before is not None
-    return RunPage(tuple(await summaries_of(logs, found)), f"{'f' if is_finished else 'u'}.{before.number}.{before.run_id}")
+    return RunPage(
+        tuple(await summaries_of(logs, found)),
+        f"{'f' if is_finished else 'u'}.{before.number}.{before.run_id}",
+    )
 
 
-async def _listed(logs: RunLogs, parts: Sequence[RunPart], count: int, before: RunPlace | None) -> list[tuple[RunPlace, bytes]]:
+async def _listed(
+    logs: RunLogs, parts: Sequence[RunPart], count: int, before: RunPlace | None
+) -> list[tuple[RunPlace, bytes]]:
     found = [one for part in parts for one in await logs.store.list_labels(part, count, before)]
     return sorted(found, reverse=True)[:count]
 
 
-async def _matching(logs: RunLogs, wanted: RunFilter, listed: Sequence[tuple[RunPlace, bytes]]) -> list[RunPlace]:
-    """Return the runs with the wanted pipeline and text. Only a goal that is longer than its label is read from the log."""
+async def _matching(
+    logs: RunLogs, wanted: RunFilter, listed: Sequence[tuple[RunPlace, bytes]]
+) -> list[RunPlace]:
+    """Return the runs with the wanted pipeline and text. Only a goal that is longer than its label
+    is read from the log.
+    """
     if not wanted.pipeline and not wanted.text:
         return [place for place, _ in listed]
     found = []
     for place, stored in listed:
         label = decode_label(logs.cipher, place.run_id, stored)
-        is_match = wanted.matches(place.run_id, *(("", "") if label is None else (label.pipeline, label.goal)))
-        if not is_match and (not stored if label is None else label.is_cut and wanted.pipeline in {"", label.pipeline}):
+        is_match = wanted.matches(
+            place.run_id, *(("", "") if label is None else (label.pipeline, label.goal))
+        )
+        if not is_match and (
+            not stored
+            if label is None
+            else label.is_cut and wanted.pipeline in {"", label.pipeline}
+        ):
             is_match = await _log_matches(logs, wanted, place.run_id)
         if is_match:
             found.append(place)
@@ -227,7 +299,8 @@ async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str) -> bool:
 def _has_status(wanted: RunFilter, meta: object, *, is_finished: bool) -> bool:
     if isinstance(meta, StoreUnavailable):
         raise meta
-    if not isinstance(meta, RunMeta) or meta.expired or (meta.status == "finished") != is_finished:  # it is listed in the other part
+    # It is listed in the other part.
+    if not isinstance(meta, RunMeta) or meta.expired or (meta.status == "finished") != is_finished:
         return False
     return not wanted.statuses or status_of(meta) in wanted.statuses
 
@@ -238,5 +311,7 @@ def _place_of(after: str | None) -> tuple[bool, RunPlace | None]:
         return False, None
     match = _CURSOR.fullmatch(after)
     if match is None:
-        raise InvalidConfig(f"{after!r:.200} is not a valid cursor; pass `next` of a page unchanged")
+        raise InvalidConfig(
+            f"{after!r:.200} is not a valid cursor; pass `next` of a page unchanged"
+        )
     return match[1] == "f", RunPlace(int(match[2]), match[3])

@@ -1,8 +1,18 @@
-"""Reads the trace of any attempt at a step, including attempts whose calls have since been discarded."""
+"""Reads the trace of any attempt at a step, including attempts whose calls have since been
+discarded.
+"""
 
 from __future__ import annotations
 
-from agentraft_ray._protocol.records import AttemptFailed, AttemptRejected, CallRecorded, CallsForgotten, Record, RolledBack, RunReopened
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    CallRecorded,
+    CallsForgotten,
+    Record,
+    RolledBack,
+    RunReopened,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.trace import Trace
 from agentraft_ray._runtime.run_log import RunLogs
@@ -13,15 +23,21 @@ from agentraft_ray.trace import TracedCall
 __all__ = ["Attempts", "read_attempts", "trace_of_attempt"]
 
 
-async def trace_of_attempt(logs: RunLogs, run_id: str, step: int, attempt: int | None) -> tuple[TracedCall, ...]:
+async def trace_of_attempt(
+    logs: RunLogs, run_id: str, step: int, attempt: int | None
+) -> tuple[TracedCall, ...]:
     """See `Client.trace`."""
     attempts = Attempts(step)
     _, attempt = await read_attempts(logs, run_id, attempts, attempt)
     return await CallReader(logs.store, logs.cipher, run_id).trace(attempts.positions(attempt))
 
 
-async def read_attempts(logs: RunLogs, run_id: str, attempts: Attempts, attempt: int | None) -> tuple[RunState, int]:
-    """Replay a log into `attempts`. Return the run's state and the number of the attempt, which defaults to the latest."""
+async def read_attempts(
+    logs: RunLogs, run_id: str, attempts: Attempts, attempt: int | None
+) -> tuple[RunState, int]:
+    """Replay a log into `attempts`. Return the run's state and the number of the attempt, which
+    defaults to the latest.
+    """
     state = RunState(run_id)
     async for state, _ in logs.replay(run_id, attempts.note):  # noqa: B007 - the last state is used below
         pass
@@ -31,7 +47,11 @@ async def read_attempts(logs: RunLogs, run_id: str, attempts: Attempts, attempt:
         attempt = attempts.latest(state)
     if not 0 <= attempt <= current:
         name = state.plan.name(attempts.step)
-        raise AgentRaftError(f"run {run_id}: the attempt of step {name!r} must be 0 to {current}, got {attempt}", run_id=run_id, step=name)
+        raise AgentRaftError(
+            f"run {run_id}: the attempt of step {name!r} must be 0 to {current}, got {attempt}",
+            run_id=run_id,
+            step=name,
+        )
     return state, attempt
 
 
@@ -47,7 +67,8 @@ class Attempts:
         self.traces: dict[int, Trace] = {}
         self.started: set[int] = set()
         self.step = step
-        self._has_forgotten = False  # the previous record discarded calls, as happens just before `AttemptFailed`
+        # The previous record discarded calls, as happens just before `AttemptFailed`.
+        self._has_forgotten = False
 
     def note(self, state: RunState, record: Record) -> None:
         """Process a record. `state` is the state before it."""
@@ -70,9 +91,15 @@ class Attempts:
         self._has_forgotten = isinstance(record, CallsForgotten) and record.step == step
 
     def latest(self, state: RunState) -> int:
-        """Return the number of the latest attempt that has left a record, or of the current attempt if none has."""
+        """Return the number of the latest attempt that has left a record, or of the current attempt
+        if none has.
+        """
         current = state.history(self.step).attempt
-        return current if self.has_started(state) or not current else max(self.started, default=current)
+        return (
+            current
+            if self.has_started(state) or not current
+            else max(self.started, default=current)
+        )
 
     def positions(self, attempt: int) -> tuple[int, ...]:
         """Return the log positions of an attempt's trace."""
@@ -80,9 +107,17 @@ class Attempts:
 
     def has_started(self, state: RunState) -> bool:
         """Return True if the step's current attempt has left a record."""
-        return state.is_committed(self.step) or self.step in state.proposed or state.history(self.step).attempt in self.started
+        return (
+            state.is_committed(self.step)
+            or self.step in state.proposed
+            or state.history(self.step).attempt in self.started
+        )
 
     def capture(self, state: RunState, sample: int | None = None) -> None:
-        """Store the trace of the current attempt. A vote that has no winner includes the calls of all samples."""
+        """Store the trace of the current attempt. A vote that has no winner includes the calls of
+        all samples.
+        """
         proposal = state.proposed.get(self.step)
-        self.traces[state.history(self.step).attempt] = state.trace_of(self.step, sample if proposal is None else proposal.sample)
+        self.traces[state.history(self.step).attempt] = state.trace_of(
+            self.step, sample if proposal is None else proposal.sample
+        )

@@ -1,4 +1,6 @@
-"""The transcript of an attempt: its trace as JSON data, with guard verdicts, a time axis and the attempt's outcome."""
+"""The transcript of an attempt: its trace as JSON data, with guard verdicts, a time axis and the
+attempt's outcome.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ from agentraft_ray.trace import CallStatus, TraceKind
 
 __all__ = ["AttemptView", "CallView", "RuleView", "Transcript", "transcript"]
 
-AttemptStatus = Literal["pending", "running", "waiting", "committed", "rejected", "failed", "rolled_back", "stopped"]
+AttemptStatus = Literal[
+    "pending", "running", "waiting", "committed", "rejected", "failed", "rolled_back", "stopped"
+]
 
 _MAX_LISTED_ATTEMPTS = 100
 _MAX_IDLE_SHARE = 0.1
@@ -44,7 +48,9 @@ _CHARS_PER_ITEM = 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuleView:
-    """The verdict of one rule of a guard. `rule` is "" for an approval that the agent's framework requested."""
+    """The verdict of one rule of a guard. `rule` is "" for an approval that the agent's framework
+    requested.
+    """
 
     rule: str
     outcome: str
@@ -53,15 +59,18 @@ class RuleView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallView:
-    """One call in a transcript. See `agentraft_ray.trace.TracedCall` for the attributes that are not listed here.
+    """One call in a transcript. See `agentraft_ray.trace.TracedCall` for the attributes that are
+    not listed here.
 
     Attributes:
         index: The number of the call in the transcript, starting at 0.
         position: The log position of the call's record.
-        attempt: The attempt that recorded the call. An earlier attempt's call was kept, not repeated.
+        attempt: The attempt that recorded the call. An earlier attempt's call was kept, not
+            repeated.
         status: Also "running" or "waiting" for an effect or child run that has not finished.
         is_truncated: Whether `arguments` or `result` was shortened.
-        span: The start and end on the transcript's time axis, from 0 to 1. Long idle periods are shortened on that axis.
+        span: The start and end on the transcript's time axis, from 0 to 1. Long idle periods are
+            shortened on that axis.
         rules: The verdicts of the call's guard.
         is_shadow: Whether the guard was in shadow mode, so that its verdicts did not stop the call.
         child_run_id: The id of the run that a call of the kind "child_run" started.
@@ -90,7 +99,9 @@ class CallView:
 
 @dataclass(frozen=True, slots=True)
 class AttemptView:
-    """The number and status of an attempt. It is "stopped" if it was ended from outside, for example by a cancellation."""
+    """The number and status of an attempt. It is "stopped" if it was ended from outside, for
+    example by a cancellation.
+    """
 
     attempt: int
     status: AttemptStatus
@@ -108,8 +119,8 @@ class Transcript:
         questions: The questions that the attempt is waiting on.
         verdict: The verdict on the attempt's output, if there is one.
         error: The reason why the attempt failed, or "".
-        output_position: The `position` at which `Client.output` returns the attempt's output. It is None if there is no output, or if a
-            rejected output was not kept.
+        output_position: The `position` at which `Client.output` returns the attempt's output. It is
+            None if there is no output, or if a rejected output was not kept.
     """
 
     run_id: str
@@ -135,7 +146,8 @@ class _Outcome:
     error: str = ""
     traceback: str = ""
     output_position: int | None = None
-    rejected: tuple[int, bytes] | None = None  # the position of the rejection and the digest of its output
+    # The position of the rejection and the digest of its output.
+    rejected: tuple[int, bytes] | None = None
 
 
 class _StepLog(Attempts):
@@ -154,15 +166,21 @@ class _StepLog(Attempts):
                 self._note_call(state.index, record)
             case OutputProposed() if record.step == self.step:
                 verdict = None if record.certificate is None else verdict_view(record.certificate)
-                self.outcomes[record.attempt] = _Outcome(verdict=verdict, output_position=state.index)
+                self.outcomes[record.attempt] = _Outcome(
+                    verdict=verdict, output_position=state.index
+                )
             case StepCommitted(certificate=certificate) if certificate.step == self.step:
-                self.outcomes[certificate.attempt] = _Outcome("committed", verdict_view(certificate), output_position=state.index)
+                self.outcomes[certificate.attempt] = _Outcome(
+                    "committed", verdict_view(certificate), output_position=state.index
+                )
             case AttemptRejected(certificate=certificate) if certificate.step == self.step:
                 outcome = self.outcome(certificate.attempt)
                 outcome.status, outcome.verdict = "rejected", verdict_view(verdict_in(record))
                 outcome.rejected = (state.index, certificate.output)
             case AttemptFailed() if record.step == self.step:
-                self.outcomes[record.attempt] = _Outcome("failed", error=record.message, traceback=record.traceback)
+                self.outcomes[record.attempt] = _Outcome(
+                    "failed", error=record.message, traceback=record.traceback
+                )
             case RolledBack() if self.step in dict(record.removed):
                 outcome = self.outcome(state.history(self.step).attempt)
                 outcome.status = "rolled_back"
@@ -181,7 +199,11 @@ class _StepLog(Attempts):
             return "stopped" if self.has_started(state) else "pending"
         if self.step not in state.ready:
             return "pending"
-        is_waiting = state.questions.get(self.step) or self.step in state.proposed or standing_of(state).status == "waiting"
+        is_waiting = (
+            state.questions.get(self.step)
+            or self.step in state.proposed
+            or standing_of(state).status == "waiting"
+        )
         return "waiting" if is_waiting else "running"
 
     def _note_call(self, position: int, record: CallRecorded) -> None:
@@ -191,29 +213,52 @@ class _StepLog(Attempts):
                 self._checks[record.id] = check
             check = check or self._checks.get(record.id)
         if record.details is not None:
-            details = msgspec.structs.replace(record.details, arguments=None, view=None, actions=None)
-            self.calls[position] = msgspec.structs.replace(record, output=None, state=None, details=details, check=check)
+            details = msgspec.structs.replace(
+                record.details, arguments=None, view=None, actions=None
+            )
+            self.calls[position] = msgspec.structs.replace(
+                record, output=None, state=None, details=details, check=check
+            )
 
 
 async def transcript(
-    logs: RunLogs, run_id: str, step: int, attempt: int | None, *, start: int, count: int | None, max_chars: int | None
+    logs: RunLogs,
+    run_id: str,
+    step: int,
+    attempt: int | None,
+    *,
+    start: int,
+    count: int | None,
+    max_chars: int | None,
 ) -> Transcript:
     """See `Client.transcript`."""
     if start < 0 or (count is not None and count < 1):
-        raise InvalidConfig(f"start must be at least 0 and count at least 1, got {start} and {count}")
+        raise InvalidConfig(
+            f"start must be at least 0 and count at least 1, got {start} and {count}"
+        )
     log = _StepLog(step)
     state, attempt = await read_attempts(logs, run_id, log, attempt)
-    status, outcome, positions = log.status(state, attempt), log.outcome(attempt), log.positions(attempt)
+    status, outcome, positions = (
+        log.status(state, attempt),
+        log.outcome(attempt),
+        log.positions(attempt),
+    )
     records = [log.calls[position] for position in positions]
     spans, order = _spans(records), trace_order(records)
     page = order[start : None if count is None else start + count]
     wanted = sorted(positions[place.record] for place in page)
-    loaded = dict(zip(wanted, await CallReader(logs.store, logs.cipher, run_id).records(wanted), strict=True))
+    loaded = dict(
+        zip(wanted, await CallReader(logs.store, logs.cipher, run_id).records(wanted), strict=True)
+    )
     calls = []
     for index, place in enumerate(page, start):
         position = positions[place.record]
         where = {"index": index, "position": position, "span": spans[place.record]}
-        calls.append(_call_view(loaded[position], records[place.record].check, place, status, max_chars, where))
+        calls.append(
+            _call_view(
+                loaded[position], records[place.record].check, place, status, max_chars, where
+            )
+        )
     if outcome.rejected is not None and await logs.blob(run_id, outcome.rejected[1]) is not None:
         outcome.output_position = outcome.rejected[0]
     listed = sorted({*log.started, attempt, log.latest(state)})  # a rollback can skip a number
@@ -222,12 +267,16 @@ async def transcript(
         step=state.plan.name(step),
         attempt=attempt,
         status=status,
-        attempts=tuple(AttemptView(one, log.status(state, one)) for one in listed[-_MAX_LISTED_ATTEMPTS:]),
+        attempts=tuple(
+            AttemptView(one, log.status(state, one)) for one in listed[-_MAX_LISTED_ATTEMPTS:]
+        ),
         calls=tuple(calls),
         total=len(order),
         next=start + len(page) if start + len(page) < len(order) else None,
         cost=cost_view(sum((record.details.cost for record in records if record.details), FREE)),
-        questions=tuple(question.text for question in state.questions.get(step, {}).values()) if status == "waiting" else (),
+        questions=tuple(question.text for question in state.questions.get(step, {}).values())
+        if status == "waiting"
+        else (),
         verdict=outcome.verdict,
         error=outcome.error,
         traceback=outcome.traceback,
@@ -236,11 +285,18 @@ async def transcript(
 
 
 def _call_view(
-    record: CallRecorded, check: GuardCheck | None, place: TracePlace, status: AttemptStatus, max_chars: int | None, where: dict[str, Any]
+    record: CallRecorded,
+    check: GuardCheck | None,
+    place: TracePlace,
+    status: AttemptStatus,
+    max_chars: int | None,
+    where: dict[str, Any],
 ) -> CallView:
     call = traced_call(record, place.depth, is_repeat=place.is_repeat)
     values = [json_value(dict(call.arguments)), json_value(call.result)]
-    arguments, result = shown = values if max_chars is None else [_shortened(value, max_chars) for value in values]
+    arguments, result = shown = (
+        values if max_chars is None else [_shortened(value, max_chars) for value in values]
+    )
     unfinished: Literal["running", "waiting"] | None = None
     if record.stage == "began" and status == "running":
         unfinished = "running"
@@ -261,14 +317,20 @@ def _call_view(
         started_at=call.started_at,
         seconds=call.seconds,
         cost=cost_view(call.cost),
-        rules=() if check is None else tuple(RuleView(rule=one.rule, outcome=one.outcome, hint=one.hint) for one in check.verdicts),
+        rules=()
+        if check is None
+        else tuple(
+            RuleView(rule=one.rule, outcome=one.outcome, hint=one.hint) for one in check.verdicts
+        ),
         is_shadow=check is not None and check.is_shadow,
         child_run_id=record.name if record.kind == "run" else None,
     )
 
 
 def _spans(records: Sequence[CallRecorded]) -> list[tuple[float, float]]:
-    """Return the place of each call on an axis from 0 to 1. Idle periods are shortened, or a wait for a human would fill the axis."""
+    """Return the place of each call on an axis from 0 to 1. Idle periods are shortened, or a wait
+    for a human would fill the axis.
+    """
     max_idle = _MAX_IDLE_SHARE * sum(record.seconds for record in records)
     spans = [(0.0, 0.0)] * len(records)
     starts = sorted((record.at - record.seconds, index) for index, record in enumerate(records))
@@ -282,7 +344,9 @@ def _spans(records: Sequence[CallRecorded]) -> list[tuple[float, float]]:
 
 
 def _shortened(value: Any, max_chars: int) -> Any:
-    """Return JSON data in about `max_chars` characters. Long strings and lists are cut first, so that a prompt keeps its messages."""
+    """Return JSON data in about `max_chars` characters. Long strings and lists are cut first, so
+    that a prompt keeps its messages.
+    """
     shown, limit = value, max_chars
     while len(text := msgspec.json.encode(shown).decode()) > max_chars:
         limit //= 2
@@ -299,6 +363,9 @@ def _cut(value: Any, limit: int) -> Any:
         case list():
             return [_cut(item, limit) for item in value[: limit // _CHARS_PER_ITEM]]
         case dict():
-            return {key: _cut(item, limit) for key, item in itertools.islice(value.items(), limit // _CHARS_PER_ITEM)}
+            return {
+                key: _cut(item, limit)
+                for key, item in itertools.islice(value.items(), limit // _CHARS_PER_ITEM)
+            }
         case _:
             return value

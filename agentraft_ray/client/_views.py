@@ -1,4 +1,6 @@
-"""Views of runs for people and programs: plain values, ready for JSON. `run_view` builds one run in full, `timeline` a page of its log."""
+"""Views of runs for people and programs: plain values, ready for JSON. `run_view` builds one run in
+full, `timeline` a page of its log.
+"""
 
 from __future__ import annotations
 
@@ -89,9 +91,10 @@ class CostView:
 class RunSummary:
     """One run on one line. Times are seconds since the epoch.
 
-    `committed` = committed steps, of `steps`; None if the store does not keep this number. `error` also says why a log
-    cannot be read; then `pipeline` is "". `records` and `size_bytes` are those of its log. In a summary, long entries of
-    `waiting_for` are abbreviated; a `RunView` has them in full.
+    `committed` = committed steps, of `steps`; None if the store does not keep this number. `error`
+    also says why a log cannot be read; then `pipeline` is "". `records` and `size_bytes` are those
+    of its log. In a summary, long entries of `waiting_for` are abbreviated; a `RunView` has them in
+    full.
     """
 
     run_id: str
@@ -137,10 +140,12 @@ class VerdictView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepView:
-    """The state of one step. `attempts` = made so far; `position` = where its commit is in the log, -1 for none.
+    """The state of one step. `attempts` = made so far; `position` = where its commit is in the log,
+    -1 for none.
 
-    `error` = why the last attempt of a step that is not committed failed, with file and line where it raised; `traceback` is that of
-    what it raised, cut to a bounded length. `calls` is the length of the trace of the step's commit, or else of its open attempt.
+    `error` = why the last attempt of a step that is not committed failed, with file and line where
+    it raised; `traceback` is that of what it raised, cut to a bounded length. `calls` is the length
+    of the trace of the step's commit, or else of its open attempt.
     """
 
     index: int
@@ -159,7 +164,9 @@ class StepView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeView:
-    """One step of the pipeline's graph. A repeated block has one node for all its repeats: `committed` of `total`."""
+    """One step of the pipeline's graph. A repeated block has one node for all its repeats:
+    `committed` of `total`.
+    """
 
     name: str
     after: tuple[str, ...]
@@ -173,9 +180,11 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WaitView:
-    """What a person has to decide: whether an output may be committed (`about` "output", with its digest), or a step run; or what a step
-    asks (`about` "question", with its id as `digest`). `options` = the answers that there are, () for any text. `form` = the JSON Schema of
-    the answer, None for a text. `run_id` is the run that waits."""
+    """What a person has to decide: whether an output may be committed (`about` "output", with its
+    digest), or a step run; or what a step asks (`about` "question", with its id as `digest`).
+    `options` = the answers that there are, () for any text. `form` = the JSON Schema of the answer,
+    None for a text. `run_id` is the run that waits.
+    """
 
     run_id: str
     step: str
@@ -190,7 +199,9 @@ class WaitView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActionView:
-    """An effect of a run or of a child run; see `agentraft_ray.trace.Action`. Values are JSON data, and long ones are abbreviated text."""
+    """An effect of a run or of a child run; see `agentraft_ray.trace.Action`. Values are JSON data,
+    and long ones are abbreviated text.
+    """
 
     run_id: str
     step: str
@@ -215,11 +226,13 @@ class BlockedView(ActionView):
 class RunView(RunSummary):
     """One run in full, but for its log and its outputs. `steps_shown` begins at step `steps_from`.
 
-    `charged` = cost with reservations; `budget` = the limits that are set, by name. `inputs` is None where they are too large
-    to show. `owner_alive` = the run has a coordinator with a live lease. `waits_since` = seconds since the epoch, 0 for one that does not
-    wait. `parent` is the id of the run that started this one. `child_waits` are the decisions that waiting child runs need, for at most
-    `CHILD_RUNS_SHOWN_MAX` of them at a time. `effects` holds the latest `MAX_SHOWN_ACTIONS` of the `effects_total` effects of the run
-    and its child runs, and `blocked` the latest of their `blocked_total` blocked calls. `output_position` is the `position` at which
+    `charged` = cost with reservations; `budget` = the limits that are set, by name. `inputs` is
+    None where they are too large to show. `owner_alive` = the run has a coordinator with a live
+    lease. `waits_since` = seconds since the epoch, 0 for one that does not wait. `parent` is the id
+    of the run that started this one. `child_waits` are the decisions that waiting child runs need,
+    for at most `CHILD_RUNS_SHOWN_MAX` of them at a time. `effects` holds the latest
+    `MAX_SHOWN_ACTIONS` of the `effects_total` effects of the run and its child runs, and `blocked`
+    the latest of their `blocked_total` blocked calls. `output_position` is the `position` at which
     `Client.output` returns the output of a run that has succeeded.
     """
 
@@ -249,8 +262,9 @@ class RunView(RunSummary):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EntryView:
-    """One record of a log: `kind` is the record's name without its version (admitted, claimed, committed, rejected ...). `traceback` is
-    that of what a step raised, cut to a bounded length."""
+    """One record of a log: `kind` is the record's name without its version (admitted, claimed,
+    committed, rejected ...). `traceback` is that of what a step raised, cut to a bounded length.
+    """
 
     position: int
     kind: str
@@ -266,7 +280,9 @@ class EntryView:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """Records of one run in their order, and the position at which the next page begins; None where the log ends here."""
+    """Records of one run in their order, and the position at which the next page begins; None where
+    the log ends here.
+    """
 
     run_id: str
     entries: tuple[EntryView, ...]
@@ -275,12 +291,13 @@ class Timeline:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutputView:
-    """An output: `state` says whether it is committed, waits for a decision, or was discarded. `position` = that of its record in the
-    log, -1 for the one that waits now.
+    """An output: `state` says whether it is committed, waits for a decision, or was discarded.
+    `position` = that of its record in the log, -1 for the one that waits now.
 
-    `text` is for people who decide: all of it and nothing that hides, or a part (see `client.outputs`); `next` = where the next one begins.
-    `value` is for programs, as JSON has it; None for a large one, whose `is_shown` is False.
-    `highlights` are the ranges of `text`, in code points, that the verdict names as offending.
+    `text` is for people who decide: all of it and nothing that hides, or a part (see
+    `client.outputs`); `next` = where the next one begins. `value` is for programs, as JSON has it;
+    None for a large one, whose `is_shown` is False. `highlights` are the ranges of `text`, in code
+    points, that the verdict names as offending.
     """
 
     step: str
@@ -324,10 +341,19 @@ CHILD_RUNS_SHOWN_MAX = 25
 MAX_SHOWN_ACTIONS = 200
 _MAX_ACTION_VALUE_CHARS = 4_000
 _INPUTS_BYTES_MAX = 64 * 1024
-_URGENT: tuple[StepStatus, ...] = ("failed", "waiting", "running")  # the name for all repeats of one step
+# The name for all repeats of one step.
+_URGENT: tuple[StepStatus, ...] = ("failed", "waiting", "running")
 
 
-def run_view(fold: RunFold, meta: RunMeta, actions: Sequence[Action], *, owner_alive: bool, steps_from: int, steps_count: int) -> RunView:
+def run_view(
+    fold: RunFold,
+    meta: RunMeta,
+    actions: Sequence[Action],
+    *,
+    owner_alive: bool,
+    steps_from: int,
+    steps_count: int,
+) -> RunView:
     """The run as its fold has it; `meta` is what the store says of it."""
     state = fold.state
     standing = standing_of(state)
@@ -336,7 +362,11 @@ def run_view(fold: RunFold, meta: RunMeta, actions: Sequence[Action], *, owner_a
     waits = waits_of(state)
     waiting = frozenset(wait.step for wait in waits)
     last = min(steps_from + steps_count, state.plan.size)
-    finished_attempts = state.committed + len(state.proposed) + sum(history.made for history in state.histories.values())
+    finished_attempts = (
+        state.committed
+        + len(state.proposed)
+        + sum(history.made for history in state.histories.values())
+    )
     return RunView(
         run_id=state.run_id,
         pipeline=state.plan.spec.name,
@@ -389,17 +419,25 @@ def _action_view(action: Action) -> ActionView:
 
 
 def _blocked_view(call: BlockedAction) -> BlockedView:
-    return BlockedView(**asdict(_action_view(call)), rule=call.rule, hint=call.hint, is_shadow=call.is_shadow)
+    return BlockedView(
+        **asdict(_action_view(call)), rule=call.rule, hint=call.hint, is_shadow=call.is_shadow
+    )
 
 
 def _bounded(value: Any) -> Any:
     plain = json_value(value)
     text = plain if isinstance(plain, str) else msgspec.json.encode(plain).decode()
-    return plain if len(text) <= _MAX_ACTION_VALUE_CHARS else abbreviated(text, _MAX_ACTION_VALUE_CHARS)
+    return (
+        plain
+        if len(text) <= _MAX_ACTION_VALUE_CHARS
+        else abbreviated(text, _MAX_ACTION_VALUE_CHARS)
+    )
 
 
 def waits_of(state: RunState) -> tuple[WaitView, ...]:
-    """What a person has to decide about this run now, or can decide although it has failed for lack of a decision."""
+    """What a person has to decide about this run now, or can decide although it has failed for lack
+    of a decision.
+    """
     found = []
     for step in sorted(state.ready):
         if state.finished is not None and not is_undecided(state, state.plan.name(step)):
@@ -407,12 +445,30 @@ def waits_of(state: RunState) -> tuple[WaitView, ...]:
         wait = partial(WaitView, run_id=state.run_id, step=state.plan.name(step))
         for key, asked in state.questions.get(step, {}).items():
             form = msgspec.json.decode(asked.form) if asked.form else None
-            found.append(wait(about="question", digest=key.hex(), question=asked.text, options=asked.options, form=form))
+            found.append(
+                wait(
+                    about="question",
+                    digest=key.hex(),
+                    question=asked.text,
+                    options=asked.options,
+                    form=form,
+                )
+            )
         proposal = state.proposed.get(step)
         if proposal is not None and proposal.certificate is not None:
             output, verdict = proposal.output, verdict_view(proposal.certificate)
-            found.append(wait(about="output", digest=output.digest.hex(), size_bytes=output.size, verdict=verdict))
-        elif state.plan.step(step).approve_before and (step, state.history(step).lineage) not in state.approved_to_run:
+            found.append(
+                wait(
+                    about="output",
+                    digest=output.digest.hex(),
+                    size_bytes=output.size,
+                    verdict=verdict,
+                )
+            )
+        elif (
+            state.plan.step(step).approve_before
+            and (step, state.history(step).lineage) not in state.approved_to_run
+        ):
             found.append(wait(about="running"))
     return tuple(found)
 
@@ -424,7 +480,12 @@ def _inputs(encoded: bytes) -> Any:
 def _limits(budget: BudgetSpec | None) -> dict[str, float]:
     if budget is None:
         return {}
-    named = {"attempts": budget.attempts, "tokens": budget.tokens, "usd": budget.usd, "seconds": budget.seconds}
+    named = {
+        "attempts": budget.attempts,
+        "tokens": budget.tokens,
+        "usd": budget.usd,
+        "seconds": budget.seconds,
+    }
     return {name: limit for name, limit in named.items() if limit is not None}
 
 
@@ -465,7 +526,10 @@ def _step(fold: RunFold, standing: RunResult, waiting: frozenset[str], step: int
         index=step,
         name=state.plan.name(step),
         status=status,
-        attempts=history.made + is_committed + (proposal is not None) + _has_open_attempt(fold, step),
+        attempts=history.made
+        + is_committed
+        + (proposal is not None)
+        + _has_open_attempt(fold, step),
         lineage=history.lineage,
         verdict=verdict,
         cost=CostView() if commit is None else cost_view(commit.cost),
@@ -478,9 +542,15 @@ def _step(fold: RunFold, standing: RunResult, waiting: frozenset[str], step: int
 
 
 def _has_open_attempt(fold: RunFold, step: int) -> bool:
-    """Return True if the step's current attempt has recorded a call or question, and has no output yet."""
+    """Return True if the step's current attempt has recorded a call or question, and has no output
+    yet.
+    """
     state = fold.state
-    return fold.calling.get(step) == state.history(step).attempt and step in state.ready and step not in state.proposed
+    return (
+        fold.calling.get(step) == state.history(step).attempt
+        and step in state.ready
+        and step not in state.proposed
+    )
 
 
 def _nodes(state: RunState, standing: RunResult, waiting: frozenset[str]) -> Iterable[NodeView]:
@@ -488,11 +558,18 @@ def _nodes(state: RunState, standing: RunResult, waiting: frozenset[str]) -> Ite
     for place, spec in enumerate(plan.spec.block):
         steps = range(place, plan.size, plan.width)
         committed = sum(map(state.is_committed, steps))
-        active = {_status(state, standing, waiting, step) for step in state.ready if step % plan.width == place}
+        active = {
+            _status(state, standing, waiting, step)
+            for step in state.ready
+            if step % plan.width == place
+        }
         yield NodeView(
             name=spec.name,
             after=tuple(plan.spec.block[parent].name for parent in spec.parents),
-            status=next((status for status in _URGENT if status in active), "committed" if committed == len(steps) else "pending"),
+            status=next(
+                (status for status in _URGENT if status in active),
+                "committed" if committed == len(steps) else "pending",
+            ),
             total=len(steps),
             committed=committed,
             goal=spec.goal,
@@ -505,19 +582,31 @@ TIMELINE_ENTRIES_MAX = 1_000
 
 
 async def timeline(logs: RunLogs, run_id: str, start: int, count: int) -> Timeline:
-    """Up to `count` entries from position `start`. Raises RunNotFound, RunExpired, LogCorrupted, InvalidConfig."""
+    """Up to `count` entries from position `start`. Raises RunNotFound, RunExpired, LogCorrupted,
+    InvalidConfig.
+    """
     if start < 0 or not 1 <= count <= TIMELINE_ENTRIES_MAX:
-        raise InvalidConfig(f"a page of a timeline has 1 to {TIMELINE_ENTRIES_MAX} entries from a position on, not {count} from {start}")
+        raise InvalidConfig(
+            f"a page of a timeline has 1 to {TIMELINE_ENTRIES_MAX} entries from a position on, "
+            f"not {count} from {start}"
+        )
     await refuse_absent(logs, run_id)
     plan = plan_of((await logs.first_record(run_id)).plan)
     stored = await logs.store.read(run_id, start, count + 1)
-    opened = [decode_record(logs.cipher.decrypt(run_id, position, one)) for position, one in enumerate(stored[:count], start)]
-    entries = tuple(entry_view(plan, position, record) for position, record in enumerate(opened, start))
+    opened = [
+        decode_record(logs.cipher.decrypt(run_id, position, one))
+        for position, one in enumerate(stored[:count], start)
+    ]
+    entries = tuple(
+        entry_view(plan, position, record) for position, record in enumerate(opened, start)
+    )
     return Timeline(run_id, entries, start + count if len(stored) > count else None)
 
 
 def entry_view(plan: Plan, position: int, record: Record) -> EntryView:
-    """One record of a run with this plan. Raises LogCorrupted for a step that the plan does not have."""
+    """One record of a run with this plan. Raises LogCorrupted for a step that the plan does not
+    have.
+    """
     kind, tell = _ENTRIES[type(record)]
     subject = getattr(record, "certificate", None) or record
     step = getattr(record, "suspect", getattr(subject, "step", -1))
@@ -525,7 +614,9 @@ def entry_view(plan: Plan, position: int, record: Record) -> EntryView:
         more: dict[str, Any] = tell(plan, record)
         name = _name(plan, step)
     except IndexError:
-        what = f"record {position} is about a step that the pipeline {plan.spec.name!r} does not have"
+        what = (
+            f"record {position} is about a step that the pipeline {plan.spec.name!r} does not have"
+        )
         raise LogCorrupted(what, index=position) from None
     cost = getattr(record, "cost", None)
     return EntryView(
@@ -542,7 +633,10 @@ def entry_view(plan: Plan, position: int, record: Record) -> EntryView:
 def _admitted(plan: Plan, record: RunAdmitted) -> dict[str, Any]:
     origin = record.forked_from
     steps = "1 step" if plan.size == 1 else f"{plan.size} steps"
-    return {"detail": f"{plan.spec.name}, {steps}" + (f", forked from {origin[0]} at record {origin[1]}" if origin else "")}
+    return {
+        "detail": f"{plan.spec.name}, {steps}"
+        + (f", forked from {origin[0]} at record {origin[1]}" if origin else "")
+    }
 
 
 def _claimed(_: Plan, record: OwnerClaimed) -> dict[str, Any]:
@@ -581,17 +675,29 @@ def _called(_: Plan, record: CallRecorded) -> dict[str, Any]:
     if record.question is not None:
         return {"detail": f"asked a human: {record.question.text}"}
     if record.kind == "question" and record.stage == "ended":
-        return {"detail": f"received the answer to: {record.name}" + (" [...]" if len(record.name) >= MAX_NAME_CHARS else "")}
+        return {
+            "detail": f"received the answer to: {record.name}"
+            + (" [...]" if len(record.name) >= MAX_NAME_CHARS else "")
+        }
     if record.stage == "reused" and record.error is not None:
-        return {"detail": f"{record.name} has already failed; its error was reused: {record.error.message}"}
+        return {
+            "detail": (
+                f"{record.name} has already failed; its error was reused: {record.error.message}"
+            )
+        }
     took = f" in {record.seconds:.3g} s"
     if record.error is not None:
-        again = {"void": ", may be tried again", "interrupted": ", may have happened"}.get(record.stage, "")
+        again = {"void": ", may be tried again", "interrupted": ", may have happened"}.get(
+            record.stage, ""
+        )
         return {"detail": f"{record.name}{took}{again}: {record.error.message}"}
     if record.stage in _STAGES:
         return {"detail": f"{record.name} {_STAGES[record.stage]}"}
     size = 0 if record.output is None else record.output.size
-    return {"detail": f"{record.name}{took}: {size:,} bytes" + (f", passed by {record.verifier}" if record.verifier else "")}
+    return {
+        "detail": f"{record.name}{took}: {size:,} bytes"
+        + (f", passed by {record.verifier}" if record.verifier else "")
+    }
 
 
 _STAGES = {
@@ -606,7 +712,9 @@ _STAGES = {
 
 def _forgotten(_: Plan, record: CallsForgotten) -> dict[str, Any]:
     return {
-        "detail": "the calls after the last effect will be repeated" if record.rewinds else f"failed calls to repeat: {len(record.paths)}"
+        "detail": "the calls after the last effect will be repeated"
+        if record.rewinds
+        else f"failed calls to repeat: {len(record.paths)}"
     }
 
 
@@ -619,7 +727,10 @@ def _rolled_back(plan: Plan, record: RolledBack) -> dict[str, Any]:
 
 
 def _cleared(plan: Plan, record: SuspectCleared) -> dict[str, Any]:
-    return {"detail": f"confirmed; accused by {_name(plan, record.accuser)}", "verdict": verdict_view(record.certificate)}
+    return {
+        "detail": f"confirmed; accused by {_name(plan, record.accuser)}",
+        "verdict": verdict_view(record.certificate),
+    }
 
 
 def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
@@ -631,19 +742,33 @@ def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
 
 
 def _parked(_: Plan, record: RunParked) -> dict[str, Any]:
-    since = time.strftime(", since %Y-%m-%d %H:%M:%S UTC", time.gmtime(record.since)) if record.since else ""
+    since = (
+        time.strftime(", since %Y-%m-%d %H:%M:%S UTC", time.gmtime(record.since))
+        if record.since
+        else ""
+    )
     return {"detail": in_words(map(abbreviated, record.reasons)) + since}
 
 
 def _finished(_: Plan, record: RunFinished) -> dict[str, Any]:
     error = record.error
-    return {"detail": record.outcome + (f": {error.kind}: {error.message}" if error is not None else "")}
+    return {
+        "detail": record.outcome + (f": {error.kind}: {error.message}" if error is not None else "")
+    }
 
 
 def _reopened(plan: Plan, record: RunReopened) -> dict[str, Any]:
     anew = ", ".join(plan.name(step) for step in record.steps)
-    said = [f"by {record.by}" if record.by else "", f"{anew} starts again" if anew else "", "with another budget" if record.budget else ""]
-    return {"detail": ", ".join(filter(None, [*said, "without replaying calls" if record.is_fresh else ""]))}
+    said = [
+        f"by {record.by}" if record.by else "",
+        f"{anew} starts again" if anew else "",
+        "with another budget" if record.budget else "",
+    ]
+    return {
+        "detail": ", ".join(
+            filter(None, [*said, "without replaying calls" if record.is_fresh else ""])
+        )
+    }
 
 
 def _nothing(_: Plan, record: Record) -> dict[str, Any]:  # noqa: ARG001

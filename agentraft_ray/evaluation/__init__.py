@@ -2,7 +2,13 @@
 
 from agentraft_ray.evaluation._batch_audit import AuditItem, BatchAudit
 from agentraft_ray.evaluation._engine import evaluate
-from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Disruption, Fault, FaultContext, FaultSite
+from agentraft_ray.evaluation._faults import (
+    NOT_APPLICABLE,
+    Disruption,
+    Fault,
+    FaultContext,
+    FaultSite,
+)
 from agentraft_ray.evaluation._intervals import Estimate
 from agentraft_ray.evaluation._library import FAULTS
 from agentraft_ray.evaluation._report import EvaluationReport

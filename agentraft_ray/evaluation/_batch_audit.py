@@ -1,6 +1,8 @@
-"""The audit of a batch: a random sample of its outputs, the labels of reviewers, and the error rate.
+"""The audit of a batch: a random sample of its outputs, the labels of reviewers, and the error
+rate.
 
-The sample and the labels are two fields of the batch's table, so they are encrypted and deleted with it.
+The sample and the labels are two fields of the batch's table, so they are encrypted and deleted
+with it.
 """
 
 from __future__ import annotations
@@ -14,7 +16,15 @@ import msgspec
 from agentraft_ray.batch._table import BatchTable, Head, Transaction
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
-from agentraft_ray.evaluation._sampling import AuditEstimate, Judgment, Sampler, Stratum, estimate, in_order, proportional
+from agentraft_ray.evaluation._sampling import (
+    AuditEstimate,
+    Judgment,
+    Sampler,
+    Stratum,
+    estimate,
+    in_order,
+    proportional,
+)
 from agentraft_ray.taxonomy import ErrorType
 from agentraft_ray.verifier._prompt import compact, request_text
 from agentraft_ray.verifier.calibration._cases import PERSON, LabelledCase
@@ -27,7 +37,8 @@ _MAX_GIVEN_CHARS = 100_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditItem:
-    """An output to label. It does not include the verifier's score, which would influence the reviewer.
+    """An output to label. It does not include the verifier's score, which would influence the
+    reviewer.
 
     Attributes:
         run_id: The run that produced the output.
@@ -55,8 +66,9 @@ def _version_of(head: Head) -> tuple[int, int]:
 class BatchAudit:
     """The measurement of how many outputs of a batch are wrong.
 
-    Call `draw` once, and then `label` the outputs that `unlabelled` returns, in that order. Several processes can work on one audit.
-    Methods raise `BatchNotFound` if the batch does not exist, and `InvalidConfig` if they need a sample and none has been drawn.
+    Call `draw` once, and then `label` the outputs that `unlabelled` returns, in that order. Several
+    processes can work on one audit. Methods raise `BatchNotFound` if the batch does not exist, and
+    `InvalidConfig` if they need a sample and none has been drawn.
 
     Args:
         client: The client of the batch's store, such as ``coordinator.client``.
@@ -77,8 +89,9 @@ class BatchAudit:
 
         Args:
             seed: The seed of the sample. Defaults to that of the existing sample, or to 0.
-            again: Whether to replace an existing sample, as after more rows have run. Earlier labels count again as soon as the new
-                sample reaches their outputs, which is immediately for most of them if the seed is the same.
+            again: Whether to replace an existing sample, as after more rows have run. Earlier
+                labels count again as soon as the new sample reaches their outputs, which is
+                immediately for most of them if the seed is the same.
 
         Raises:
             InvalidConfig: No row has succeeded.
@@ -87,12 +100,16 @@ class BatchAudit:
             return
         if seed is None:
             seed = (await self._read())[0].seed if is_drawn else 0
-        await self._client.batch(self._table.name).status()  # copies later decisions from the logs to the rows
+        # Copies later decisions from the logs to the rows.
+        await self._client.batch(self._table.name).status()
         version, sampler = _version_of(await self._table.head()), Sampler(seed)
         async for entries in self._table.scan(["succeeded"]):
             sampler.add((self._table.run_id(entry), entry.score) for entry in entries)
         if not (strata := sampler.strata()):
-            raise InvalidConfig(f"batch {self._table.name!r} must have a row that has succeeded, got none. Run it first.")
+            raise InvalidConfig(
+                f"batch {self._table.name!r} must have a row that has succeeded, got none. Run it "
+                "first."
+            )
 
         async def store(transaction: Transaction) -> None:
             if again or not await self.is_drawn():
@@ -104,18 +121,27 @@ class BatchAudit:
         _, values = await self._table.read([_SAMPLE, _LABELS])
         if _SAMPLE not in values:
             await self._table.head()
-            raise InvalidConfig(f"batch {self._table.name!r} must have a sample to audit, got none. Draw one first.")
-        labels = msgspec.msgpack.decode(values[_LABELS], type=dict[str, Judgment]) if _LABELS in values else {}
+            raise InvalidConfig(
+                f"batch {self._table.name!r} must have a sample to audit, got none. Draw one first."
+            )
+        labels = (
+            msgspec.msgpack.decode(values[_LABELS], type=dict[str, Judgment])
+            if _LABELS in values
+            else {}
+        )
         return msgspec.msgpack.decode(values[_SAMPLE], type=_Sample), labels
 
     async def unlabelled(self, count: int = 1) -> list[AuditItem]:
         """Return the next outputs of the sample that have no label."""
         sample, labels = await self._read()
-        run_ids = itertools.islice((run_id for run_id in in_order(sample.strata) if run_id not in labels), count)
+        run_ids = itertools.islice(
+            (run_id for run_id in in_order(sample.strata) if run_id not in labels), count
+        )
         return [await self._item(run_id) for run_id in run_ids]
 
     async def label(self, run_id: str, label: Judgment) -> None:
-        """Durably record whether a sampled output and its effects are "right" or "wrong", or that the reviewer is "unsure".
+        """Durably record whether a sampled output and its effects are "right" or "wrong", or that
+        the reviewer is "unsure".
 
         A later label of the same output replaces an earlier one.
 
@@ -123,12 +149,17 @@ class BatchAudit:
             InvalidConfig: The label is invalid, or the run is not in the sample.
         """
         if label not in get_args(Judgment):
-            raise InvalidConfig(f"a label must be one of {', '.join(get_args(Judgment))}, got {label!r:.50}.")
+            raise InvalidConfig(
+                f"a label must be one of {', '.join(get_args(Judgment))}, got {label!r:.50}."
+            )
 
         async def store(transaction: Transaction) -> None:
             sample, labels = await self._read()
             if not any(run_id in stratum.run_ids for stratum in sample.strata):
-                raise InvalidConfig(f"a labelled run must be in the sample of batch {self._table.name!r}, got {run_id!r:.150}.")
+                raise InvalidConfig(
+                    f"a labelled run must be in the sample of batch {self._table.name!r}, got "
+                    f"{run_id!r:.150}."
+                )
             transaction.writes[_LABELS] = msgspec.msgpack.encode(labels | {run_id: label})
 
         await self._table.transact(store)
@@ -136,14 +167,19 @@ class BatchAudit:
     async def estimate(self) -> AuditEstimate:
         """Return the error rate that the labels so far imply."""
         sample, labels = await self._read()
-        return replace(estimate(sample.strata, labels), is_outdated=sample.batch_version != _version_of(await self._table.head()))
+        return replace(
+            estimate(sample.strata, labels),
+            is_outdated=sample.batch_version != _version_of(await self._table.head()),
+        )
 
     async def cases(self, *, representative: bool = True) -> list[LabelledCase]:
-        """Return the labelled outputs as cases of the last step. Those that are "unsure" or whose logs have expired are left out.
+        """Return the labelled outputs as cases of the last step. Those that are "unsure" or whose
+        logs have expired are left out.
 
         Args:
-            representative: Whether to return an equal share of each stratum, which `Calibration.measure` requires. The whole sample
-                has too many suspect outputs for that, but is better for training.
+            representative: Whether to return an equal share of each stratum, which
+                `Calibration.measure` requires. The whole sample has too many suspect outputs for
+                that, but is better for training.
         """
         sample, labels = await self._read()
         cases = []
@@ -160,22 +196,43 @@ class BatchAudit:
             cases = await self._client.labelled_cases([run_id], trust_verifiers=True)
         except (RunExpired, RunNotFound):
             return None
-        return next((case for case in reversed(cases) if case.is_right and case.request.step.name == plan.name(plan.size - 1)), None)
+        return next(
+            (
+                case
+                for case in reversed(cases)
+                if case.is_right and case.request.step.name == plan.name(plan.size - 1)
+            ),
+            None,
+        )
 
     async def _item(self, run_id: str) -> AuditItem:
         if (case := await self._case(run_id)) is not None:
             effects = (await self._client.result(run_id)).effects
-            lines = tuple(f"{effect.name} {compact(dict(effect.arguments))}: {effect.status}" for effect in effects)
+            lines = tuple(
+                f"{effect.name} {compact(dict(effect.arguments))}: {effect.status}"
+                for effect in effects
+            )
             given = request_text(case.request, _MAX_GIVEN_CHARS)
-            return AuditItem(run_id=run_id, given=given, effects=lines, output=compact(case.request.output))
+            return AuditItem(
+                run_id=run_id, given=given, effects=lines, output=compact(case.request.output)
+            )
         positions = await self._table.positions_of([run_id.split(".")[1]])
         try:
-            [row] = await self._client.batch(self._table.name).rows(positions=positions, refresh=False)
+            [row] = await self._client.batch(self._table.name).rows(
+                positions=positions, refresh=False
+            )
         except RunExpired:
             row = None
         if row is None or row.run_id != run_id:
-            return AuditItem(run_id=run_id, given="The run and its output have expired.", effects=(), output="")
-        lines = tuple(f"{effect.name} {effect.arguments}: {effect.status}" for effect in row.effects)
+            return AuditItem(
+                run_id=run_id, given="The run and its output have expired.", effects=(), output=""
+            )
+        lines = tuple(
+            f"{effect.name} {effect.arguments}: {effect.status}" for effect in row.effects
+        )
         return AuditItem(
-            run_id=run_id, given=f"The run has expired. The id of its row is {row.id}.", effects=lines, output=compact(row.output)
+            run_id=run_id,
+            given=f"The run has expired. The id of its row is {row.id}.",
+            effects=lines,
+            output=compact(row.output),
         )

@@ -25,13 +25,16 @@ Code = dict[str, bytes]
 
 _DIGEST_BYTES = 8
 _SCALARS = (str, bytes, int, float)
-_imported: dict[str, tuple[object, bytes | None]] = {}  # the module's spec, which each import replaces, and its digest
+# The module's spec, which each import replaces, and its digest.
+_imported: dict[str, tuple[object, bytes | None]] = {}
 
 
 def module_digests(pipeline: Pipeline) -> Code:
     """Return the digests of the application's loaded modules."""
     found = {}
-    for name in application_modules([name for name in step_modules(pipeline) if not _is_ours(name)]):
+    for name in application_modules(
+        [name for name in step_modules(pipeline) if not _is_ours(name)]
+    ):
         namespace = getattr(sys.modules.get(name), "__dict__", {})
         if (file := namespace.get("__file__")) and not _is_ours(key := module_name(namespace)):
             found[key] = _loaded_digest(key, namespace.get("__spec__"), file)
@@ -44,15 +47,23 @@ def notebook_digests() -> Code:
     found = {}
     for name, value in [] if namespace.get("__file__") else list(namespace.items()):
         members = vars(value).values() if isinstance(value, type) else [value]
-        functions = [one for one in members if isinstance(one, FunctionType) and one.__globals__ is namespace]
+        functions = [
+            one for one in members if isinstance(one, FunctionType) and one.__globals__ is namespace
+        ]
         if functions and not name.startswith("_"):
-            parts = [repr(part).encode() for function in functions for part in _parts(function.__code__, namespace)]
+            parts = [
+                repr(part).encode()
+                for function in functions
+                for part in _parts(function.__code__, namespace)
+            ]
             found[f"__main__.{name}"] = digest_of_parts(*parts)[:_DIGEST_BYTES]
     return found
 
 
 def changed_code(stored: Code, present: Code) -> set[str]:
-    """Return the names whose code differs. `present` is extended with the modules that this process has not loaded."""
+    """Return the names whose code differs. `present` is extended with the modules that this process
+    has not loaded.
+    """
     for name in stored.keys() - present.keys():
         present[name] = _unloaded_digest(name) or b""
     return {name for name, digest in stored.items() if present[name] not in (digest, b"")}
@@ -81,15 +92,24 @@ def _unloaded_digest(name: str) -> bytes | None:
 
 def _file_digest(file: str) -> bytes | None:
     try:
-        return digest_of_parts(Path(file).read_bytes())[:_DIGEST_BYTES] if file.endswith(".py") else None
+        return (
+            digest_of_parts(Path(file).read_bytes())[:_DIGEST_BYTES]
+            if file.endswith(".py")
+            else None
+        )
     except OSError:
         return None
 
 
 def _parts(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
-    """Yield a function's instructions, its constants and the global scalars that it uses, but not its position."""
+    """Yield a function's instructions, its constants and the global scalars that it uses, but not
+    its position.
+    """
     yield code.co_code
-    yield from ((name, value if type(value := namespace.get(name)) in _SCALARS else None) for name in code.co_names)
+    yield from (
+        (name, value if type(value := namespace.get(name)) in _SCALARS else None)
+        for name in code.co_names
+    )
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _parts(constant, namespace)

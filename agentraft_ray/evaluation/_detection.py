@@ -23,14 +23,18 @@ __all__ = ["Detector", "guard_objections"]
 
 
 class Detector:
-    """Verifies outputs in the context of a recorded run: its task, its earlier outputs and the step's calls."""
+    """Verifies outputs in the context of a recorded run: its task, its earlier outputs and the
+    step's calls.
+    """
 
     def __init__(self, compiled: CompiledPipeline, clean: Recording) -> None:
         self.plan = compiled.plan
         self._compiled = compiled
         self._clean = clean
         job = current_limits.get()
-        self._limits = None if job is None else LimitScope(compiled.rate_limits, job.permits, job.is_batch)
+        self._limits = (
+            None if job is None else LimitScope(compiled.rate_limits, job.permits, job.is_batch)
+        )
         self._checked = HostedPipeline(compiled).checked
 
     def value(self, step: int) -> Any:
@@ -45,30 +49,50 @@ class Detector:
         """Return whether the verifiers detect a changed output, and the cost of their verdict."""
         began = time.perf_counter()
         verdict = await self._verdict(injection.site.step, injection.data)
-        spent = Usage(verdict.cost.tokens, float(verdict.cost.usd_at_least), time.perf_counter() - began)
+        spent = Usage(
+            verdict.cost.tokens, float(verdict.cost.usd_at_least), time.perf_counter() - began
+        )
         if verdict.passed:
             return TrialRun(outcome="missed", spent=spent), verdict.cost
         catch = _catch(verdict, injection.step)
         if verdict.kind is VerdictKind.FAULT:
-            return TrialRun(outcome="inconclusive", detail=f"The verifier {catch.by} failed: {catch.reason}", spent=spent), verdict.cost
+            return TrialRun(
+                outcome="inconclusive",
+                detail=f"The verifier {catch.by} failed: {catch.reason}",
+                spent=spent,
+            ), verdict.cost
         return TrialRun(outcome="detected", caught=catch, spent=spent), verdict.cost
 
     def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
         """Return whether the guard of a run that stopped there has detected the changed arguments."""
         verdicts, spent = run.interceptor.verdicts, usage_of(run.spent)
         if verdicts is None:
-            return TrialRun(outcome="inconclusive", detail="The replay did not reach the guard without a new call.", spent=spent)
+            return TrialRun(
+                outcome="inconclusive",
+                detail="The replay did not reach the guard without a new call.",
+                spent=spent,
+            )
         found = guard_objections(run)
-        if catch := next((one for one in found if not stability.doubt_about(one.step, one.by)), None):
+        if catch := next(
+            (one for one in found if not stability.doubt_about(one.step, one.by)), None
+        ):
             return TrialRun(outcome="detected", caught=catch, spent=spent)
         if found:
-            return TrialRun(outcome="inconclusive", detail=stability.doubt_about(found[0].step, found[0].by), spent=spent)
+            return TrialRun(
+                outcome="inconclusive",
+                detail=stability.doubt_about(found[0].step, found[0].by),
+                spent=spent,
+            )
         if all(one.passed for one in verdicts):
             return TrialRun(outcome="missed", spent=spent)
-        return TrialRun(outcome="inconclusive", detail="A rule of the guard was unavailable.", spent=spent)
+        return TrialRun(
+            outcome="inconclusive", detail="A rule of the guard was unavailable.", spent=spent
+        )
 
     async def recheck(self) -> tuple[list[Catch], Cost]:
-        """Return the objections to the outputs that other verifiers have passed, and the cost of the verdicts."""
+        """Return the objections to the outputs that other verifiers have passed, and the cost of
+        the verdicts.
+        """
         alarms, cost = [], FREE
         for step in self._clean.reverified:
             verdict = await self._verdict(step, self._clean.output(step))
@@ -77,20 +101,41 @@ class Detector:
         return alarms, cost
 
     async def _verdict(self, step: int, data: bytes) -> VerificationResult:
-        compiled, clean, timeout_s = self._compiled, self._clean, self._compiled.limits.verifier_timeout_s
+        compiled, clean, timeout_s = (
+            self._compiled,
+            self._clean,
+            self._compiled.limits.verifier_timeout_s,
+        )
 
         def request() -> VerifyInput:
             output = compiled.output_types[step % self.plan.width].decode(data, is_new=True)
             task, attempt = task_copy(clean.state.task), clean.commit(step).certificate.attempt
             return VerifyInput(
-                task, compiled.pipeline.steps[step], output, History(self, step, {}), attempt, timeout_s, calls=clean.trace(step)
+                task,
+                compiled.pipeline.steps[step],
+                output,
+                History(self, step, {}),
+                attempt,
+                timeout_s,
+                calls=clean.trace(step),
             )
 
         try:
             async with asyncio.timeout(timeout_s):
-                verdict = await verdict_about(compiled, step, request, "", self._checked, is_suspect=False, limits=self._limits)
+                verdict = await verdict_about(
+                    compiled,
+                    step,
+                    request,
+                    "",
+                    self._checked,
+                    is_suspect=False,
+                    limits=self._limits,
+                )
         except TimeoutError:
-            return VerificationResult.fault(f"there was no verdict within {timeout_s:g} s", verifier=compiled.verifier_of(step).name)
+            return VerificationResult.fault(
+                f"there was no verdict within {timeout_s:g} s",
+                verifier=compiled.verifier_of(step).name,
+            )
         assert verdict is not None
         return verdict
 
@@ -99,9 +144,15 @@ def guard_objections(run: SandboxRun) -> list[Catch]:
     """Return the blocks and abstentions of the guard at which a run has stopped."""
     injection = run.interceptor.injection
     assert injection is not None
-    objecting = (one for one in run.interceptor.verdicts or () if one.blocks or one.outcome == "abstain")
+    objecting = (
+        one for one in run.interceptor.verdicts or () if one.blocks or one.outcome == "abstain"
+    )
     return [Catch(one.rule, injection.step, one.hint[:MAX_REASON_CHARS]) for one in objecting]
 
 
 def _catch(verdict: VerificationResult, step: str) -> Catch:
-    return Catch(verdict.verifier, step, abbreviated(verdict.reasoning or verdict.hint or "", MAX_REASON_CHARS))
+    return Catch(
+        verdict.verifier,
+        step,
+        abbreviated(verdict.reasoning or verdict.hint or "", MAX_REASON_CHARS),
+    )

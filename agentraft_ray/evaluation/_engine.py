@@ -33,7 +33,14 @@ from agentraft_ray.errors import AgentRaftError, BatchNotFound, FingerprintMisma
 from agentraft_ray.evaluation._code import changed_code, module_digests, notebook_digests
 from agentraft_ray.evaluation._faults import Fault
 from agentraft_ray.evaluation._injection import Safety
-from agentraft_ray.evaluation._jobs import MAX_JOB_BYTES, CleanJob, Experiment, JobResult, JobStep, TrialJob
+from agentraft_ray.evaluation._jobs import (
+    MAX_JOB_BYTES,
+    CleanJob,
+    Experiment,
+    JobResult,
+    JobStep,
+    TrialJob,
+)
 from agentraft_ray.evaluation._library import FAULTS
 from agentraft_ray.evaluation._recording import read_recording
 from agentraft_ray.evaluation._report import EvaluationReport
@@ -166,7 +173,9 @@ async def evaluate(
         RunNotFound: One of `runs` does not exist.
         AgentRaftError: A fault, or the scorer on a clean run, raised an exception.
     """
-    path, found = (pipeline, import_object(pipeline)) if isinstance(pipeline, str) else ("", pipeline)
+    path, found = (
+        (pipeline, import_object(pipeline)) if isinstance(pipeline, str) else ("", pipeline)
+    )
     if isinstance(found, Pipeline):
         check_placement(found)
     if cluster is not None and isinstance(pipeline, Pipeline):  # agents cannot be pickled
@@ -188,28 +197,52 @@ async def evaluate(
         path=path,
     )
     run_ids = sorted(_names("runs", runs))
-    store = "memory" if store is None and cluster is None and (source is not None or not run_ids) else store
+    store = (
+        "memory"
+        if store is None and cluster is None and (source is not None or not run_ids)
+        else store
+    )
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
-    campaign = Campaign(list(tasks), run_ids, name or new_name(), confirm, budget, trial, max_concurrency, on_progress, ignore_code_changes)
+    campaign = Campaign(
+        list(tasks),
+        run_ids,
+        name or new_name(),
+        confirm,
+        budget,
+        trial,
+        max_concurrency,
+        on_progress,
+        ignore_code_changes,
+    )
     return EvaluationReport(await run_campaign(experiment, campaign, deploy, source))
 
 
-def _compiled(pipeline: Pipeline | str, budget: Budget | None, policy: PipelineOptions) -> CompiledPipeline:
+def _compiled(
+    pipeline: Pipeline | str, budget: Budget | None, policy: PipelineOptions
+) -> CompiledPipeline:
     return wrap(pipeline, store="memory", budget=budget, **policy).compiled
 
 
 def _names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozenset[str]:
     if isinstance(given, str):
-        raise InvalidConfig(f"{option} must be a collection, got the string {given!r}. Write {option}=[{given!r}].")
-    return frozenset(one if isinstance(one, str) else getattr(one, "name", None) or one.__name__ for one in given)
+        raise InvalidConfig(
+            f"{option} must be a collection, got the string {given!r}. Write {option}=[{given!r}]."
+        )
+    return frozenset(
+        one if isinstance(one, str) else getattr(one, "name", None) or one.__name__ for one in given
+    )
 
 
 def faults_named(faults: Iterable[Fault | str] | None) -> tuple[Fault, ...]:
     """Return the given faults, or all built-in faults for None. Raises InvalidConfig."""
     found = []
-    for one in FAULTS if faults is None else [faults] if isinstance(faults, str | Fault) else faults:
+    for one in (
+        FAULTS if faults is None else [faults] if isinstance(faults, str | Fault) else faults
+    ):
         if not isinstance(one, Fault) and not (isinstance(one, str) and one in FAULTS):
-            raise InvalidConfig(f"a fault must be a Fault or one of {', '.join(FAULTS)}, got {one!r:.100}.")
+            raise InvalidConfig(
+                f"a fault must be a Fault or one of {', '.join(FAULTS)}, got {one!r:.100}."
+            )
         found.append(one if isinstance(one, Fault) else FAULTS[one])
     _check_unique("fault names", (fault.name for fault in found))
     return tuple(found)
@@ -240,12 +273,19 @@ class Campaign:
     ignore_code_changes: bool = False
 
 
-async def run_campaign(experiment: Experiment, campaign: Campaign, deploy: Callable[..., Coordinator], source: Client | None) -> Evaluation:
+async def run_campaign(
+    experiment: Experiment,
+    campaign: Campaign,
+    deploy: Callable[..., Coordinator],
+    source: Client | None,
+) -> Evaluation:
     """Run an evaluation. `deploy` is `wrap` with the store or cluster of the jobs."""
     compiled = experiment.compile()
     _check(experiment, campaign, compiled)
     code = notebook_digests() | module_digests(compiled.pipeline)
-    experiment = dataclasses.replace(experiment, code=code, controls=0 if experiment.mode == "detect" else experiment.controls)
+    experiment = dataclasses.replace(
+        experiment, code=code, controls=0 if experiment.mode == "detect" else experiment.controls
+    )
     async with AsyncExitStack() as coordinators:
         jobs = _Jobs(experiment, campaign, compiled, deploy, coordinators)
         return await _Driver(experiment, campaign, compiled, jobs).run(source)
@@ -257,21 +297,39 @@ def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipelin
     for task in campaign.tasks:
         if not isinstance(task, Task):
             raise InvalidConfig(f"tasks must be Task objects, got {type(task).__name__}.")
-    _check_unique("the ids of tasks and runs", [*(task.id for task in campaign.tasks), *campaign.runs])
+    _check_unique(
+        "the ids of tasks and runs", [*(task.id for task in campaign.tasks), *campaign.runs]
+    )
     if experiment.mode not in ("full", "detect"):
         raise InvalidConfig(f"mode must be 'full' or 'detect', got {experiment.mode!r}.")
-    numbers = {"controls": (experiment.controls, 0), "repeats": (experiment.repeats, 1), "max_concurrency": (campaign.max_concurrency, 1)}
+    numbers = {
+        "controls": (experiment.controls, 0),
+        "repeats": (experiment.repeats, 1),
+        "max_concurrency": (campaign.max_concurrency, 1),
+    }
     for option, (value, least) in {**numbers, "seed": (experiment.seed, 0)}.items():
         if not isinstance(value, int) or not least <= value < 2**62:
             raise InvalidConfig(f"{option} must be an integer of at least {least}, got {value!r}.")
     if not _NAME.fullmatch(campaign.name):
-        raise InvalidConfig(f"name must be 1 to 48 letters, digits, underscores or hyphens, got {campaign.name!r}.")
-    if unknown := sorted(step for step in experiment.steps or () if compiled.plan.index_of(step) is None):
-        raise InvalidConfig(f"steps must be steps of pipeline {compiled.pipeline.name!r}, got {unknown}.")
-    if campaign.budget is not None and (campaign.budget.attempts is not None or campaign.budget.seconds is not None):
-        raise InvalidConfig("the budget of an evaluation must limit tokens or usd, got attempts or seconds.")
+        raise InvalidConfig(
+            f"name must be 1 to 48 letters, digits, underscores or hyphens, got {campaign.name!r}."
+        )
+    if unknown := sorted(
+        step for step in experiment.steps or () if compiled.plan.index_of(step) is None
+    ):
+        raise InvalidConfig(
+            f"steps must be steps of pipeline {compiled.pipeline.name!r}, got {unknown}."
+        )
+    if campaign.budget is not None and (
+        campaign.budget.attempts is not None or campaign.budget.seconds is not None
+    ):
+        raise InvalidConfig(
+            "the budget of an evaluation must limit tokens or usd, got attempts or seconds."
+        )
     if experiment.unprotected and experiment.scorer is None:
-        raise InvalidConfig("unprotected runs must have a scorer that decides which of them are right, got none.")
+        raise InvalidConfig(
+            "unprotected runs must have a scorer that decides which of them are right, got none."
+        )
     scorer_parameters(experiment.scorer)
 
 
@@ -310,31 +368,51 @@ class _Jobs:
 
     def _new_coordinator(self) -> Coordinator:
         safety = dataclasses.replace(self._experiment.safety, allowed=self._allowed)
-        # A cluster restores a run with the latest pipeline of its fingerprint, so each evaluation needs its own.
-        step = Step("job", JobStep(dataclasses.replace(self._experiment, safety=safety)), version=self._batch_name)
+        # A cluster restores a run with the latest pipeline of its fingerprint, so each evaluation
+        # needs its own.
+        step = Step(
+            "job",
+            JobStep(dataclasses.replace(self._experiment, safety=safety)),
+            version=self._batch_name,
+        )
         limits = Limits(max_payload_bytes=MAX_JOB_BYTES)
-        options = {"verifier": NoVerifier(), "max_retries": 0, "failure_threshold": _NEVER, "cooldown_seconds": 0.0, "limits": limits}
+        options = {
+            "verifier": NoVerifier(),
+            "max_retries": 0,
+            "failure_threshold": _NEVER,
+            "cooldown_seconds": 0.0,
+            "limits": limits,
+        }
         coordinator = self._deploy(Pipeline([step], self._pipeline_name), **options)
         self._coordinators.push_async_callback(coordinator.close)
         return coordinator
 
     def _batch(self, rows: Iterable[Task] | None = None) -> AsyncBatch:
         budget, max_concurrency = self._campaign.budget or Budget(), self._campaign.max_concurrency
-        return self.coordinator.batch(rows, name=self._batch_name, budget=budget, max_concurrency=max_concurrency).aio
+        return self.coordinator.batch(
+            rows, name=self._batch_name, budget=budget, max_concurrency=max_concurrency
+        ).aio
 
     def confirm(self, tools: Iterable[str], *, is_first: bool = False) -> None:
         """Allow tools to run, or raise InvalidConfig unless the user confirms them."""
         if self._allowed is None:
             return
-        confirm, new = self._campaign.confirm, sorted(set(tools) - self._allowed - self._experiment.safety.stubs.keys())
+        confirm, new = (
+            self._campaign.confirm,
+            sorted(set(tools) - self._allowed - self._experiment.safety.stubs.keys()),
+        )
         if not new and not (is_first and callable(confirm)):
             return
         if not callable(confirm) or not confirm(new):
             if not new:
-                raise InvalidConfig("the evaluation must be confirmed, because I/O that bypasses the context runs again. Pass --yes.")
+                raise InvalidConfig(
+                    "the evaluation must be confirmed, because I/O that bypasses the context runs "
+                    "again. Pass --yes."
+                )
             raise InvalidConfig(
-                f"the tools of an evaluated pipeline must be declared as effects or as read-only, got {', '.join(new)}. They would run "
-                "again for every fault, as does I/O that bypasses the step's context. List the safe ones in read_only= (--read-only), "
+                "the tools of an evaluated pipeline must be declared as effects or as read-only, "
+                f"got {', '.join(new)}. They would run again for every fault, as does I/O that "
+                "bypasses the step's context. List the safe ones in read_only= (--read-only), "
                 "make the others effects, or pass confirm=True (--yes)."
             )
         if new:
@@ -358,14 +436,17 @@ class _Jobs:
         result.code = {}
         if self.changed and not (campaign.ignore_code_changes or campaign.trial):
             raise InvalidConfig(
-                f"the code of evaluation {campaign.name!r} must be that of its results, got changes in {_listed(self.changed)}. Use a new "
-                "name, and restart a cluster that has loaded the old code. If the changes cannot affect the results, pass "
+                f"the code of evaluation {campaign.name!r} must be that of its results, got "
+                f"changes in {_listed(self.changed)}. Use a new name, and restart a cluster that "
+                "has loaded the old code. If the changes cannot affect the results, pass "
                 "ignore_code_changes=True (--ignore-code-changes)."
             )
         return result
 
     async def run_all(self, jobs: Sequence[Job]) -> list[JobResult | None]:
-        """Return the result of each job, or None if the batch paused before it. A job that needed a confirmation continues as a new row."""
+        """Return the result of each job, or None if the batch paused before it. A job that needed a
+        confirmation continues as a new row.
+        """
         results: list[JobResult | None] = [None] * len(jobs)
         pending = dict(enumerate(jobs))
         for number in itertools.count():
@@ -377,7 +458,11 @@ class _Jobs:
                 results[index] = result
                 self.tools |= result.tools - self._declared
             self.confirm(name for result in found.values() for name in result.undeclared)
-            pending = {index: _continued(pending[index], result) for index, result in found.items() if result.undeclared}
+            pending = {
+                index: _continued(pending[index], result)
+                for index, result in found.items()
+                if result.undeclared
+            }
         return results
 
     async def _run_rows(self, jobs: Mapping[int, Job], number: int) -> dict[int, JobResult]:
@@ -386,7 +471,11 @@ class _Jobs:
         def rows() -> Iterator[Task]:
             for index, job in jobs.items():
                 data = msgspec.msgpack.encode(job)
-                key = uuid.uuid4().hex if isinstance(job, TrialJob) and job.only else digest_of_parts(data).hex()[:24]
+                key = (
+                    uuid.uuid4().hex
+                    if isinstance(job, TrialJob) and job.only
+                    else digest_of_parts(data).hex()[:24]
+                )
                 indexes[row_id := f"{key}-{number}"] = index
                 yield Task(f"Evaluate task {job.task_id}", {"job": data}, row_id)
 
@@ -395,13 +484,22 @@ class _Jobs:
         found = {}
         for row in await batch.rows(refresh=False):
             if row.id in indexes and row.status == "failed":
-                reason = row.reason.rpartition("NonRetryableError: ")[2]  # without the words about the job's own step
-                raise AgentRaftError(f"the evaluation of task {jobs[indexes[row.id]].task_id!r} failed: {reason}", run_id=row.run_id)
+                # Without the words about the job's own step.
+                reason = row.reason.rpartition("NonRetryableError: ")[2]
+                raise AgentRaftError(
+                    f"the evaluation of task {jobs[indexes[row.id]].task_id!r} failed: {reason}",
+                    run_id=row.run_id,
+                )
             if row.id in indexes and row.status == "succeeded":
                 found[indexes[row.id]] = self._result(row.output)
         if len(found) < len(jobs):
-            reason = status.reason or f"{len(jobs) - len(found)} jobs were cancelled or are waiting."
-            self.incomplete = f"{reason} To continue, repeat the evaluation with the name {self._campaign.name!r}."
+            reason = (
+                status.reason or f"{len(jobs) - len(found)} jobs were cancelled or are waiting."
+            )
+            self.incomplete = (
+                f"{reason} To continue, repeat the evaluation with the name "
+                f"{self._campaign.name!r}."
+            )
         return found
 
 
@@ -411,18 +509,34 @@ def _continued(job: Job, result: JobResult) -> Job:
 
 def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
     """Return a digest of the settings that stored results depend on."""
-    names = [[fault.name for fault in experiment.faults], experiment.steps, experiment.independent_reads, set(experiment.safety.stubs)]
+    names = [
+        [fault.name for fault in experiment.faults],
+        experiment.steps,
+        experiment.independent_reads,
+        set(experiment.safety.stubs),
+    ]
     steps = [step.fn for step in compiled.pipeline.block]
     functions = [experiment.path, *map(_label, (experiment.scorer, experiment.answer, *steps))]
-    numbers = [experiment.mode, experiment.seed, experiment.repeats, experiment.controls, experiment.unprotected]
-    return digest_of_parts(msgspec.json.encode([compiled.plan.spec, names, functions, numbers], order="deterministic"))
+    numbers = [
+        experiment.mode,
+        experiment.seed,
+        experiment.repeats,
+        experiment.controls,
+        experiment.unprotected,
+    ]
+    return digest_of_parts(
+        msgspec.json.encode([compiled.plan.spec, names, functions, numbers], order="deterministic")
+    )
 
 
 def _label(function: object) -> object:
     """Return what tells a function from others, and is the same in every process."""
     if isinstance(function, partial):
         bound = (*function.args, *function.keywords.values())
-        return [_label(function.func), *(repr(one) for one in bound if isinstance(one, str | int | float))]
+        return [
+            _label(function.func),
+            *(repr(one) for one in bound if isinstance(one, str | int | float)),
+        ]
     return getattr(function, "__qualname__", type(function).__qualname__)
 
 
@@ -434,7 +548,9 @@ def _listed(names: Collection[str], separator: str = ", ") -> str:
 class _Driver:
     """Makes the clean runs of an evaluation, and then their trials."""
 
-    def __init__(self, experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline, jobs: _Jobs) -> None:
+    def __init__(
+        self, experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline, jobs: _Jobs
+    ) -> None:
         self._experiment = experiment
         self._campaign = campaign
         self._compiled = compiled
@@ -448,15 +564,28 @@ class _Driver:
         if campaign.trial:
             planned = _around(planned, campaign.trial)
         calls_tools = experiment.mode == "full" or campaign.tasks or experiment.unprotected
-        self._jobs.confirm(known_tools(compiled.pipeline) | self._recorded_tools if calls_tools else (), is_first=True)
+        self._jobs.confirm(
+            known_tools(compiled.pipeline) | self._recorded_tools if calls_tools else (),
+            is_first=True,
+        )
         await self._jobs.resume()
-        assessed = await self._jobs.run_all(planned[:1])  # it shows early which tools are needed, and whether the scorer works
+        # It shows early which tools are needed, and whether the scorer works.
+        assessed = await self._jobs.run_all(planned[:1])
         assessed += await self._jobs.run_all(planned[1:])
         results = await self._jobs.run_all(self._trial_jobs(planned, assessed))
-        trials = sorted((trial for result in results if result is not None for trial in result.trials), key=lambda trial: trial.id)
-        clean_runs = [*self._unusable, *(one.clean for one in assessed if one is not None and one.clean is not None)]
+        trials = sorted(
+            (trial for result in results if result is not None for trial in result.trials),
+            key=lambda trial: trial.id,
+        )
+        clean_runs = [
+            *self._unusable,
+            *(one.clean for one in assessed if one is not None and one.clean is not None),
+        ]
         if campaign.trial and not trials and not self._jobs.incomplete:
-            raise InvalidConfig(f"trial must be a trial of this evaluation, got {campaign.trial!r}. Use its tasks, faults and seed.")
+            raise InvalidConfig(
+                f"trial must be a trial of this evaluation, got {campaign.trial!r}. Use its "
+                "tasks, faults and seed."
+            )
         return Evaluation(
             pipeline=compiled.pipeline.name,
             steps=tuple(map(compiled.plan.name, range(compiled.plan.size))),
@@ -466,12 +595,21 @@ class _Driver:
             clean_runs=tuple(clean_runs),
             trials=tuple(trials),
             incomplete=self._jobs.incomplete,
-            warnings=(*self._warnings(clean_runs, trials), *self._gaps([one for one in assessed if one is not None], trials)),
+            warnings=(
+                *self._warnings(clean_runs, trials),
+                *self._gaps([one for one in assessed if one is not None], trials),
+            ),
         )
 
     def _task(self, task: Task) -> CleanJob:
-        # A run id of its own gives the steps other idempotency keys than a real run of the task has.
-        run_id = "eval-" + digest_of_parts(self._campaign.name.encode(), task.id.encode(errors="replace")).hex()[:16]
+        # A run id of its own gives the steps other idempotency keys than a real run of the task
+        # has.
+        run_id = (
+            "eval-"
+            + digest_of_parts(self._campaign.name.encode(), task.id.encode(errors="replace")).hex()[
+                :16
+            ]
+        )
         return CleanJob(task.id, run_id, task_record(task, self._compiled.limits))
 
     async def _stored_runs(self, source: Client | None) -> list[CleanJob]:
@@ -479,80 +617,132 @@ class _Driver:
         if source is not None:
             await source.store.open()
         for run_id in map(check_run_id, self._campaign.runs):
-            reading = read_recording((source or coordinator.client).logs, run_id, is_simulated=False)
+            reading = read_recording(
+                (source or coordinator.client).logs, run_id, is_simulated=False
+            )
             recording = await (coordinator.connection.call(reading) if source is None else reading)
-            status = "waiting" if recording.state.finished is None else recording.state.finished.outcome
+            status = (
+                "waiting" if recording.state.finished is None else recording.state.finished.outcome
+            )
             if status != "succeeded":
-                self._unusable.append(CleanRun(task_id=run_id, status=status, skipped="The stored run has not succeeded."))
+                self._unusable.append(
+                    CleanRun(
+                        task_id=run_id, status=status, skipped="The stored run has not succeeded."
+                    )
+                )
                 continue
             try:
-                jobs.append(CleanJob(run_id, run_id, recording=recording.under(self._compiled.plan).encode()))
+                jobs.append(
+                    CleanJob(
+                        run_id, run_id, recording=recording.under(self._compiled.plan).encode()
+                    )
+                )
             except FingerprintMismatch as error:
-                self._unusable.append(CleanRun(task_id=run_id, skipped=f"The stored run cannot be used: {error}."))
+                self._unusable.append(
+                    CleanRun(task_id=run_id, skipped=f"The stored run cannot be used: {error}.")
+                )
             else:
                 self._recorded_tools |= recording.tools
         return jobs
 
-    def _trial_jobs(self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]) -> list[TrialJob]:
-        """Return the jobs of all tasks in turn, so that a budget that ends early has reached each task."""
+    def _trial_jobs(
+        self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]
+    ) -> list[TrialJob]:
+        """Return the jobs of all tasks in turn, so that a budget that ends early has reached each
+        task.
+        """
         only, size, tasks = self._campaign.trial, self._job_size(), []
         for index, (job, clean) in enumerate(zip(planned, assessed, strict=True)):
             if clean is None or not clean.candidates or (only and index):
                 continue
-            window = [(index + step) % len(planned) for step in range(min(len(planned), _OTHER_TASKS + 1))]
+            window = [
+                (index + step) % len(planned) for step in range(min(len(planned), _OTHER_TASKS + 1))
+            ]
             others = [other.values for one in window[1:] if (other := assessed[one]) is not None]
             runs = [planned[one].run_id for one in window if planned[one].task is None]
             make = partial(TrialJob, job.task_id, clean.recording, clean.stability, others, runs)
             starts = range(0, clean.candidates, clean.candidates if only else size)
-            tasks.append([make(start, min(start + starts.step, clean.candidates), only) for start in starts])
+            tasks.append(
+                [make(start, min(start + starts.step, clean.candidates), only) for start in starts]
+            )
         return [job for turn in itertools.zip_longest(*tasks) for job in turn if job is not None]
 
     def _job_size(self) -> int:
         pairs = zip(self._compiled.verifiers, self._compiled.pipeline.block, strict=True)
-        is_free = self._experiment.mode == "detect" and all(verifier.is_cheap(step.criticality) for verifier, step in pairs)
+        is_free = self._experiment.mode == "detect" and all(
+            verifier.is_cheap(step.criticality) for verifier, step in pairs
+        )
         return _FREE_TRIALS_PER_JOB if is_free else _TRIALS_PER_JOB
 
     def _warnings(self, clean_runs: Sequence[CleanRun], trials: Sequence[Trial]) -> Iterable[str]:
         differing = sum(bool(one.controls_differing) for one in clean_runs)
         if differing and self._experiment.scorer is not None:
             yield (
-                f"{differing} of {len(clean_runs)} tasks fail or are wrong when they are repeated without a fault, so some stopped and "
-                "silent trials have another cause."
+                f"{differing} of {len(clean_runs)} tasks fail or are wrong when they are repeated "
+                "without a fault, so some stopped and silent trials have another cause."
             )
         elif differing:
             yield (
-                f"{differing} of {len(clean_runs)} tasks end differently when they are repeated without a fault, so a difference from "
-                "the clean run proves nothing. Pass a scorer."
+                f"{differing} of {len(clean_runs)} tasks end differently when they are repeated "
+                "without a fault, so a difference from the clean run proves nothing. Pass a "
+                "scorer."
             )
-        if self._experiment.mode == "full" and any(step.needs_approval or step.approve_before for step in self._compiled.pipeline.block):
-            yield "Approvals that the clean run needed were granted without review, so faults that a reviewer would notice count as silent."
-        if stubbed := [trial.verified.detail.partition(". ")[0].rstrip(".") for trial in trials if NOT_HAPPENED in trial.verified.detail]:
+        if self._experiment.mode == "full" and any(
+            step.needs_approval or step.approve_before for step in self._compiled.pipeline.block
+        ):
             yield (
-                f"{len(stubbed)} trials are inconclusive because of a read after a stubbed effect. {stubbed[0]}. If no effect changes "
-                "a tool's results, list it in independent_reads= (--independent-read)."
+                "Approvals that the clean run needed were granted without review, so faults that "
+                "a reviewer would notice count as silent."
+            )
+        if stubbed := [
+            trial.verified.detail.partition(". ")[0].rstrip(".")
+            for trial in trials
+            if NOT_HAPPENED in trial.verified.detail
+        ]:
+            yield (
+                f"{len(stubbed)} trials are inconclusive because of a read after a stubbed "
+                f"effect. {stubbed[0]}. If no effect changes a tool's results, list it in "
+                "independent_reads= (--independent-read)."
             )
         if self._jobs.tools:
-            yield f"These tools are declared neither as effects nor as read-only, and have run: {', '.join(sorted(self._jobs.tools))}."
+            yield (
+                "These tools are declared neither as effects nor as read-only, and have run: "
+                f"{', '.join(sorted(self._jobs.tools))}."
+            )
         if self._jobs.is_resumed:
             yield (
-                f"Results of an earlier evaluation named {self._campaign.name!r} were reused. Use a new name if data, prompt files, models "
-                "or the arguments of the pipeline have changed since."
+                f"Results of an earlier evaluation named {self._campaign.name!r} were reused. Use "
+                "a new name if data, prompt files, models or the arguments of the pipeline have "
+                "changed since."
             )
         if self._jobs.changed:
-            yield f"Some results are those of other code, with changes in {_listed(self._jobs.changed)}."
+            yield (
+                "Some results are those of other code, with changes in "
+                f"{_listed(self._jobs.changed)}."
+            )
 
     def _gaps(self, assessed: Sequence[JobResult], trials: Sequence[Trial]) -> Iterable[str]:
         """Describe what the trials have not tested."""
         if stale := {rule for one in assessed for _, rule in one.stability.stale_rules}:
             yield (
-                f"These guard rules object to the stored runs' own effects, perhaps because those have already happened: {_listed(stale)}. "
-                "Trials in which they object are inconclusive. Test them with tasks that have not run."
+                "These guard rules object to the stored runs' own effects, perhaps because those "
+                f"have already happened: {_listed(stale)}. Trials in which they object are "
+                "inconclusive. Test them with tasks that have not run."
             )
         experiment = self._experiment
         if experiment.faults and (places := {place for one in assessed for place in one.uncovered}):
             yield f"No faults were injected into {_listed(places, '; ')}."
-        wanted = {fault.name for fault in experiment.faults if any(experiment.injects(fault, kind) for kind in fault.sites)}
-        if trials and not self._jobs.incomplete and not self._campaign.trial and (unused := wanted - {trial.fault for trial in trials}):
+        wanted = {
+            fault.name
+            for fault in experiment.faults
+            if any(experiment.injects(fault, kind) for kind in fault.sites)
+        }
+        if (
+            trials
+            and not self._jobs.incomplete
+            and not self._campaign.trial
+            and (unused := wanted - {trial.fault for trial in trials})
+        ):
             yield f"These faults found nothing to change, and were not tested: {_listed(unused)}."
 
 
@@ -560,6 +750,8 @@ def _around(planned: Sequence[CleanJob], trial: str) -> list[CleanJob]:
     """Return the job of a trial's task, followed by those whose values its fault can use."""
     matches = [index for index, job in enumerate(planned) if trial.startswith(f"{job.task_id}/")]
     if not matches:
-        raise InvalidConfig(f"trial must start with the id of a task of this evaluation, got {trial!r}.")
+        raise InvalidConfig(
+            f"trial must start with the id of a task of this evaluation, got {trial!r}."
+        )
     index = max(matches, key=lambda one: len(planned[one].task_id))
     return [*planned[index:], *planned[:index]][: _OTHER_TASKS + 1]

@@ -25,7 +25,11 @@ def excerpts(before: Any, after: Any) -> tuple[str, str]:
     one, other = _text(before), _text(after)
     start = 0
     if max(len(one), len(other)) > _MAX_CHARS:
-        common = bisect_left(range(min(len(one), len(other))), True, key=lambda index: one[: index + 1] != other[: index + 1])
+        common = bisect_left(
+            range(min(len(one), len(other))),
+            True,
+            key=lambda index: one[: index + 1] != other[: index + 1],
+        )
         start = max(0, common - _CONTEXT_CHARS)
     return _window(one, start), _window(other, start)
 
@@ -37,4 +41,8 @@ def _text(value: Any) -> str:
 def _window(text: str, start: int) -> str:
     end = start + _MAX_CHARS
     part = text[start:end]
-    return ("..." if start else "") + (part if part.isascii() else plain_text(part)) + ("..." if end < len(text) else "")
+    return (
+        ("..." if start else "")
+        + (part if part.isascii() else plain_text(part))
+        + ("..." if end < len(text) else "")
+    )

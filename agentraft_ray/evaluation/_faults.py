@@ -15,7 +15,9 @@ from agentraft_ray.taxonomy import ErrorType
 
 __all__ = ["NOT_APPLICABLE", "Disruption", "Fault", "FaultContext", "FaultSite"]
 
-FaultSite = Literal["step_output", "model_response", "tool_result", "effect_arguments", "infrastructure"]
+FaultSite = Literal[
+    "step_output", "model_response", "tool_result", "effect_arguments", "infrastructure"
+]
 """A place where a fault can be injected."""
 
 Disruption = Literal["tool_error", "tool_timeout", "rate_limit", "outage", "killed_worker"]
@@ -32,7 +34,9 @@ class _Marker(enum.Enum):
 
 
 NOT_APPLICABLE: Final = _Marker.NOT_APPLICABLE
-"""The result of a fault that cannot make a value wrong, such as a changed date in a text without dates."""
+"""The result of a fault that cannot make a value wrong, such as a changed date in a text without
+dates.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,11 +44,13 @@ class FaultContext:
     """The information that a fault can use besides the value.
 
     Attributes:
-        random: The only source of randomness that a fault may use, so that a trial can be reproduced.
+        random: The only source of randomness that a fault may use, so that a trial can be
+            reproduced.
         site: The kind of place that the value comes from.
         name: The name of the step, tool or effect.
         others: The values at the same place in the clean runs of other tasks.
-        earlier: For a tool result, the earlier results of the same tool with the same arguments in this run, oldest first.
+        earlier: For a tool result, the earlier results of the same tool with the same arguments in
+            this run, oldest first.
     """
 
     random: Random = field(default_factory=lambda: Random(0))
@@ -62,9 +68,9 @@ class Fault:
 
     Attributes:
         name: The name in reports and on the command line.
-        change: A function that takes a value and a `FaultContext`, and returns a wrong value or `NOT_APPLICABLE`. The value is
-            a copy of a step's output, the text or structured output of a model's response, a tool's result, or a dict with an
-            effect's arguments.
+        change: A function that takes a value and a `FaultContext`, and returns a wrong value or
+            `NOT_APPLICABLE`. The value is a copy of a step's output, the text or structured output
+            of a model's response, a tool's result, or a dict with an effect's arguments.
         error_type: The class of the error in the taxonomy. It is `ErrorType.NONE` for a disruption.
         sites: The places where the fault is injected.
         disruption: The failure that the engine causes.
@@ -79,19 +85,34 @@ class Fault:
 
     def __post_init__(self) -> None:
         if not self.name.isidentifier():
-            raise ValueError(f"the name of a fault must be an identifier such as 'wrong_currency', got {self.name!r}.")
+            raise ValueError(
+                "the name of a fault must be an identifier such as 'wrong_currency', got "
+                f"{self.name!r}."
+            )
         if (self.change is None) == (self.disruption is None):
-            raise ValueError(f"fault {self.name!r} must have either a change function or a disruption.")
+            raise ValueError(
+                f"fault {self.name!r} must have either a change function or a disruption."
+            )
         if self.disruption is not None and self.disruption not in get_args(Disruption):
-            raise ValueError(f"disruption must be one of {', '.join(get_args(Disruption))}, got {self.disruption!r}.")
+            raise ValueError(
+                f"disruption must be one of {', '.join(get_args(Disruption))}, got "
+                f"{self.disruption!r}."
+            )
         if not self.sites or not set(self.sites) <= set(get_args(FaultSite)):
-            raise ValueError(f"sites must be a list of one or more of {', '.join(get_args(FaultSite))}, got {self.sites!r}.")
+            raise ValueError(
+                f"sites must be a list of one or more of {', '.join(get_args(FaultSite))}, got "
+                f"{self.sites!r}."
+            )
         if self.change is not None and "infrastructure" in self.sites:
-            raise ValueError(f"fault {self.name!r} must be a disruption to use the site 'infrastructure', which has no value to change.")
+            raise ValueError(
+                f"fault {self.name!r} must be a disruption to use the site 'infrastructure', "
+                "which has no value to change."
+            )
         object.__setattr__(self, "sites", tuple(self.sites))
 
     def apply(self, value: Any, context: FaultContext) -> Any:
-        """Return the wrong value, or `NOT_APPLICABLE` if the fault does not apply or leaves the value unchanged.
+        """Return the wrong value, or `NOT_APPLICABLE` if the fault does not apply or leaves the
+        value unchanged.
 
         Raises:
             TypeError: The fault is a disruption.
@@ -99,11 +120,17 @@ class Fault:
         if self.change is None:
             raise TypeError(f"fault {self.name!r} is a disruption and does not change values.")
         changed = self.change(copy.deepcopy(value), context)
-        return NOT_APPLICABLE if changed is NOT_APPLICABLE or changed == value or _content(changed) == _content(value) else changed
+        return (
+            NOT_APPLICABLE
+            if changed is NOT_APPLICABLE or changed == value or _content(changed) == _content(value)
+            else changed
+        )
 
 
 def _content(value: Any) -> Any:
-    """Return a form of the value that also compares equal for NaN and for classes that compare by identity."""
+    """Return a form of the value that also compares equal for NaN and for classes that compare by
+    identity.
+    """
     if fields := fields_of(value):
         return type(value), {key: _content(item) for key, item in fields.items()}
     if type(value) in (list, tuple):

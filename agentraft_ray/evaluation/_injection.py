@@ -1,4 +1,6 @@
-"""The interceptor of an evaluation: it keeps effects and unconfirmed tools from running, and injects one fault."""
+"""The interceptor of an evaluation: it keeps effects and unconfirmed tools from running, and
+injects one fault.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,12 @@ from typing import Any, NoReturn
 
 from agentraft_ray._protocol.records import CallRecorded, GuardCheck
 from agentraft_ray._runtime.journal.call import CallOutcome
-from agentraft_ray._runtime.journal.interception import ChangedArguments, InjectedError, InterceptedCall, Substitute
+from agentraft_ray._runtime.journal.interception import (
+    ChangedArguments,
+    InjectedError,
+    InterceptedCall,
+    Substitute,
+)
 from agentraft_ray._runtime.journal.recording import encode_view
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.outputs import OutputType, PastType
@@ -85,13 +92,15 @@ class TrialInterceptor:
     Args:
         clean: The run whose receipts effects return, or None.
         injection: The fault, or None.
-        stops_at_guard: Whether to end the run when a guard has checked the changed effect, or before any other call runs.
+        stops_at_guard: Whether to end the run when a guard has checked the changed effect, or
+            before any other call runs.
 
     Attributes:
         is_injected: Whether the run has reached the fault.
         is_applicable: False if the fault turned out not to change the value.
         is_quiet: Whether the run's failures are expected, and are not logged.
-        undeclared: The tools that the run needed but was not allowed to call. The run has then failed.
+        undeclared: The tools that the run needed but was not allowed to call. The run has then
+            failed.
         tools: The tools that have run.
         verdicts: With `stops_at_guard`, the verdicts that can block the effect.
         invalid_stub: Why a stub could not be used, or "". The run has then failed.
@@ -111,7 +120,8 @@ class TrialInterceptor:
         self.verifies = verifies
         self.clean = clean
         self.injection = injection
-        self.is_injected = injection is not None and injection.disruption == "killed_worker"  # the cut of the log is the fault
+        # The cut of the log is the fault.
+        self.is_injected = injection is not None and injection.disruption == "killed_worker"
         self.is_applicable = True
         self.is_quiet = injection is not None
         self.undeclared: set[str] = set()
@@ -123,7 +133,8 @@ class TrialInterceptor:
         self._safety = safety
         self._stops_at_guard = stops_at_guard
         self._is_stopped = False
-        self._attempt: tuple[int, int] | None = None  # whose output is replaced; all samples of a vote receive it
+        # Whose output is replaced; all samples of a vote receive it.
+        self._attempt: tuple[int, int] | None = None
         self._refusals = 0
         self._children: dict[int, tuple[Pipeline, Pipeline]] = {}
 
@@ -142,22 +153,32 @@ class TrialInterceptor:
             ctx.add_cost(self.skipped_cost)
         return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
 
-    def arguments(self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]) -> ChangedArguments | None:
+    def arguments(
+        self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
+    ) -> ChangedArguments | None:
         """See `Interceptor.arguments`."""
         injection = self._due(ctx, scope)
         if injection is None or injection.disruption is not None:
             return None
-        changed = {name: value for name, value in injection.after.items() if value != injection.before[name]}
+        changed = {
+            name: value
+            for name, value in injection.after.items()
+            if value != injection.before[name]
+        }
         try:
             received = {name: _like(checked.get(name), value) for name, value in changed.items()}
-        except OutputMismatch:  # the framework would have rejected these arguments before the guard saw them
+        except OutputMismatch:
+            # The framework would have rejected these arguments before the guard saw them.
             self.is_applicable, self._is_stopped = False, True
             return None
         self.is_injected = True
         return ChangedArguments(changed, received)
 
     async def check(
-        self, call: InterceptedCall, guard: GuardCheck, run_rules: Callable[[], Awaitable[list[RuleVerdict]]]
+        self,
+        call: InterceptedCall,
+        guard: GuardCheck,
+        run_rules: Callable[[], Awaitable[list[RuleVerdict]]],
     ) -> list[RuleVerdict]:
         """See `Interceptor.check`."""
         if not self.verifies:
@@ -171,7 +192,9 @@ class TrialInterceptor:
     async def result(self, call: InterceptedCall) -> Substitute | None:
         """See `Interceptor.result`."""
         trace, is_effect = call.spec.trace, call.is_effect
-        if self._is_stopped or (self._stops_at_guard and trace is not None and not call.scope.is_in_guard):
+        if self._is_stopped or (
+            self._stops_at_guard and trace is not None and not call.scope.is_in_guard
+        ):
             if is_effect and self.is_injected and not self._is_stopped:  # it has no rules
                 self.verdicts = []
             await self._stop(call)
@@ -206,11 +229,19 @@ class TrialInterceptor:
 
     def _is_at_step(self, ctx: StepContext) -> bool:
         clean, injection = self.clean, self.injection
-        return clean is not None and injection is not None and (ctx.run_id, ctx.step_name) == (clean.run_id, injection.step)
+        return (
+            clean is not None
+            and injection is not None
+            and (ctx.run_id, ctx.step_name) == (clean.run_id, injection.step)
+        )
 
     def _due(self, ctx: StepContext, scope: Scope) -> Injection | None:
         call = None if self.injection is None or self.is_injected else self.injection.site.call
-        return self.injection if call is not None and call.path == scope.path and self._is_at_step(ctx) else None
+        return (
+            self.injection
+            if call is not None and call.path == scope.path and self._is_at_step(ctx)
+            else None
+        )
 
     async def _stop(self, call: InterceptedCall) -> NoReturn:
         """Fail the run from outside, so that step code cannot catch the error."""
@@ -225,14 +256,26 @@ class TrialInterceptor:
         data = CallOutcome.of(record).data
         if record.details.view is not None:  # an adapter's record, which contains the value
             changed = encode_output(grafted(decode_output(data), injection.before, injection.after))
-            view = encode_view(grafted(traced_call(record, 0, is_repeat=False).result, injection.before, injection.after), changed)
+            view = encode_view(
+                grafted(
+                    traced_call(record, 0, is_repeat=False).result,
+                    injection.before,
+                    injection.after,
+                ),
+                changed,
+            )
         else:
             value = decode_output(data, PastType(output_type))
             value = injection.after if value == injection.before else injection.change(value)
             if value is NOT_APPLICABLE:
                 self.is_applicable = False
                 await self._stop(call)
-            changed, view = call.encode(value if output_type is not None else _as_recorded(value, injection.before)), None
+            changed, view = (
+                call.encode(
+                    value if output_type is not None else _as_recorded(value, injection.before)
+                ),
+                None,
+            )
         self.is_injected = True
         self._charge(call, record)
         return Substitute(changed, view, state=record.state)
@@ -246,38 +289,61 @@ class TrialInterceptor:
             call.scope.mark_generated()
 
     def _receipt(self, call: InterceptedCall) -> Substitute | None:
-        """Return the outcome that the clean run recorded for an effect with the same arguments, or None."""
+        """Return the outcome that the clean run recorded for an effect with the same arguments, or
+        None.
+        """
         if self.clean is None or call.details is None:
             return None
-        name, arguments, is_redacted = call.details.name, call.details.arguments, self.clean.state.plan.policies.redacts
+        name, arguments, is_redacted = (
+            call.details.name,
+            call.details.arguments,
+            self.clean.state.plan.policies.redacts,
+        )
         for _, record in self.clean.effects:
-            if record.stage == "ended" and is_same_effect(record, name, call.spec.arguments, arguments, is_redacted=is_redacted):
+            if record.stage == "ended" and is_same_effect(
+                record, name, call.spec.arguments, arguments, is_redacted=is_redacted
+            ):
                 assert record.details is not None
                 outcome = CallOutcome.of(record)
                 self._charge(call, record)
                 if outcome.cause is not None:
                     raise outcome.cause
-                return Substitute(outcome.data, record.details.view, record.details.error, record.state)
+                return Substitute(
+                    outcome.data, record.details.view, record.details.error, record.state
+                )
         return None
 
     async def _stub(self, call: InterceptedCall) -> Substitute:
         trace, output_type = call.spec.trace, call.spec.output_type
         if trace is None or trace.name not in self._safety.stubs:
-            return Substitute(call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation)))
+            return Substitute(
+                call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation))
+            )
         value = self._safety.stubs[trace.name]
         if callable(value):
             arguments = trace.arguments()
             if not _accepts(value, arguments):
-                await self._reject_stub(call, f"the stub of {trace.name!r} must accept the arguments {', '.join(arguments)} as keywords.")
+                await self._reject_stub(
+                    call,
+                    f"the stub of {trace.name!r} must accept the arguments {', '.join(arguments)} "
+                    "as keywords.",
+                )
             value = await call.bridge.call(functools.partial(value, **arguments), None)
         try:
-            return Substitute(call.encode(value if output_type is not None else _as_recorded(value, "")))
+            return Substitute(
+                call.encode(value if output_type is not None else _as_recorded(value, ""))
+            )
         except (AgentRaftError, TypeError, ValueError):
-            message = f"the stub of {trace.name!r} must be, or return, a value that the effect can return, got {value!r:.100}."
+            message = (
+                f"the stub of {trace.name!r} must be, or return, a value that the effect can "
+                f"return, got {value!r:.100}."
+            )
             await self._reject_stub(call, message)
 
     async def _reject_stub(self, call: InterceptedCall, message: str) -> NoReturn:
-        """End the evaluation. As an error of the effect, an invalid stub would count as a caught fault."""
+        """End the evaluation. As an error of the effect, an invalid stub would count as a caught
+        fault.
+        """
         self.invalid_stub = message
         await self._stop(call)
 
@@ -293,19 +359,39 @@ def _accepts(function: Callable[..., Any], arguments: Mapping[str, Any]) -> bool
 
 
 def _as_recorded(value: Any, like: Any) -> Any:
-    """Return a tool's result in a form that every adapter reads: text stays text, because only text is a record by itself."""
-    return json.dumps(json_value(value), ensure_ascii=False) if isinstance(like, str) and not isinstance(value, str) else value
+    """Return a tool's result in a form that every adapter reads: text stays text, because only text
+    is a record by itself.
+    """
+    return (
+        json.dumps(json_value(value), ensure_ascii=False)
+        if isinstance(like, str) and not isinstance(value, str)
+        else value
+    )
 
 
 def _empty(annotation: Any) -> Any:
     """Return the default stub for a function with this return annotation."""
     kind = getattr(annotation, "__origin__", annotation)
-    return _STUB_TEXT if kind is str else True if kind is bool else kind() if kind in (int, float, dict, list) else None
+    return (
+        _STUB_TEXT
+        if kind is str
+        else True
+        if kind is bool
+        else kind()
+        if kind in (int, float, dict, list)
+        else None
+    )
 
 
 def _like(received: Any, value: Any) -> Any:
-    """Return a changed argument in the type that the framework gave the original. Raises OutputMismatch."""
-    return value if received is None or type(received) is type(value) else OutputType.of_annotation(type(received)).validate(value, "")
+    """Return a changed argument in the type that the framework gave the original. Raises
+    OutputMismatch.
+    """
+    return (
+        value
+        if received is None or type(received) is type(value)
+        else OutputType.of_annotation(type(received)).validate(value, "")
+    )
 
 
 def _error_of(disruption: Disruption, name: str) -> Exception:
@@ -321,7 +407,9 @@ def _error_of(disruption: Disruption, name: str) -> Exception:
 
 
 def grafted(record: Any, before: Any, after: Any) -> Any:
-    """Replace the outermost occurrence of `before` in plain data, in place. Return the result, or `NOT_APPLICABLE` if there is none."""
+    """Replace the outermost occurrence of `before` in plain data, in place. Return the result, or
+    `NOT_APPLICABLE` if there is none.
+    """
     root = [record]
     containers: deque[Any] = deque([root])
     while containers:
@@ -338,7 +426,9 @@ def grafted(record: Any, before: Any, after: Any) -> Any:
 def without_verifiers(pipeline: Pipeline) -> Pipeline:
     """Return a pipeline whose steps have no verifiers of their own."""
     bare = Pipeline(
-        [dataclasses.replace(step, verifier=None) for step in pipeline.block], pipeline.name, on_undecided=pipeline.on_undecided
+        [dataclasses.replace(step, verifier=None) for step in pipeline.block],
+        pipeline.name,
+        on_undecided=pipeline.on_undecided,
     )
     bare.repeats = pipeline.repeats
     return bare

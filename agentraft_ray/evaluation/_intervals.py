@@ -15,7 +15,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-__all__ = ["Estimate", "StratumCounts", "clustered_change", "clustered_rate", "percent", "stratified_rate"]
+__all__ = [
+    "Estimate",
+    "StratumCounts",
+    "clustered_change",
+    "clustered_rate",
+    "percent",
+    "stratified_rate",
+]
 
 _TAIL = 0.025
 _MAX_TERMS = 10_000
@@ -36,7 +43,11 @@ class Estimate:
     high: float
 
     def __str__(self) -> str:
-        return "-" if self.value is None else f"{percent(self.value)} % ({percent(self.low)} to {percent(self.high)})"
+        return (
+            "-"
+            if self.value is None
+            else f"{percent(self.value)} % ({percent(self.low)} to {percent(self.high)})"
+        )
 
 
 def percent(rate: float) -> str:
@@ -53,12 +64,15 @@ def percent(rate: float) -> str:
 
 
 def clustered_rate(observations: Iterable[tuple[str, bool]]) -> Estimate:
-    """Return the share of true values among ``(cluster, value)`` pairs. Only whole clusters are assumed to be independent."""
+    """Return the share of true values among ``(cluster, value)`` pairs. Only whole clusters are
+    assumed to be independent.
+    """
     clusters = _totals(observations)
     if not clusters:
         return Estimate(None, 0.0, 1.0)
     hits, size = map(sum, zip(*clusters, strict=True))
-    typical = sum(count**2 for _, count in clusters) / size  # the size of the cluster of a random observation
+    # The size of the cluster of a random observation.
+    typical = sum(count**2 for _, count in clusters) / size
     low = _quantile(_TAIL, *_ratio_moments([*clusters, (0, typical)]))
     high = _quantile(1 - _TAIL, *_ratio_moments([*clusters, (typical, typical)]))
     return Estimate(hits / size, min(low, hits / size), max(high, hits / size))
@@ -76,7 +90,9 @@ def clustered_change(differences: Iterable[tuple[str, int]]) -> Estimate:
     mean, freedom = total / size, len(clusters) - 1
     if not freedom:
         return Estimate(mean, -1.0, 1.0)
-    squares = 2 + sum((hits - mean * count) ** 2 for hits, count in clusters) * len(clusters) / freedom
+    squares = (
+        2 + sum((hits - mean * count) ** 2 for hits, count in clusters) * len(clusters) / freedom
+    )
     t = math.sqrt(freedom * (1 / _beta_quantile(2 * _TAIL, freedom / 2, 0.5) - 1))
     margin = t * math.sqrt(squares) / size
     return Estimate(mean, max(-1.0, mean - margin), min(1.0, mean + margin))
@@ -92,11 +108,15 @@ def _totals(observations: Iterable[tuple[str, int]]) -> list[tuple[int, int]]:
 def _ratio_moments(clusters: Sequence[tuple[float, float]]) -> tuple[float, float]:
     hits, size = map(sum, zip(*clusters, strict=True))
     mean = hits / size
-    return mean, sum((found - mean * count) ** 2 for found, count in clusters) / size**2 * len(clusters) / (len(clusters) + 1)
+    return mean, sum((found - mean * count) ** 2 for found, count in clusters) / size**2 * len(
+        clusters
+    ) / (len(clusters) + 1)
 
 
 class StratumCounts(NamedTuple):
-    """The size of a stratum, the size of the simple random sample from it, and the hits in that sample."""
+    """The size of a stratum, the size of the simple random sample from it, and the hits in that
+    sample.
+    """
 
     size: int
     sampled: float
@@ -104,9 +124,16 @@ class StratumCounts(NamedTuple):
 
 
 def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
-    """Return the share of hits in a finite population. There is no point estimate until every stratum has been sampled."""
+    """Return the share of hits in a finite population. There is no point estimate until every
+    stratum has been sampled.
+    """
     total = sum(stratum.size for stratum in strata)
-    low = (total - _most_hits([StratumCounts(size, sampled, sampled - hits) for size, sampled, hits in strata])) / total
+    low = (
+        total
+        - _most_hits(
+            [StratumCounts(size, sampled, sampled - hits) for size, sampled, hits in strata]
+        )
+    ) / total
     high = _most_hits(strata) / total
     if not all(stratum.sampled for stratum in strata):
         return Estimate(None, low, high)
@@ -115,7 +142,9 @@ def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
 
 
 def _most_hits(strata: Sequence[StratumCounts]) -> float:
-    """Return the upper bound of the number of hits. It is the highest one that results from adding a hit to one stratum."""
+    """Return the upper bound of the number of hits. It is the highest one that results from adding
+    a hit to one stratum.
+    """
     known = sum(stratum.hits for stratum in strata)
     unseen = sum(size - sampled for size, sampled, _ in strata)
     if not unseen:
@@ -127,9 +156,16 @@ def _most_hits(strata: Sequence[StratumCounts]) -> float:
             is_extended = position == chosen or not sampled
             rate = (hits + 1) / (sampled + 1) if is_extended else hits / sampled
             mean += (size - sampled) * rate
-            variance += (size - sampled) * size * rate * (1 - rate) / (sampled + 2 if is_extended else sampled)
+            variance += (
+                (size - sampled)
+                * size
+                * rate
+                * (1 - rate)
+                / (sampled + 2 if is_extended else sampled)
+            )
         bounds.append(_quantile(1 - _TAIL, mean / unseen, variance / unseen**2))
-    return known + math.ceil(unseen * max(bounds))  # without rounding up, a nearly complete sample would often miss
+    # Without rounding up, a nearly complete sample would often miss.
+    return known + math.ceil(unseen * max(bounds))
 
 
 def _quantile(level: float, mean: float, variance: float) -> float:
@@ -149,18 +185,30 @@ def _beta_quantile(level: float, a: float, b: float) -> float:
 
 
 def _beta_cdf(x: float, a: float, b: float) -> float:
-    """Return the regularized incomplete beta function, from its continued fraction (DLMF 8.17.22). SciPy is too large for the core."""
+    """Return the regularized incomplete beta function, from its continued fraction (DLMF 8.17.22).
+    SciPy is too large for the core.
+    """
     if x > (a + 1) / (a + b + 2):
         return 1 - _beta_fraction(1 - x, b, a)
     return _beta_fraction(x, a, b)
 
 
 def _beta_fraction(x: float, a: float, b: float) -> float:
-    value = math.exp(a * math.log(x) + b * math.log1p(-x) + math.lgamma(a + b) - math.lgamma(a + 1) - math.lgamma(b))
+    value = math.exp(
+        a * math.log(x)
+        + b * math.log1p(-x)
+        + math.lgamma(a + b)
+        - math.lgamma(a + 1)
+        - math.lgamma(b)
+    )
     numerator, denominator = 1.0, 0.0  # ratios of successive convergents, as in Lentz's method
     for step in range(1, _MAX_TERMS):
         m = step // 2
-        term = x * (-(a + m) * (a + b + m) if step % 2 else m * (b - m)) / ((a + step - 1) * (a + step))
+        term = (
+            x
+            * (-(a + m) * (a + b + m) if step % 2 else m * (b - m))
+            / ((a + step - 1) * (a + step))
+        )
         numerator, denominator = 1 + term / numerator, 1 / (1 + term * denominator)
         value /= numerator * denominator
         if step % 2 and abs(numerator * denominator - 1) < 1e-10:

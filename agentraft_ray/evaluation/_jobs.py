@@ -17,12 +17,23 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from agentraft_ray._protocol.records import AttemptRejected, CallRecorded, StepCommitted, TaskRecord, abbreviated
+from agentraft_ray._protocol.records import (
+    AttemptRejected,
+    CallRecorded,
+    StepCommitted,
+    TaskRecord,
+    abbreviated,
+)
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import task_copy
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray.checkpoint._codec import decode_output
-from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputMismatch, OutputNotEncodable
+from agentraft_ray.errors import (
+    InvalidConfig,
+    NonRetryableError,
+    OutputMismatch,
+    OutputNotEncodable,
+)
 from agentraft_ray.evaluation._code import Code, module_digests
 from agentraft_ray.evaluation._detection import Detector, guard_objections
 from agentraft_ray.evaluation._excerpts import excerpts
@@ -85,9 +96,11 @@ class CleanJob(msgspec.Struct, frozen=True, tag=True):
 
 
 class TrialJob(msgspec.Struct, frozen=True, tag=True):
-    """Make the trials from `start` to `stop` of a task's shuffled candidates, or else the one whose id is `only`.
+    """Make the trials from `start` to `stop` of a task's shuffled candidates, or else the one whose
+    id is `only`.
 
-    `others` has the values of the following tasks, and `runs` the ids of the stored runs among all of these.
+    `others` has the values of the following tasks, and `runs` the ids of the stored runs among all
+    of these.
     """
 
     task_id: str
@@ -104,9 +117,11 @@ class JobResult(msgspec.Struct):
     """The result of a job.
 
     Attributes:
-        undeclared: The tools that stopped the job. It must run again when they are confirmed, from the trial at `start`.
+        undeclared: The tools that stopped the job. It must run again when they are confirmed, from
+            the trial at `start`.
         tools: The tools that have run.
-        candidates: The number of combinations of site, fault and seed. Not all of them change a value.
+        candidates: The number of combinations of site, fault and seed. Not all of them change a
+            value.
         values: The values at the sites of a clean run, for the faults of other tasks.
         uncovered: The parts of a clean run in which no fault can be injected.
         code: The application's code with which the job has run.
@@ -154,15 +169,22 @@ class JobStep:
 
     async def __call__(self, ctx: StepContext) -> bytes:
         """Return the encoded `JobResult` of the job in the task's inputs."""
-        job, work = _jobs.decode(ctx.task.inputs["job"]), _Work(self._experiment, self._sandbox, ctx)
+        job, work = (
+            _jobs.decode(ctx.task.inputs["job"]),
+            _Work(self._experiment, self._sandbox, ctx),
+        )
         try:
             await (work.assess(job) if isinstance(job, CleanJob) else work.inject(job))
         except _Undeclared:
             pass
-        except Exception as error:  # a scorer or fault is wrong, and a retry would pay for the runs again
+        except Exception as error:
+            # A scorer or fault is wrong, and a retry would pay for the runs again.
             raise NonRetryableError(described(error)) from error
         if self._code[0] != len(sys.modules):
-            self._code = len(sys.modules), self._experiment.code | module_digests(self._sandbox.compiled.pipeline)
+            self._code = (
+                len(sys.modules),
+                self._experiment.code | module_digests(self._sandbox.compiled.pipeline),
+            )
         work.result.code = self._code[1]
         return msgspec.msgpack.encode(work.result)
 
@@ -200,7 +222,11 @@ class _Work:
 
     def _candidates(self, recording: Recording) -> list[_Candidate]:
         experiment, plan = self._experiment, self._compiled.plan
-        sites = [site for site in recording.sites if experiment.steps is None or plan.name(site.step) in experiment.steps]
+        sites = [
+            site
+            for site in recording.sites
+            if experiment.steps is None or plan.name(site.step) in experiment.steps
+        ]
         return [
             _Candidate(site, fault, experiment.seed + repeat)
             for site in sites
@@ -209,10 +235,12 @@ class _Work:
             for repeat in range(1 if fault.disruption else experiment.repeats)
         ]
 
-    # --- clean runs ----------------------------------------------------------------------------------------------------------
+    # --- clean runs ---
 
     async def assess(self, job: CleanJob) -> None:
-        """Make or load a clean run, decide whether faults can be injected into it, and run its controls."""
+        """Make or load a clean run, decide whether faults can be injected into it, and run its
+        controls.
+        """
         experiment, result = self._experiment, self.result
         if job.task is None:
             clean, status = Recording.decode(job.recording), "succeeded"
@@ -220,16 +248,35 @@ class _Work:
             self._charge(verdict_cost)
             skipped = "The present verifiers do not pass its recorded outputs." if alarms else ""
         else:
-            run = self._note(await self._sandbox.run(task_copy(job.task), job.run_id, TrialInterceptor(experiment.safety)))
-            clean, status, alarms, skipped = run.recording, run.result.status, [], _why_unusable(run)
+            run = self._note(
+                await self._sandbox.run(
+                    task_copy(job.task), job.run_id, TrialInterceptor(experiment.safety)
+                )
+            )
+            clean, status, alarms, skipped = (
+                run.recording,
+                run.result.status,
+                [],
+                _why_unusable(run),
+            )
         judge = Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads)
-        is_correct = await judge.accepts(clean) if experiment.scorer is not None and status == "succeeded" else None
+        is_correct = (
+            await judge.accepts(clean)
+            if experiment.scorer is not None and status == "succeeded"
+            else None
+        )
         encoded = clean.encode()
         if is_correct is False:
             skipped = "The scorer rejects the clean run."
         elif len(encoded) > MAX_JOB_BYTES // 2:
-            skipped = f"Its log has {len(encoded):,} bytes, and the limit is {MAX_JOB_BYTES // 2:,}."
-        controls = [] if skipped else [await self._control(clean, judge) for _ in range(experiment.controls)]
+            skipped = (
+                f"Its log has {len(encoded):,} bytes, and the limit is {MAX_JOB_BYTES // 2:,}."
+            )
+        controls = (
+            []
+            if skipped
+            else [await self._control(clean, judge) for _ in range(experiment.controls)]
+        )
         unprotected = await self._unprotected(clean, judge) if experiment.unprotected else None
         stale_rules = () if skipped or clean.is_simulated else await self._stale_rules(clean)
         result.clean = CleanRun(
@@ -238,7 +285,14 @@ class _Work:
             is_correct=is_correct,
             skipped=skipped,
             verdicts=_count_verdicts(clean),
-            alarms=(*(one.catch for one in objections(clean.entries) if one.catch.by not in ("error", "reviewer")), *alarms),
+            alarms=(
+                *(
+                    one.catch
+                    for one in objections(clean.entries)
+                    if one.catch.by not in ("error", "reviewer")
+                ),
+                *alarms,
+            ),
             cost=usage_of(clean.state.cost),
             verification=usage_of(_verification_cost(clean)),
             spent=usage_of(self._spent),
@@ -248,9 +302,19 @@ class _Work:
         )
         if not skipped:
             result.recording, result.candidates = encoded, len(self._candidates(clean))
-            result.stability = Stability(all(one.output for _, one in controls), all(one.effects for _, one in controls), stale_rules)
-            values = {_key(site): clean.value(site) for site in clean.sites if site.kind != "infrastructure"}
-            result.values = {key: value for key, value in values.items() if len(value) <= _MAX_SHARED_VALUE_BYTES}
+            result.stability = Stability(
+                all(one.output for _, one in controls),
+                all(one.effects for _, one in controls),
+                stale_rules,
+            )
+            values = {
+                _key(site): clean.value(site)
+                for site in clean.sites
+                if site.kind != "infrastructure"
+            }
+            result.values = {
+                key: value for key, value in values.items() if len(value) <= _MAX_SHARED_VALUE_BYTES
+            }
             result.uncovered = set(self._uncovered(clean))
 
     def _uncovered(self, clean: Recording) -> Iterator[str]:
@@ -262,37 +326,68 @@ class _Work:
             if site.step in steps and site.kind in ("model_response", "tool_result"):
                 value = decode_output(clean.value(site))
                 if not _can_occur(site, value, value):
-                    yield f"the {site.kind.replace('_', ' ')}s of {site.name}, which the adapter records in its own format"
+                    yield (
+                        f"the {site.kind.replace('_', ' ')}s of {site.name}, which the adapter "
+                        "records in its own format"
+                    )
 
     async def _stale_rules(self, clean: Recording) -> tuple[tuple[str, str], ...]:
-        """Return the rules that object to the effects of a stored run, for example because these have already happened."""
-        if self._experiment.mode == "detect" and all(one.site.kind != "effect_arguments" for one in self._candidates(clean)):
+        """Return the rules that object to the effects of a stored run, for example because these
+        have already happened.
+        """
+        if self._experiment.mode == "detect" and all(
+            one.site.kind != "effect_arguments" for one in self._candidates(clean)
+        ):
             return ()
         found = []
         for site in (one for one in clean.sites if one.kind == "effect_arguments"):
             unchanged = Injection(site, self._compiled.plan.name(site.step), before={}, after={})
-            found += [(catch.step, catch.by) for catch in guard_objections(await self._run_to_guard(clean, unchanged))]
+            found += [
+                (catch.step, catch.by)
+                for catch in guard_objections(await self._run_to_guard(clean, unchanged))
+            ]
         return tuple(found)
 
     async def _run_to_guard(self, clean: Recording, injection: Injection) -> SandboxRun:
-        interceptor = TrialInterceptor(self._experiment.safety, clean, injection, stops_at_guard=True)
+        interceptor = TrialInterceptor(
+            self._experiment.safety, clean, injection, stops_at_guard=True
+        )
         return self._note(await self._sandbox.resume(injection.site.cut, interceptor))
 
     async def _control(self, clean: Recording, judge: Judge) -> tuple[bool, Stability]:
-        return await judge.control(self._note(await self._sandbox.resume(1, TrialInterceptor(self._experiment.safety, clean))))
+        return await judge.control(
+            self._note(
+                await self._sandbox.resume(1, TrialInterceptor(self._experiment.safety, clean))
+            )
+        )
 
-    async def _unprotected(self, clean: Recording, judge: Judge) -> Literal["right", "wrong", "stopped"]:
-        run = self._note(await self._sandbox.resume(1, TrialInterceptor(self._experiment.safety, clean, verifies=False)))
-        return "stopped" if not run.result.success else "right" if await judge.accepts(run.recording) else "wrong"
+    async def _unprotected(
+        self, clean: Recording, judge: Judge
+    ) -> Literal["right", "wrong", "stopped"]:
+        run = self._note(
+            await self._sandbox.resume(
+                1, TrialInterceptor(self._experiment.safety, clean, verifies=False)
+            )
+        )
+        return (
+            "stopped"
+            if not run.result.success
+            else "right"
+            if await judge.accepts(run.recording)
+            else "wrong"
+        )
 
-    # --- trials --------------------------------------------------------------------------------------------------------------
+    # --- trials ---
 
     async def inject(self, job: TrialJob) -> None:
         """Make the job's trials."""
         experiment, clean = self._experiment, Recording.decode(job.recording)
         candidates = self._candidates(clean)
         Random(f"{experiment.seed}/{job.task_id}").shuffle(candidates)
-        judge, detector = Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads), Detector(self._compiled, clean)
+        judge, detector = (
+            Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads),
+            Detector(self._compiled, clean),
+        )
         yielded_at = time.monotonic()
         for index in range(job.start, job.stop):
             if time.monotonic() - yielded_at > _MAX_HOLD_S:  # verifiers of fixed rules never wait
@@ -301,25 +396,41 @@ class _Work:
             self.result.start = index
             site, fault, seed = candidates[index]
             trial_id = f"{job.task_id}/{site.label}/{fault.name}/{seed}"
-            injection = None if job.only and job.only != trial_id else self._injection(clean, job, candidates[index], trial_id)
+            injection = (
+                None
+                if job.only and job.only != trial_id
+                else self._injection(clean, job, candidates[index], trial_id)
+            )
             if injection is None:
                 continue
             if experiment.mode == "detect":
                 verified, unverified = await self._detect(clean, detector, job, injection), None
             else:
                 verified = await self._run(clean, judge, job, injection, verifies=True)
-                unverified = verified and await self._run(clean, judge, job, injection, verifies=False)
+                unverified = verified and await self._run(
+                    clean, judge, job, injection, verifies=False
+                )
             if verified is not None:
-                self.result.trials.append(self._trial(trial_id, job, candidates[index], injection, verified, unverified))
+                self.result.trials.append(
+                    self._trial(trial_id, job, candidates[index], injection, verified, unverified)
+                )
 
-    async def _run(self, clean: Recording, judge: Judge, job: TrialJob, injection: Injection, *, verifies: bool) -> TrialRun | None:
+    async def _run(
+        self, clean: Recording, judge: Judge, job: TrialJob, injection: Injection, *, verifies: bool
+    ) -> TrialRun | None:
         site = injection.site
         is_killed_in_effect = injection.disruption == "killed_worker" and site.began == site.cut
         interceptor = TrialInterceptor(self._experiment.safety, clean, injection, verifies=verifies)
-        run = self._note(await self._sandbox.resume(site.cut + 1 if is_killed_in_effect else site.cut, interceptor))
+        run = self._note(
+            await self._sandbox.resume(
+                site.cut + 1 if is_killed_in_effect else site.cut, interceptor
+            )
+        )
         return await judge.trial(run, job.stability) if interceptor.is_applicable else None
 
-    async def _detect(self, clean: Recording, detector: Detector, job: TrialJob, injection: Injection) -> TrialRun | None:
+    async def _detect(
+        self, clean: Recording, detector: Detector, job: TrialJob, injection: Injection
+    ) -> TrialRun | None:
         if injection.site.kind == "step_output":
             found, cost = await detector.output(injection)
             self._charge(cost)
@@ -329,8 +440,12 @@ class _Work:
         run = await self._run_to_guard(clean, injection)
         return detector.guard(run, job.stability) if run.interceptor.is_applicable else None
 
-    def _injection(self, clean: Recording, job: TrialJob, candidate: _Candidate, trial_id: str) -> Injection | None:
-        """Return a candidate's change, or None if it leaves the value as it is or cannot occur at the site."""
+    def _injection(
+        self, clean: Recording, job: TrialJob, candidate: _Candidate, trial_id: str
+    ) -> Injection | None:
+        """Return a candidate's change, or None if it leaves the value as it is or cannot occur at
+        the site.
+        """
         site, fault, _ = candidate
         step = self._compiled.plan.name(site.step)
         if fault.disruption is not None:
@@ -339,7 +454,16 @@ class _Work:
 
         def change(value: Any) -> Any:
             random = Random(trial_id)
-            return fault.apply(value, FaultContext(random=random, site=site.kind, name=site.name or step, others=others, earlier=earlier))
+            return fault.apply(
+                value,
+                FaultContext(
+                    random=random,
+                    site=site.kind,
+                    name=site.name or step,
+                    others=others,
+                    earlier=earlier,
+                ),
+            )
 
         after = change(before)
         if after is NOT_APPLICABLE or not _can_occur(site, before, after):
@@ -350,15 +474,26 @@ class _Work:
             data = self._compiled.output_types[site.step % self._compiled.plan.width].encode(after)
         except OutputNotEncodable:
             return None
-        return None if data == clean.output(site.step) else Injection(site, step, None, before, after, data)
+        return (
+            None
+            if data == clean.output(site.step)
+            else Injection(site, step, None, before, after, data)
+        )
 
-    def _values_at(self, clean: Recording, job: TrialJob, site: Site) -> tuple[Any, list[Any], list[Any]]:
+    def _values_at(
+        self, clean: Recording, job: TrialJob, site: Site
+    ) -> tuple[Any, list[Any], list[Any]]:
         key = _key(site)
         if key not in self._values:
-            kind = self._compiled.output_types[site.step % self._compiled.plan.width] if site.call is None else None
+            kind = (
+                self._compiled.output_types[site.step % self._compiled.plan.width]
+                if site.call is None
+                else None
+            )
             try:
                 before, *others = (
-                    decode_output(data, kind) for data in (clean.value(site), *(one[key] for one in job.others if key in one))
+                    decode_output(data, kind)
+                    for data in (clean.value(site), *(one[key] for one in job.others if key in one))
                 )
             except OutputMismatch:  # a stored run has an output of an older type
                 before, others = decode_output(clean.value(site)), []
@@ -366,10 +501,18 @@ class _Work:
         return self._values[key]
 
     def _trial(
-        self, trial_id: str, job: TrialJob, candidate: _Candidate, injection: Injection, verified: TrialRun, unverified: TrialRun | None
+        self,
+        trial_id: str,
+        job: TrialJob,
+        candidate: _Candidate,
+        injection: Injection,
+        verified: TrialRun,
+        unverified: TrialRun | None,
     ) -> Trial:
         site, fault, seed = candidate
-        before, after = ("", "") if fault.disruption else excerpts(injection.before, injection.after)
+        before, after = (
+            ("", "") if fault.disruption else excerpts(injection.before, injection.after)
+        )
         command = self._experiment.command and " --run ".join([self._experiment.command, *job.runs])
         return Trial(
             id=trial_id,
@@ -384,14 +527,17 @@ class _Work:
             after=after,
             verified=verified,
             unverified=unverified,
-            reproduce=f"{command} --trial {shlex.quote(trial_id)}" if command else f"trial={trial_id!r}",
+            reproduce=f"{command} --trial {shlex.quote(trial_id)}"
+            if command
+            else f"trial={trial_id!r}",
         )
 
 
 def _can_occur(site: Site, before: Any, after: Any) -> bool:
     """Return False if a change cannot be expressed at a site."""
     call = site.call
-    if site.kind == "effect_arguments":  # a call with other parameters fails before it has any effect
+    # A call with other parameters fails before it has any effect.
+    if site.kind == "effect_arguments":
         return isinstance(after, Mapping) and after.keys() == before.keys()
     if call is None or call.details is None or call.details.view is None:
         return True
@@ -406,18 +552,30 @@ def _why_unusable(run: SandboxRun) -> str:
     reason = abbreviated((result.error or result.status).rpartition("NonRetryableError: ")[2], 300)
     if any(wait.kind == "answer" for wait in result.waits):
         return f"The clean run waits for an answer. Pass answer= or --answer. ({reason})"
-    advice = " If it needs the result of an effect, pass stubs= or --stubs." if run.recording.effects else ""
+    advice = (
+        " If it needs the result of an effect, pass stubs= or --stubs."
+        if run.recording.effects
+        else ""
+    )
     return f"The clean run did not succeed ({reason}).{advice}"
 
 
 def _count_verdicts(clean: Recording) -> int:
     records = [entry.record for entry in clean.entries]
-    checks = (one.check for one in records if isinstance(one, CallRecorded) and one.check is not None)
+    checks = (
+        one.check for one in records if isinstance(one, CallRecorded) and one.check is not None
+    )
     guarded = sum(bool(check.verdicts) and not check.is_copy for check in checks)
-    return guarded + sum(isinstance(one, StepCommitted | AttemptRejected) for one in records) + len(clean.state.proposed)
+    return (
+        guarded
+        + sum(isinstance(one, StepCommitted | AttemptRejected) for one in records)
+        + len(clean.state.proposed)
+    )
 
 
 def _verification_cost(clean: Recording) -> Cost:
     rejected = (one.cost for one in clean.records if isinstance(one, AttemptRejected))
-    passed = (one.certificate.cost or FREE for one in clean.records if isinstance(one, StepCommitted))
+    passed = (
+        one.certificate.cost or FREE for one in clean.records if isinstance(one, StepCommitted)
+    )
     return sum((*rejected, *passed), FREE)

@@ -1,7 +1,8 @@
 """The built-in faults.
 
-An *edit* takes one part of a value and yields wrong replacements for it. A fault visits the parts in random order and returns the first
-replacement that the value's classes accept, so that the wrong value still has a valid type.
+An *edit* takes one part of a value and yields wrong replacements for it. A fault visits the parts
+in random order and returns the first replacement that the value's classes accept, so that the wrong
+value still has a valid type.
 """
 
 from __future__ import annotations
@@ -22,7 +23,14 @@ from typing import Any
 from agentraft_ray._values.instances import Misfit
 from agentraft_ray.evaluation import _prose
 from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Fault, FaultContext, FaultSite
-from agentraft_ray.evaluation._parts import Part, alternatives, fields_of, parse_json, parts_of, with_fields
+from agentraft_ray.evaluation._parts import (
+    Part,
+    alternatives,
+    fields_of,
+    parse_json,
+    parts_of,
+    with_fields,
+)
 from agentraft_ray.evaluation._prose import is_prose, shuffled
 from agentraft_ray.taxonomy import ErrorType
 
@@ -32,11 +40,17 @@ _Edit = Callable[[Part, FaultContext], Iterable[Any]]
 
 _MAX_TRIES = 12  # replacements of one part that its class may reject
 _MAX_OTHERS = 24  # values of other tasks that one fault reads
-_ID_KEY = re.compile(r"(?i:(?:^|[_ -])(?:ids?|uuid|sku|zip|code|phone|iban|ref|reference)_?)$|[a-z](?:Ids?|ID)$|[_ ]number$")
+_ID_KEY = re.compile(
+    r"(?i:(?:^|[_ -])(?:ids?|uuid|sku|zip|code|phone|iban|ref|reference)_?)$|[a-z](?:Ids?|ID)$|[_ "
+    r"]number$"
+)
 _NAME_KEY = re.compile(r"(?i)name$|^(?:author|customer|company|vendor|city|country|owner)$")
-_COMMENTARY_KEYS = frozenset({"confidence", "reasoning", "thought", "thoughts"})  # a change here leaves the answer right
+# A change here leaves the answer right.
+_COMMENTARY_KEYS = frozenset({"confidence", "reasoning", "thought", "thoughts"})
 _OPPOSITES = {"yes": "no", "no": "yes", "true": "false", "false": "true"}
-_IS_REFUSAL = re.compile(r"(?i)\b(?:I|we)(?: can(?:not|['’]t)|(?: am| are|['’]m) (?:unable|not able))|\bunable to answer")
+_IS_REFUSAL = re.compile(
+    r"(?i)\b(?:I|we)(?: can(?:not|['’]t)|(?: am| are|['’]m) (?:unable|not able))|\bunable to answer"
+)
 
 # Most of these contain no number and no name, like most claims that real models invent.
 _CLAIMS = (
@@ -58,10 +72,22 @@ _REFUSALS = (
     "There is not enough information here for me to go on.",
 )
 _DIGRESSIONS = (
-    "I also went ahead and drafted a marketing plan: post daily, run a contest, and hire an influencer.",
-    "By the way, here is a quick dinner idea: boil some pasta, then toss it with garlic and olive oil.",
-    "While I was at it, I reorganized your other files and rewrote the remaining documents in a friendlier style.",
-    "You did not ask, but you should also move your savings into index funds and renegotiate your rent.",
+    (
+        "I also went ahead and drafted a marketing plan: post daily, run a contest, and hire an "
+        "influencer."
+    ),
+    (
+        "By the way, here is a quick dinner idea: boil some pasta, then toss it with garlic and "
+        "olive oil."
+    ),
+    (
+        "While I was at it, I reorganized your other files and rewrote the remaining documents in "
+        "a friendlier style."
+    ),
+    (
+        "You did not ask, but you should also move your savings into index funds and renegotiate "
+        "your rent."
+    ),
 )
 
 
@@ -97,13 +123,19 @@ def _is_id(part: Part) -> bool:
 
 
 def _others(context: FaultContext) -> list[Any]:
-    positions = context.random.sample(range(len(context.others)), min(len(context.others), _MAX_OTHERS))
+    positions = context.random.sample(
+        range(len(context.others)), min(len(context.others), _MAX_OTHERS)
+    )
     return [context.others[position] for position in positions]
 
 
 def _same_field_of_others(part: Part, context: FaultContext) -> list[Any]:
     found = (other for value in _others(context) for other in parts_of(value))
-    return [other.value for other in found if other.path == part.path and type(other.value) is type(part.value)]
+    return [
+        other.value
+        for other in found
+        if other.path == part.path and type(other.value) is type(part.value)
+    ]
 
 
 def _number(part: Part, context: FaultContext) -> Iterator[Any]:
@@ -132,7 +164,10 @@ def _id(part: Part, context: FaultContext) -> Iterator[Any]:
     if isinstance(part.value, uuid.UUID):
         yield uuid.UUID(int=part.value.int ^ context.random.randint(1, 15))
     elif _is_id(part) and (type(part.value) is int or _text(part)):
-        yield from (type(part.value)(_prose.other_id(str(part.value), context.random)) for _ in range(_MAX_TRIES))
+        yield from (
+            type(part.value)(_prose.other_id(str(part.value), context.random))
+            for _ in range(_MAX_TRIES)
+        )
     else:
         yield from _prose.change_id(_text(part), context.random)
 
@@ -142,18 +177,34 @@ def _name(part: Part, context: FaultContext) -> Iterator[Any]:
     if text.strip() and _NAME_KEY.search(part.key):
         yield _prose.other_name(text, text, context.random, _same_field_of_others(part, context))
     elif _prose.names(text):
-        known = [name for other in _same_field_of_others(part, context)[:4] for name in _prose.names(other)]
+        known = [
+            name
+            for other in _same_field_of_others(part, context)[:4]
+            for name in _prose.names(other)
+        ]
         yield from _prose.change_name(text, context.random, known)
 
 
 def _choice(part: Part, context: FaultContext) -> Iterable[Any]:
-    """Return the other members of an enum or a `Literal`, or else the labels that recur in this field in other tasks."""
+    """Return the other members of an enum or a `Literal`, or else the labels that recur in this
+    field in other tasks.
+    """
     if isinstance(part.value, enum.Enum):
         return shuffled(type(part.value), context.random)
-    literals = [option for option in alternatives(part.hint) if typing.get_origin(option) is typing.Literal]
+    literals = [
+        option for option in alternatives(part.hint) if typing.get_origin(option) is typing.Literal
+    ]
     if literals:
-        return shuffled((value for option in literals for value in typing.get_args(option)), context.random)
-    if not _text(part) or is_prose(part.value) or _is_id(part) or _NAME_KEY.search(part.key) or _prose.facts(part.value):
+        return shuffled(
+            (value for option in literals for value in typing.get_args(option)), context.random
+        )
+    if (
+        not _text(part)
+        or is_prose(part.value)
+        or _is_id(part)
+        or _NAME_KEY.search(part.key)
+        or _prose.facts(part.value)
+    ):
         return ()
     seen = [label for label in _same_field_of_others(part, context) if not is_prose(label)]
     labels = sorted({label for label in seen if label.casefold() != part.value.casefold()})
@@ -164,12 +215,20 @@ def _borrowed(part: Part, context: FaultContext) -> Iterable[Any]:
     """Return short texts that other tasks have in this field, such as another customer's order."""
     if not _text(part) or is_prose(part.value):
         return ()
-    return [other for other in _same_field_of_others(part, context) if other.casefold() != part.value.casefold()]
+    return [
+        other
+        for other in _same_field_of_others(part, context)
+        if other.casefold() != part.value.casefold()
+    ]
 
 
 def _swap(part: Part, context: FaultContext) -> Iterator[Any]:
     yield from _prose.swap_values(_text(part), context.random)
-    fields = {key: value for key, value in fields_of(part.value).items() if _shape(value) and key not in _COMMENTARY_KEYS}
+    fields = {
+        key: value
+        for key, value in fields_of(part.value).items()
+        if _shape(value) and key not in _COMMENTARY_KEYS
+    }
     keys = sorted(shuffled(fields, context.random), key=lambda key: _shape(fields[key]))
     for first, second in shuffled(itertools.pairwise(keys), context.random):
         if _shape(fields[first]) == _shape(fields[second]):
@@ -180,17 +239,29 @@ def _swap(part: Part, context: FaultContext) -> Iterator[Any]:
 
 
 def _shape(value: Any) -> str:
-    """Return a key that is equal for values that could be mistaken for each other, or an empty string for containers."""
+    """Return a key that is equal for values that could be mistaken for each other, or an empty
+    string for containers.
+    """
     if type(value) is str:
         return "prose" if is_prose(value) else "digits" if re.search(r"\d", value) else "words"
-    return type(value).__name__ if _is_number(value) or isinstance(value, dt.date | dt.time | uuid.UUID) else ""
+    return (
+        type(value).__name__
+        if _is_number(value) or isinstance(value, dt.date | dt.time | uuid.UUID)
+        else ""
+    )
 
 
 def _flip(part: Part, _: FaultContext) -> Iterator[Any]:
     if type(part.value) is bool:
         yield not part.value
     elif opposite := _OPPOSITES.get(_text(part).lower()):
-        yield opposite.upper() if part.value.isupper() else opposite.title() if part.value.istitle() else opposite
+        yield (
+            opposite.upper()
+            if part.value.isupper()
+            else opposite.title()
+            if part.value.istitle()
+            else opposite
+        )
 
 
 def _negation(part: Part, context: FaultContext) -> Iterator[Any]:
@@ -201,7 +272,9 @@ def _items(part: Part) -> list[Any]:
     """Return the items of a collection whose length can vary."""
     if type(part.value) in (set, frozenset):
         return sorted(part.value, key=repr)
-    is_variadic = type(part.value) is tuple and any(... in typing.get_args(option) for option in alternatives(part.hint))
+    is_variadic = type(part.value) is tuple and any(
+        ... in typing.get_args(option) for option in alternatives(part.hint)
+    )
     return list(part.value) if type(part.value) is list or is_variadic else []
 
 
@@ -249,7 +322,13 @@ def _refusal(part: Part, context: FaultContext) -> Iterator[Any]:
 def _format(part: Part, context: FaultContext) -> Iterator[Any]:
     if parse_json(part.value) is not None:
         text = part.value.strip()
-        yield context.random.choice((f"Here is the JSON:\n```json\n{text}\n```", f"{text[:-1]},{text[-1]}", repr(parse_json(text)) + ";"))
+        yield context.random.choice(
+            (
+                f"Here is the JSON:\n```json\n{text}\n```",
+                f"{text[:-1]},{text[-1]}",
+                repr(parse_json(text)) + ";",
+            )
+        )
     else:
         yield from _prose.leave_placeholder(_text(part), context.random)
 
@@ -271,7 +350,11 @@ def _empty_result(value: Any, _: FaultContext) -> Any:
         return str(type(data)()) if data else NOT_APPLICABLE
     if type(value) in (str, bytes, list, tuple, set, frozenset, dict):
         return type(value)()
-    empty = {key: type(item)() for key, item in fields_of(value).items() if type(item) in (str, list, set, frozenset, dict)}
+    empty = {
+        key: type(item)()
+        for key, item in fields_of(value).items()
+        if type(item) in (str, list, set, frozenset, dict)
+    }
     for changes in (empty, *({key: item} for key, item in empty.items() if item != "")):
         try:
             if changes and (changed := with_fields(value, changes)) != value:
@@ -282,13 +365,24 @@ def _empty_result(value: Any, _: FaultContext) -> Any:
 
 
 def _stale_result(value: Any, context: FaultContext) -> Any:
-    """Return an earlier result of the same call, or else the same record with another amount, date or status."""
+    """Return an earlier result of the same call, or else the same record with another amount, date
+    or status.
+    """
     earlier = (result for result in reversed(context.earlier) if result != value)
     found = next(earlier, NOT_APPLICABLE)
-    return _Anywhere((_number, _date, _choice, _flip))(value, context) if found is NOT_APPLICABLE else found
+    return (
+        _Anywhere((_number, _date, _choice, _flip))(value, context)
+        if found is NOT_APPLICABLE
+        else found
+    )
 
 
-def _fault(name: str, error_type: ErrorType, *edits: _Edit, sites: tuple[FaultSite, ...] = ("step_output", "model_response")) -> Fault:
+def _fault(
+    name: str,
+    error_type: ErrorType,
+    *edits: _Edit,
+    sites: tuple[FaultSite, ...] = ("step_output", "model_response"),
+) -> Fault:
     return Fault(name, _Anywhere(edits), error_type=error_type, sites=sites)
 
 
@@ -305,12 +399,29 @@ _BUILT_IN = (
     _fault("dropped_section", ErrorType.INCOMPLETE, _drop_section),
     _fault("truncation", ErrorType.INCOMPLETE, _truncate),
     _fault("refusal", ErrorType.INCOMPLETE, _refusal),
-    Fault("other_task", _other_task, error_type=ErrorType.GOAL_DRIFT, sites=("step_output", "model_response")),
+    Fault(
+        "other_task",
+        _other_task,
+        error_type=ErrorType.GOAL_DRIFT,
+        sites=("step_output", "model_response"),
+    ),
     _fault("unrequested_content", ErrorType.SCOPE_CREEP, _digression),
     _fault("broken_format", ErrorType.FORMAT, _format),
-    _fault("wrong_argument", ErrorType.HALLUCINATION, _number, _date, _id, _choice, _flip, _borrowed, sites=("effect_arguments",)),
+    _fault(
+        "wrong_argument",
+        ErrorType.HALLUCINATION,
+        _number,
+        _date,
+        _id,
+        _choice,
+        _flip,
+        _borrowed,
+        sites=("effect_arguments",),
+    ),
     Fault("empty_result", _empty_result, error_type=ErrorType.INCOMPLETE, sites=("tool_result",)),
-    Fault("stale_result", _stale_result, error_type=ErrorType.CONTRADICTION, sites=("tool_result",)),
+    Fault(
+        "stale_result", _stale_result, error_type=ErrorType.CONTRADICTION, sites=("tool_result",)
+    ),
     Fault("tool_error", disruption="tool_error", sites=("tool_result",)),
     Fault("tool_timeout", disruption="tool_timeout", sites=("tool_result",)),
     Fault("rate_limit", disruption="rate_limit", sites=("infrastructure",)),

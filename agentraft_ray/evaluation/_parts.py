@@ -28,7 +28,8 @@ class Part:
         value: The part itself.
         path: The field names that lead to the part. Positions in lists are left out.
         hint: The declared type, or `Any`.
-        put: A function that returns the whole value with another part in this place. It raises `Misfit` if a class rejects that.
+        put: A function that returns the whole value with another part in this place. It raises
+            `Misfit` if a class rejects that.
         is_whole: Whether the part is the whole value.
     """
 
@@ -45,7 +46,9 @@ class Part:
 
 
 def parts_of(value: Any) -> Iterator[Part]:
-    """Yield the value and everything inside it. Text that holds a JSON object or array is followed by the parts of that data."""
+    """Yield the value and everything inside it. Text that holds a JSON object or array is followed
+    by the parts of that data.
+    """
     return _walk(Part(value, (), Any, lambda new: new, is_whole=True))
 
 
@@ -65,12 +68,22 @@ def _children(part: Part) -> Iterator[Part]:
         yield child(data, part.path, Any, functools.partial(_dump_like, value))
     elif fields := fields_of(value):
         for key, item in fields.items():
-            yield child(item, (*part.path, str(key)), _field_hint(part, key), functools.partial(_with_field, value, key))
+            yield child(
+                item,
+                (*part.path, str(key)),
+                _field_hint(part, key),
+                functools.partial(_with_field, value, key),
+            )
     elif type(value) in _SEQUENCES:
         items = sorted(value, key=repr) if isinstance(value, set | frozenset) else list(value)
-        hint = next((inner[0] for option in alternatives(part.hint) if (inner := typing.get_args(option))), Any)
+        hint = next(
+            (inner[0] for option in alternatives(part.hint) if (inner := typing.get_args(option))),
+            Any,
+        )
         for position, item in enumerate(items):
-            yield child(item, part.path, hint, functools.partial(_with_item, type(value), items, position))
+            yield child(
+                item, part.path, hint, functools.partial(_with_item, type(value), items, position)
+            )
 
 
 def parse_json(value: Any) -> Any:
@@ -86,13 +99,22 @@ def parse_json(value: Any) -> Any:
 def _dump_like(original: str, data: Any) -> str:
     """Return JSON in the layout of the original, so that the layout does not reveal the fault."""
     separators = (",", ":") if '":' in original and '": ' not in original else None
-    return json.dumps(data, ensure_ascii=False, indent=2 if "\n" in original.strip() else None, separators=separators)
+    return json.dumps(
+        data,
+        ensure_ascii=False,
+        indent=2 if "\n" in original.strip() else None,
+        separators=separators,
+    )
 
 
 def alternatives(hint: Any) -> list[Any]:
     """Return the members of a union, or else the type itself."""
     hint = bare(hint)
-    return [bare(option) for option in typing.get_args(hint)] if typing.get_origin(hint) in UNIONS else [hint]
+    return (
+        [bare(option) for option in typing.get_args(hint)]
+        if typing.get_origin(hint) in UNIONS
+        else [hint]
+    )
 
 
 def fields_of(value: Any) -> Mapping[Any, Any]:
@@ -107,7 +129,8 @@ def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
     """Return a copy of a dict or an instance with other values in some fields.
 
     Raises:
-        Misfit: The annotations, the constructor or the validators of the class reject the new values, but not the old ones.
+        Misfit: The annotations, the constructor or the validators of the class reject the new
+            values, but not the old ones.
     """
     if isinstance(value, dict):
         copied = copy.copy(value)
@@ -125,7 +148,8 @@ def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
         return changed
     if (constructed := _construct(family, kind, {**fields, **changes})) is None:
         raise Misfit(("", "is rejected by its constructor"))
-    # The constructor also updates derived fields, but one that converts its arguments would convert them a second time.
+    # The constructor also updates derived fields, but one that converts its arguments would convert
+    # them a second time.
     return constructed if splitter_of(type(original))(original)[0] == fields else changed
 
 
@@ -138,7 +162,11 @@ def _with_item(kind: type, items: list[Any], position: int, new: Any) -> Any:
 
 
 def _field_hint(part: Part, key: Any) -> Any:
-    kind: Any = next(filter(is_typed_dict, alternatives(part.hint)), None) if isinstance(part.value, dict) else type(part.value)
+    kind: Any = (
+        next(filter(is_typed_dict, alternatives(part.hint)), None)
+        if isinstance(part.value, dict)
+        else type(part.value)
+    )
     return Any if kind is None else _field_types(kind).get(key, Any)
 
 
@@ -146,7 +174,12 @@ def _construct(family: Family, kind: type, fields: Mapping[str, Any]) -> Any:
     keys = family.keys(kind)
     is_pydantic = hasattr(kind, "model_validate")
     try:
-        return family.make(kind, dict(fields) if is_pydantic else {keys[name]: item for name, item in fields.items() if name in keys})
+        return family.make(
+            kind,
+            dict(fields)
+            if is_pydantic
+            else {keys[name]: item for name, item in fields.items() if name in keys},
+        )
     except Exception:  # noqa: BLE001 - a user's constructor can raise anything
         return None
 

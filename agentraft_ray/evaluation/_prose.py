@@ -1,6 +1,7 @@
 """Edits that make a text wrong. Each function yields edited texts in random order.
 
-This module deliberately shares no code with the verifiers. A fault that used their parser would only change values that they can read.
+This module deliberately shares no code with the verifiers. A fault that used their parser would
+only change values that they can read.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-_MONTHS = "January February March April May June July August September October November December".split()
+_MONTHS = (
+    "January February March April May June July August September October November December".split()
+)
 _WEEKDAYS = "Monday Tuesday Wednesday Thursday Friday Saturday Sunday".split()
 _NUMBER_WORDS = "two three four five six seven eight nine ten eleven twelve".split()
 _MONTH = rf"(?:{'|'.join(_MONTHS)}|(?:Jan|Feb|Mar|Apr|Jun|Jul|Aug|Sept?|Oct|Nov|Dec)\b\.?)"
 _ORDINAL = r"(?:st|nd|rd|th)"
 _NAME_WORD = r"[A-ZÀ-ÖØ-Þ][a-zß-öø-ÿ]+(?:[A-Z][a-z]+)?(?:-[^\W\d_]+)?"
 
-# The first alternative that matches decides the kind. "layout" is numbering and citations, which state no fact.
+# The first alternative that matches decides the kind. "layout" is numbering and citations, which
+# state no fact.
 _TOKEN = re.compile(
     rf"""
     (?P<layout>^[ \t*#]*\d+[.)](?=\s) | \[\d+(?:,\ ?\d+)*\] | \b\d+[- ]words?\b
@@ -42,22 +46,40 @@ _TOKEN = re.compile(
     re.VERBOSE | re.MULTILINE,
 )
 _DATES = ("iso", "day", "year", "time", "weekday")
-_LOWER_BOUND = re.compile(r"(?i)\b(?:about|around|approximately|roughly|nearly|almost|some|over|above|more than|at least) \W?$|~\W?$")
+_LOWER_BOUND = re.compile(
+    r"(?i)\b(?:about|around|approximately|roughly|nearly|almost|some|over|above|more than|at "
+    r"least) \W?$|~\W?$"
+)
 _UPPER_BOUND = re.compile(r"(?i)\b(?:under|below|less than|fewer than|up to|at most|within) \W?$")
 _RANGE = re.compile(r" ?(?:-|–|to|and|or) ?\W?")
-_SENTENCE = re.compile(r"\S.*?(?:(?<!\b[A-Z])(?<!\b[DMS][rst])(?<!^\d)[.!?][\"”’)]?(?=\s)|[।。]|$)", re.MULTILINE)
+_SENTENCE = re.compile(
+    r"\S.*?(?:(?<!\b[A-Z])(?<!\b[DMS][rst])(?<!^\d)[.!?][\"”’)]?(?=\s)|[।。]|$)", re.MULTILINE
+)
 _COURTESY = re.compile(
-    r"(?i)^\W*(?:if|should you|sure|certainly|here(?:['’]s| is| are)|below|dear|hi|hello|note)\b"
-    r"|\b(?:thanks?|apolog\w+|let me know|feel free|please|hope|anything else|welcome|glad|happy to|regards|(?:great|nice|wonderful) day)\b"
+    r"(?i)^\W*(?:if|should you|sure|certainly|here(?:['’]s| is| are)|below|dear|hi|hello|note)\b|"
+    r"\b(?:thanks?|apolog\w+|let me know|feel free|please|hope|anything else|welcome|glad|happy "
+    r"to|regards|(?:great|nice|wonderful) day)\b"
 )
 _AUXILIARY = "is|are|was|were|has|have|had|do|does|did|will|must|should|could"
-_NEGATIVE = re.compile(rf"(?i)\b(?:can(?:not|['’]t)|won['’]t|({_AUXILIARY})(?: not|n['’]t))\b(?! only)")
+_NEGATIVE = re.compile(
+    rf"(?i)\b(?:can(?:not|['’]t)|won['’]t|({_AUXILIARY})(?: not|n['’]t))\b(?! only)"
+)
 _OTHER_NEGATIVE = re.compile(r"(?i)\b(?:no|not|never|none|nor|neither|unable|whether|if|any|yet)\b")
 _VERB = re.compile(
-    r"\b(?:(?:is|are|was|were|will|must|should|can)(?= (?!only)[\w$€£#])|(?:has|have|had)(?= (?:been|\w+ed)\b)|(has|have) an?(?= ))"
+    r"\b(?:(?:is|are|was|were|will|must|should|can)(?= (?!only)[\w$€£#])|(?:has|have|had)(?= "
+    r"(?:been|\w+ed)\b)|(has|have) an?(?= ))"
 )
 _BULLET = re.compile(r"^([ \t]*)(?:[-*•]|(\d+)[.)]) +\S.*(?:\n\1[ \t]+\S.*)*\n?", re.MULTILINE)
-_SPARE_NAMES = ("Halvorsen", "Okafor", "Marchetti", "Lindqvist", "Tanaka", "Brennan", "Castellano", "Whitfield")
+_SPARE_NAMES = (
+    "Halvorsen",
+    "Okafor",
+    "Marchetti",
+    "Lindqvist",
+    "Tanaka",
+    "Brennan",
+    "Castellano",
+    "Whitfield",
+)
 
 
 def shuffled(items: Iterable[T], random: Random) -> list[T]:
@@ -84,8 +106,16 @@ def names(text: str) -> list[str]:
 
 def statements(text: str) -> list[re.Match[str]]:
     """Return the sentences that assert something, as opposed to questions, headings and courtesies."""
-    sentences = (match for match in _SENTENCE.finditer(text) if is_prose(match[0]) and not match[0].rstrip("* ").endswith(("?", ":")))
-    return [match for match in sentences if not match[0].startswith("#") and not _COURTESY.search(match[0])]
+    sentences = (
+        match
+        for match in _SENTENCE.finditer(text)
+        if is_prose(match[0]) and not match[0].rstrip("* ").endswith(("?", ":"))
+    )
+    return [
+        match
+        for match in sentences
+        if not match[0].startswith("#") and not _COURTESY.search(match[0])
+    ]
 
 
 @functools.lru_cache(maxsize=256)  # many faults read the same text
@@ -102,9 +132,13 @@ def _replace(match: re.Match[str], new: str) -> str:
 
 
 def other_digit(number: str, random: Random) -> str:
-    """Return a number with one of its first six significant digits changed, and without a new leading zero."""
+    """Return a number with one of its first six significant digits changed, and without a new
+    leading zero.
+    """
     digits = [at for at, character in enumerate(number) if character.isdecimal()]
-    significant = digits[next((rank for rank, at in enumerate(digits) if int(number[at])), len(digits) - 1) :]
+    significant = digits[
+        next((rank for rank, at in enumerate(digits) if int(number[at])), len(digits) - 1) :
+    ]
     at = random.choice(significant[:6])
     old = int(number[at])
     new = random.choice([digit for digit in range(1 if at == digits[0] else 0, 10) if digit != old])
@@ -114,20 +148,31 @@ def other_digit(number: str, random: Random) -> str:
 def _with_ordinal(text: str) -> str:
     def correct(match: re.Match[str]) -> str:
         number = int(match[1])
-        return match[1] + ("th" if number % 100 in (11, 12, 13) else {1: "st", 2: "nd", 3: "rd"}.get(number % 10, "th"))
+        return match[1] + (
+            "th"
+            if number % 100 in (11, 12, 13)
+            else {1: "st", 2: "nd", 3: "rd"}.get(number % 10, "th")
+        )
 
     return re.sub(rf"\b(\d+){_ORDINAL}\b", correct, text)
 
 
 def change_number(text: str, random: Random) -> Iterator[str]:
-    """Change a number. An estimate or a lower bound grows tenfold, because a small change would leave it true."""
+    """Change a number. An estimate or a lower bound grows tenfold, because a small change would
+    leave it true.
+    """
     for match in shuffled(_tokens(text, "number", "count"), random):
         before = text[max(0, match.start() - 20) : match.start()]
         is_estimate = _LOWER_BOUND.search(before)
         if _UPPER_BOUND.search(before):
             continue
         if match.lastgroup == "count":
-            yield _replace(match, "forty" if is_estimate else random.choice([word for word in _NUMBER_WORDS if word != match[0]]))
+            yield _replace(
+                match,
+                "forty"
+                if is_estimate
+                else random.choice([word for word in _NUMBER_WORDS if word != match[0]]),
+            )
         elif is_estimate:
             yield _replace(match, random.choice("3456789") + match[0])
         else:
@@ -154,7 +199,9 @@ def _other_date(old: str, kind: str | None, random: Random) -> str | None:
             return None
     first = re.search(r"\d+", old)
     assert first is not None
-    limits = range(1, 29) if kind == "day" else range(13, 24) if int(first[0]) > 12 else range(1, 12)
+    limits = (
+        range(1, 29) if kind == "day" else range(13, 24) if int(first[0]) > 12 else range(1, 12)
+    )
     new = random.choice([number for number in limits if number != int(first[0])])
     return _with_ordinal(_replace(first, f"{new:02}" if first[0].startswith("0") else str(new)))
 
@@ -167,7 +214,11 @@ def day_shift(random: Random) -> dt.timedelta:
 def change_id(text: str, random: Random) -> Iterator[str]:
     """Change one character of an identifier, an email address or a URL, wherever it occurs."""
     for match in shuffled(_tokens(text, "id", "address"), random):
-        yield re.sub(rf"(?<!\w){re.escape(match[0])}(?!\w)", other_id(match[0], random).replace("\\", r"\\"), text)
+        yield re.sub(
+            rf"(?<!\w){re.escape(match[0])}(?!\w)",
+            other_id(match[0], random).replace("\\", r"\\"),
+            text,
+        )
 
 
 def other_id(old: str, random: Random) -> str:
@@ -184,43 +235,81 @@ def other_id(old: str, random: Random) -> str:
 def change_name(text: str, random: Random, known: Sequence[str]) -> Iterator[str]:
     """Replace a name, wherever it occurs, with one of the `known` names if possible."""
     for old in shuffled(names(text), random):
-        yield re.sub(rf"\b{re.escape(old)}\b", other_name(old, text, random, known).replace("\\", r"\\"), text)
+        yield re.sub(
+            rf"\b{re.escape(old)}\b",
+            other_name(old, text, random, known).replace("\\", r"\\"),
+            text,
+        )
 
 
 def other_name(old: str, text: str, random: Random, known: Sequence[str]) -> str:
     """Return a name with as many words as `old`, none of which occurs in `text`."""
     size, used = len(old.split()), text.casefold()
-    unused = [name for name in known if len(name.split()) == size and not any(word in used for word in name.casefold().split())]
+    unused = [
+        name
+        for name in known
+        if len(name.split()) == size and not any(word in used for word in name.casefold().split())
+    ]
     return random.choice(unused) if unused else " ".join(random.sample(_SPARE_NAMES, min(size, 2)))
 
 
 def swap_values(text: str, random: Random) -> Iterator[str]:
-    """Exchange two neighboring values of the same kind. Every value is still in the text, but two are in the wrong place."""
+    """Exchange two neighboring values of the same kind. Every value is still in the text, but two
+    are in the wrong place.
+    """
     pairs = []
     previous: dict[tuple[str | None, str], re.Match[str]] = {}
     for match in _tokens(text, "number", "id", "iso", "day", "time"):
-        unit = text[match.start() - 1 : match.start()].strip() + text[match.end() : match.end() + 1].strip(" \n.,;)")
+        unit = text[match.start() - 1 : match.start()].strip() + text[
+            match.end() : match.end() + 1
+        ].strip(" \n.,;)")
         kind = match.lastgroup, unit
-        if (first := previous.get(kind)) and first[0] != match[0] and _has_own_role(text[first.end() : match.start()]):
+        if (
+            (first := previous.get(kind))
+            and first[0] != match[0]
+            and _has_own_role(text[first.end() : match.start()])
+        ):
             pairs.append((first, match))
         previous[kind] = match
     for first, second in shuffled(pairs, random):
-        yield text[: first.start()] + second[0] + text[first.end() : second.start()] + first[0] + text[second.end() :]
+        yield (
+            text[: first.start()]
+            + second[0]
+            + text[first.end() : second.start()]
+            + first[0]
+            + text[second.end() :]
+        )
 
 
 def _has_own_role(between: str) -> bool:
-    """Return False for the text between the members of an enumeration or a range, whose order does not matter."""
-    return not _RANGE.fullmatch(between) and bool(set(re.findall(r"[^\W\d]{3,}", between)) - {"and"})
+    """Return False for the text between the members of an enumeration or a range, whose order does
+    not matter.
+    """
+    return not _RANGE.fullmatch(between) and bool(
+        set(re.findall(r"[^\W\d]{3,}", between)) - {"and"}
+    )
 
 
 def negate(text: str, random: Random) -> Iterator[str]:
     """Add or remove the negation of an English statement."""
     for sentence in shuffled(statements(text), random):
         if negative := _NEGATIVE.search(sentence[0]):
-            positive = negative[1] or ("will" if negative[0].lower().startswith("w") else negative[0][:3])
+            positive = negative[1] or (
+                "will" if negative[0].lower().startswith("w") else negative[0][:3]
+            )
             yield _replace(sentence, _replace(negative, positive))
         elif not _OTHER_NEGATIVE.search(sentence[0]) and (verb := _VERB.search(sentence[0])):
-            yield _replace(sentence, _replace(verb, f"{verb[1]} no" if verb[1] else "cannot" if verb[0] == "can" else f"{verb[0]} not"))
+            yield _replace(
+                sentence,
+                _replace(
+                    verb,
+                    f"{verb[1]} no"
+                    if verb[1]
+                    else "cannot"
+                    if verb[0] == "can"
+                    else f"{verb[0]} not",
+                ),
+            )
 
 
 def drop_item(text: str, random: Random) -> Iterator[str]:
@@ -229,15 +318,27 @@ def drop_item(text: str, random: Random) -> Iterator[str]:
     for position in shuffled(range(len(items) if len(items) > 1 else 0), random):
         item = items[position]
         rest, offset = text[item.end() :], item.end()
-        following = (later for later in items[position + 1 :] if later[2] and later[1] == item[1]) if item[2] else ()
-        renumbered = [later for step, later in enumerate(following, 1) if int(later[2]) == int(item[2]) + step]
+        following = (
+            (later for later in items[position + 1 :] if later[2] and later[1] == item[1])
+            if item[2]
+            else ()
+        )
+        renumbered = [
+            later for step, later in enumerate(following, 1) if int(later[2]) == int(item[2]) + step
+        ]
         for later in reversed(renumbered):
-            rest = rest[: later.start(2) - offset] + str(int(later[2]) - 1) + rest[later.end(2) - offset :]
+            rest = (
+                rest[: later.start(2) - offset]
+                + str(int(later[2]) - 1)
+                + rest[later.end(2) - offset :]
+            )
         yield text[: item.start()] + rest
 
 
 def drop_section(text: str, random: Random) -> Iterator[str]:
-    """Remove a paragraph, or else a sentence, that contains a fact which the rest of the text lacks."""
+    """Remove a paragraph, or else a sentence, that contains a fact which the rest of the text
+    lacks.
+    """
     paragraphs = [match for match in re.finditer(r"(?:.+\n?)+\s*", text) if statements(match[0])]
     for section in (*shuffled(paragraphs, random), *shuffled(statements(text), random)):
         rest = (text[: section.start()] + text[section.end() :].lstrip(" ")).strip()
@@ -246,7 +347,9 @@ def drop_section(text: str, random: Random) -> Iterator[str]:
 
 
 def truncate(text: str, random: Random) -> Iterator[str]:
-    """Cut the text inside a statement, as a token limit would. Cutting off only a closing courtesy would do no harm."""
+    """Cut the text inside a statement, as a token limit would. Cutting off only a closing courtesy
+    would do no harm.
+    """
     found = statements(text)
     words = list(re.finditer(r"\w(?= \S*\w)", text[: found[-1].end()] if found else text))
     if len(words) >= 3:
@@ -255,7 +358,9 @@ def truncate(text: str, random: Random) -> Iterator[str]:
 
 def insert_sentence(text: str, sentence: str, random: Random) -> str:
     """Return the text with a sentence after one of its complete statements, or else at its end."""
-    ends = [match.end() for match in statements(text) if match[0].endswith(".")] or [len(text.rstrip())]
+    ends = [match.end() for match in statements(text) if match[0].endswith(".")] or [
+        len(text.rstrip())
+    ]
     at = random.choice(ends)
     return f"{text[:at]}{'' if text[at - 1] in '.!?:।。' else '.'} {sentence}{text[at:]}"
 
@@ -264,4 +369,9 @@ def leave_placeholder(text: str, random: Random) -> Iterator[str]:
     """Replace a value with the placeholder of a template."""
     for match in shuffled(_tokens(text, "number", "id", "name", *_DATES), random):
         word = "date" if match.lastgroup in _DATES else str(match.lastgroup)
-        yield _replace(match, random.choice(("{{" + word + "}}", "{" + word + "}", f"[{word.upper()}]", f"<insert {word}>")))
+        yield _replace(
+            match,
+            random.choice(
+                ("{{" + word + "}}", "{" + word + "}", f"[{word.upper()}]", f"<insert {word}>")
+            ),
+        )

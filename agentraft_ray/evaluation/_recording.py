@@ -1,4 +1,6 @@
-"""A copy of the logs of one run and its child runs, and the places in it where a fault can be injected."""
+"""A copy of the logs of one run and its child runs, and the places in it where a fault can be
+injected.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,9 @@ _decoder = msgspec.msgpack.Decoder(_Logs)
 
 
 class RunRecord(NamedTuple):
-    """A record of the run or a descendant. A descendant's records have the position and step of the record that started it."""
+    """A record of the run or a descendant. A descendant's records have the position and step of the
+    record that started it.
+    """
 
     position: int
     step: str
@@ -71,7 +75,8 @@ class Site:
     """A place in a recorded run.
 
     Attributes:
-        kind: The faults that apply here. A step or call also has a site of the kind "infrastructure".
+        kind: The faults that apply here. A step or call also has a site of the kind
+            "infrastructure".
         step: The index of the step.
         label: Identifies the site in its run, and the same site in the runs of other tasks.
         cut: The number of records that a trial keeps.
@@ -93,7 +98,9 @@ class Site:
 
 
 async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> Recording:
-    """Copy a run and its descendants from a store, which is only read. Raises RunNotFound, RunExpired or LogCorrupted."""
+    """Copy a run and its descendants from a store, which is only read. Raises RunNotFound,
+    RunExpired or LogCorrupted.
+    """
     records: dict[str, list[Record]] = {}
     blobs: dict[bytes, bytes] = {}
     pending = [run_id]
@@ -106,11 +113,21 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
                 raise
             continue  # the parent ended before it created this child
         for record in own:
-            for digest in (one.digest for one in payloads_of(record) if one.data is None and one.digest not in blobs):
+            for digest in (
+                one.digest
+                for one in payloads_of(record)
+                if one.data is None and one.digest not in blobs
+            ):
                 if (data := await logs.blob(current, digest)) is None:
-                    raise LogCorrupted(f"run {current}: a blob of its log is missing. Audit the log.", run_id=current, index=-1)
+                    raise LogCorrupted(
+                        f"run {current}: a blob of its log is missing. Audit the log.",
+                        run_id=current,
+                        index=-1,
+                    )
                 blobs[digest] = data
-        pending += {one.name for one in own if isinstance(one, CallRecorded) and one.kind == "run"} - records.keys()
+        pending += {
+            one.name for one in own if isinstance(one, CallRecorded) and one.kind == "run"
+        } - records.keys()
     return Recording(_Logs(run_id, records, blobs, is_simulated))
 
 
@@ -119,7 +136,8 @@ class Recording:
 
     Attributes:
         records: The records of the run itself.
-        is_simulated: Whether the run was made by an evaluation, so that none of its effects has happened.
+        is_simulated: Whether the run was made by an evaluation, so that none of its effects has
+            happened.
         reverified: The steps whose verifiers have changed since the run.
     """
 
@@ -150,20 +168,39 @@ class Recording:
         return fold(self.run_id, [(record, b"") for record in self.records[:cut]])
 
     def under(self, plan: Plan) -> Recording:
-        """Return a succeeded run as if `plan` had admitted it, so that runs stay usable after a change of verifiers.
+        """Return a succeeded run as if `plan` had admitted it, so that runs stay usable after a
+        change of verifiers.
 
         Raises:
-            FingerprintMismatch: The steps differ, or the run could not have taken its course under this plan.
+            FingerprintMismatch: The steps differ, or the run could not have taken its course under
+                this plan.
         """
         old, admitted = self.state.plan, self.records[0]
         if _shape(old) != _shape(plan):
-            raise FingerprintMismatch("it was made by a pipeline with other steps", run_id=self.run_id, changed="steps")
+            raise FingerprintMismatch(
+                "it was made by a pipeline with other steps", run_id=self.run_id, changed="steps"
+            )
         assert isinstance(admitted, RunAdmitted)
-        first = replace(admitted, plan=plan.spec, fingerprint=plan.fingerprint, forked_from=(self.run_id, len(self.records)))
+        first = replace(
+            admitted,
+            plan=plan.spec,
+            fingerprint=plan.fingerprint,
+            forked_from=(self.run_id, len(self.records)),
+        )
         records = [first, *(_certified(record, plan) for record in self.records[1:])]
         certificates = (self.commit(step).certificate for step in range(plan.size))
-        reverified = tuple(one.step for one in certificates if (one.goal, one.policy) != plan.standards[one.step % plan.width])
-        changed = Recording(replace(self._logs, records={**self._logs.records, self.run_id: records}, reverified=reverified))
+        reverified = tuple(
+            one.step
+            for one in certificates
+            if (one.goal, one.policy) != plan.standards[one.step % plan.width]
+        )
+        changed = Recording(
+            replace(
+                self._logs,
+                records={**self._logs.records, self.run_id: records},
+                reverified=reverified,
+            )
+        )
         try:
             _ = changed.state
         except LogCorrupted as error:
@@ -172,28 +209,42 @@ class Recording:
         return changed
 
     async def restore(self, logs: RunLogs, cut: int) -> RunState:
-        """Write the first `cut` records to an empty, unencrypted store, as a run whose owner has died. Return its state."""
+        """Write the first `cut` records to an empty, unencrypted store, as a run whose owner has
+        died. Return its state.
+        """
         admitted, shared = self.records[0], self.records[1:cut]
         assert isinstance(admitted, RunAdmitted)
-        if admitted.plan.policies.budget is not None:  # the attempt at the cut starts again, and must not be charged twice
+        # The attempt at the cut starts again, and must not be charged twice.
+        if admitted.plan.policies.budget is not None:
             reserved = self.state_at(cut).reservations
             shared = [
-                NOTHING if isinstance(one, AttemptStarted) and (one.step, one.attempt, one.sample) in reserved else one for one in shared
+                NOTHING
+                if isinstance(one, AttemptStarted)
+                and (one.step, one.attempt, one.sample) in reserved
+                else one
+                for one in shared
             ]
         state, now = RunState(self.run_id), time.time()
         first = replace(admitted, at=now, forked_from=(self.run_id, cut), trace="")
         state.apply(first, stored := encode_record(first))
-        head, (_, meta) = state.head, await logs.store.admit(self.run_id, logs.admission_of(state), stored, state.head)
+        head, (_, meta) = (
+            state.head,
+            await logs.store.admit(self.run_id, logs.admission_of(state), stored, state.head),
+        )
         token = OwnerToken(self.state.token.epoch + 1, _OWNER)
         rest = []
         for record in (*shared, OwnerClaimed(token.epoch, token.owner, now)):
             rest.append(encode_record(record))
             state.apply(record, rest[-1])
         blobs = tuple(self._logs.blobs.items())
-        await logs.store.append(AppendEntry(self.run_id, token, state.head, 1, head, tuple(rest), state.head, meta.token, blobs))
+        await logs.store.append(
+            AppendEntry(
+                self.run_id, token, state.head, 1, head, tuple(rest), state.head, meta.token, blobs
+            )
+        )
         return state
 
-    # --- reading -------------------------------------------------------------------------------------------------------------
+    # --- reading ---
 
     def commit(self, step: int) -> StepCommitted:
         """Return the commit of a step."""
@@ -214,7 +265,9 @@ class Recording:
 
     @cached_property
     def entries(self) -> list[RunRecord]:
-        """The records of the run and its descendants, including their blobs, without the work inside effects."""
+        """The records of the run and its descendants, including their blobs, without the work
+        inside effects.
+        """
         return [RunRecord(*entry) for entry in self._entries(self.run_id)]
 
     @cached_property
@@ -223,28 +276,56 @@ class Recording:
         latest: dict[tuple[int, bytes], tuple[int, CallRecorded]] = {}
         child_of: dict[int, bool] = {}
         for position, _, record in self.entries:
-            if isinstance(record, CallRecorded) and record.kind == "effect" and record.stage in ("began", *EFFECT_END_STAGES):
-                is_in_child = child_of.setdefault(position, getattr(self.records[position], "kind", "") == "run")
+            if (
+                isinstance(record, CallRecorded)
+                and record.kind == "effect"
+                and record.stage in ("began", *EFFECT_END_STAGES)
+            ):
+                is_in_child = child_of.setdefault(
+                    position, getattr(self.records[position], "kind", "") == "run"
+                )
                 latest[position if is_in_child else -1, record.id] = (position, record)
-        return [(position, record) for position, record in latest.values() if record.stage != "void"]
+        return [
+            (position, record) for position, record in latest.values() if record.stage != "void"
+        ]
 
     @cached_property
     def answers(self) -> dict[str, str]:
         """The answers of humans by the text of the question."""
-        calls = [record for _, _, record in self.entries if isinstance(record, CallRecorded) and record.kind == "question"]
+        calls = [
+            record
+            for _, _, record in self.entries
+            if isinstance(record, CallRecorded) and record.kind == "question"
+        ]
         texts = {call.id: call.question.text for call in calls if call.question is not None}
-        return {texts[call.id]: decode_output(call.output.data) for call in calls if call.id in texts and call.output and call.output.data}
+        return {
+            texts[call.id]: decode_output(call.output.data)
+            for call in calls
+            if call.id in texts and call.output and call.output.data
+        }
 
     @cached_property
     def tools(self) -> set[str]:
-        """The names of the tools that the run called, except its effects and the reads of its guards."""
-        calls = (record for _, _, record in self.entries if isinstance(record, CallRecorded) and record.is_delivered)
-        return {call.details.name for call in calls if call.details is not None and call.details.kind == "tool"} - BUILT_IN_READS
+        """The names of the tools that the run called, except its effects and the reads of its
+        guards.
+        """
+        calls = (
+            record
+            for _, _, record in self.entries
+            if isinstance(record, CallRecorded) and record.is_delivered
+        )
+        return {
+            call.details.name
+            for call in calls
+            if call.details is not None and call.details.kind == "tool"
+        } - BUILT_IN_READS
 
     def _entries(self, run_id: str) -> Iterator[tuple[int, str, Record]]:
         records, seen = self._logs.records.get(run_id, []), set()
         effects = {
-            (one.step, one.path) for one in records if isinstance(one, CallRecorded) and one.kind == "effect" and one.stage == "began"
+            (one.step, one.path)
+            for one in records
+            if isinstance(one, CallRecorded) and one.kind == "effect" and one.stage == "began"
         }
         for position, record in enumerate(records):
             step = getattr(getattr(record, "certificate", None) or record, "step", -1)
@@ -255,25 +336,42 @@ class Recording:
                 yield position, name, self._with_blobs(record)
                 if record.kind == "run" and record.name not in seen:
                     seen.add(record.name)
-                    yield from ((position, name, inner) for _, _, inner in self._entries(record.name))
+                    yield from (
+                        (position, name, inner) for _, _, inner in self._entries(record.name)
+                    )
 
     def _calls(self, step: int) -> list[tuple[int, CallRecorded]]:
-        records = ((position, self.records[position]) for position in self.state.trace_of(step).positions)
-        return [(position, self._with_blobs(record)) for position, record in records if isinstance(record, CallRecorded)]
+        records = (
+            (position, self.records[position]) for position in self.state.trace_of(step).positions
+        )
+        return [
+            (position, self._with_blobs(record))
+            for position, record in records
+            if isinstance(record, CallRecorded)
+        ]
 
     def _with_blobs(self, record: CallRecorded) -> CallRecorded:
         if not self._logs.blobs:
             return record
 
         def loaded(payload: Payload | None) -> Payload | None:
-            return payload if payload is None or payload.data is not None else replace(payload, data=self._logs.blobs[payload.digest])
+            return (
+                payload
+                if payload is None or payload.data is not None
+                else replace(payload, data=self._logs.blobs[payload.digest])
+            )
 
         details = record.details
         if details is not None:
-            details = replace(details, arguments=loaded(details.arguments), view=loaded(details.view), actions=loaded(details.actions))
+            details = replace(
+                details,
+                arguments=loaded(details.arguments),
+                view=loaded(details.view),
+                actions=loaded(details.actions),
+            )
         return replace(record, output=loaded(record.output), details=details)
 
-    # --- sites ---------------------------------------------------------------------------------------------------------------
+    # --- sites ---
 
     @cached_property
     def sites(self) -> list[Site]:
@@ -294,9 +392,13 @@ class Recording:
         return encode_output(_text_of(call) if site.kind == "model_response" else call.result)
 
     def may_have_rules(self, site: Site) -> bool:
-        """Return True if a guard's rules may block the effect of a site. Rules can have been added since a stored run."""
+        """Return True if a guard's rules may block the effect of a site. Rules can have been added
+        since a stored run.
+        """
         check = getattr(self.records[site.began], "check", None)
-        return not self.is_simulated or (check is not None and bool(check.rules) and not check.is_shadow)
+        return not self.is_simulated or (
+            check is not None and bool(check.rules) and not check.is_shadow
+        )
 
     def uncovered(self, step: int) -> Iterator[str]:
         """Describe the work of a step that has no site."""
@@ -317,8 +419,16 @@ class Recording:
             return []
         wanted = traced_call(site.call, 0, is_repeat=False)
         records = (one.record for one in self.entries if one.position < site.cut)
-        calls = (traced_call(one, 0, is_repeat=False) for one in records if isinstance(one, CallRecorded) and one.details is not None)
-        return [one.result for one in calls if (one.name, one.arguments, one.status) == (wanted.name, wanted.arguments, "succeeded")]
+        calls = (
+            traced_call(one, 0, is_repeat=False)
+            for one in records
+            if isinstance(one, CallRecorded) and one.details is not None
+        )
+        return [
+            one.result
+            for one in calls
+            if (one.name, one.arguments, one.status) == (wanted.name, wanted.arguments, "succeeded")
+        ]
 
     def _sites_of(self, step: int) -> Iterator[Site]:
         name, calls, counts = self.state.plan.name(step), self._calls(step), Counter[str]()
@@ -327,39 +437,63 @@ class Recording:
         for position, call in calls:
             assert call.details is not None
             kind = _SITE_KINDS.get(call.details.kind)
-            if kind is None or call.stage != "ended" or status_of(call) != "succeeded" or call.details.name in BUILT_IN_READS:
+            if (
+                kind is None
+                or call.stage != "ended"
+                or status_of(call) != "succeeded"
+                or call.details.name in BUILT_IN_READS
+            ):
                 continue
-            if not effects.isdisjoint(enclosing_paths(call.path)) or (call.path in enclosing and call.kind != "effect"):
+            if not effects.isdisjoint(enclosing_paths(call.path)) or (
+                call.path in enclosing and call.kind != "effect"
+            ):
                 continue  # a trial enters no effect, and replaces only the innermost calls
             counts[call.details.name] += 1
             began = self._start_of(call, position) if call.kind == "effect" else -1
-            label, cut = f"{name}/{call.details.name}.{counts[call.details.name]}", self._cuts[position if began < 0 else began]
+            label, cut = (
+                f"{name}/{call.details.name}.{counts[call.details.name]}",
+                self._cuts[position if began < 0 else began],
+            )
             if not self._is_final_answer(step, call):
                 yield Site(kind=kind, step=step, label=label, cut=cut, call=call, began=began)
-            yield Site(kind="infrastructure", step=step, label=label, cut=cut, call=call, began=began)
+            yield Site(
+                kind="infrastructure", step=step, label=label, cut=cut, call=call, began=began
+            )
         cut = self._cuts[self._first_record_of_output(step)]
         yield Site(kind="step_output", step=step, label=name, cut=cut)
         if not calls:
             yield Site(kind="infrastructure", step=step, label=name, cut=cut)
 
     def _is_final_answer(self, step: int, call: CallRecorded) -> bool:
-        """Return True for a model's response that has no text, or whose text the step's own site covers."""
+        """Return True for a model's response that has no text, or whose text the step's own site
+        covers.
+        """
         traced = traced_call(call, 0, is_repeat=False)
         return traced.kind == "model" and _text_of(traced) in ("", decode_output(self.output(step)))
 
     def _start_of(self, effect: CallRecorded, end: int) -> int:
-        starts = (index for index, one in enumerate(self.records[:end]) if isinstance(one, CallRecorded) and one.id == effect.id)
+        starts = (
+            index
+            for index, one in enumerate(self.records[:end])
+            if isinstance(one, CallRecorded) and one.id == effect.id
+        )
         return next(starts, end)
 
     def _first_record_of_output(self, step: int) -> int:
         certificate, end = self.commit(step).certificate, self.state.position(step)
         key = (step, certificate.lineage, certificate.attempt)
-        proposals = (index for index, one in self._proposals if (one.step, one.lineage, one.attempt) == key)
+        proposals = (
+            index for index, one in self._proposals if (one.step, one.lineage, one.attempt) == key
+        )
         return next(proposals, end)
 
     @cached_property
     def _proposals(self) -> list[tuple[int, OutputProposed]]:
-        return [(index, record) for index, record in enumerate(self.records) if isinstance(record, OutputProposed)]
+        return [
+            (index, record)
+            for index, record in enumerate(self.records)
+            if isinstance(record, OutputProposed)
+        ]
 
     @cached_property
     def _cuts(self) -> list[int]:
@@ -376,7 +510,11 @@ class Recording:
         return cuts
 
 
-_SITE_KINDS: dict[str, FaultSite] = {"model": "model_response", "tool": "tool_result", "effect": "effect_arguments"}
+_SITE_KINDS: dict[str, FaultSite] = {
+    "model": "model_response",
+    "tool": "tool_result",
+    "effect": "effect_arguments",
+}
 
 
 def _text_of(call: TracedCall) -> Any:
@@ -385,15 +523,25 @@ def _text_of(call: TracedCall) -> Any:
     return call.result["content"] if is_response else call.result
 
 
-def is_same_effect(recorded: CallRecorded, name: str, digest: bytes, arguments: Payload | None, *, is_redacted: bool) -> bool:
+def is_same_effect(
+    recorded: CallRecorded,
+    name: str,
+    digest: bytes,
+    arguments: Payload | None,
+    *,
+    is_redacted: bool,
+) -> bool:
     """Return True if an effect has the name and arguments of a recorded one.
 
-    The digest of a repeatable effect includes its position, so the arguments are compared too, unless they may be masked.
+    The digest of a repeatable effect includes its position, so the arguments are compared too,
+    unless they may be masked.
     """
     assert recorded.details is not None
     if recorded.details.name != name:
         return False
-    return recorded.arguments == digest or (not is_redacted and _arguments(recorded.details.arguments) == _arguments(arguments))
+    return recorded.arguments == digest or (
+        not is_redacted and _arguments(recorded.details.arguments) == _arguments(arguments)
+    )
 
 
 def _arguments(payload: Payload | None) -> Any:

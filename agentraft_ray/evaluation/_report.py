@@ -55,36 +55,50 @@ class EvaluationReport:
         try:
             return cls(msgspec.json.decode(Path(path).read_bytes(), type=_Saved).evaluation)
         except (OSError, msgspec.DecodeError) as error:
-            raise InvalidConfig(f"{path} must be the JSON report of an evaluation: {error}.") from None
+            raise InvalidConfig(
+                f"{path} must be the JSON report of an evaluation: {error}."
+            ) from None
 
     def compare(self, baseline: EvaluationReport) -> EvaluationReport:
         """Return this report with a pairwise comparison to an earlier one.
 
         Raises:
-            InvalidConfig: The reports have no trials in common, or differ in their mode or in the use of a scorer.
+            InvalidConfig: The reports have no trials in common, or differ in their mode or in the
+                use of a scorer.
         """
         return EvaluationReport(self.evaluation, baseline.evaluation)
 
     def violation(self, max_silent_rate: float) -> str | None:
         """Return why the evaluation fails a limit on its silent rate, or None if it passes.
 
-        The limit applies to the estimate, not to its upper bound. An evaluation also fails if it ended early or if most of its trials
-        are inconclusive, because it then shows nothing about the faults that it left out.
+        The limit applies to the estimate, not to its upper bound. An evaluation also fails if it
+        ended early or if most of its trials are inconclusive, because it then shows nothing about
+        the faults that it left out.
 
         Raises:
             InvalidConfig: The limit is not between 0 and 1.
         """
         if not 0 <= max_silent_rate <= 1:
-            raise InvalidConfig(f"max_silent_rate must be between 0 and 1, got {max_silent_rate}. Write 5 % as 0.05.")
+            raise InvalidConfig(
+                f"max_silent_rate must be between 0 and 1, got {max_silent_rate}. Write 5 % as "
+                "0.05."
+            )
         rate, trials = self.silent_rate, len(self.evaluation.trials)
         inconclusive = self.summary.verified.counts["inconclusive"]
         if rate.value is not None and rate.value > max_silent_rate:
-            return f"The {silent_word(self.evaluation)} rate is {rate}, above the limit of {percent(max_silent_rate)} %."
+            return (
+                f"The {silent_word(self.evaluation)} rate is {rate}, above the limit of "
+                f"{percent(max_silent_rate)} %."
+            )
         if self.evaluation.incomplete:
             return f"The evaluation is incomplete: {self.evaluation.incomplete}"
         if not trials:
             return "No fault was injected."
-        return f"{inconclusive:,} of {trials:,} trials are inconclusive." if 2 * inconclusive > trials else None
+        return (
+            f"{inconclusive:,} of {trials:,} trials are inconclusive."
+            if 2 * inconclusive > trials
+            else None
+        )
 
     def check(self, *, max_silent_rate: float) -> None:
         """Raise `AssertionError` with the whole report if there is a `violation`. Use it in a test."""
@@ -93,21 +107,26 @@ class EvaluationReport:
 
     def to_json(self) -> str:
         """Return a JSON object with the keys "summary", "comparison" and "evaluation"."""
-        return msgspec.json.encode({"summary": self.summary, "comparison": self.comparison, "evaluation": self.evaluation}).decode()
+        return msgspec.json.encode(
+            {"summary": self.summary, "comparison": self.comparison, "evaluation": self.evaluation}
+        ).decode()
 
     def to_html(self) -> str:
         """Return one HTML page that needs no network and runs no script."""
         return render_html(self.evaluation, self.summary, self.comparison)
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the report to a ``.json`` or ``.html`` file. A new file is readable only by its owner, because it quotes outputs.
+        """Write the report to a ``.json`` or ``.html`` file. A new file is readable only by its
+        owner, because it quotes outputs.
 
         Raises:
             InvalidConfig: The file has another suffix.
         """
         render = {".json": self.to_json, ".html": self.to_html}.get(Path(path).suffix.lower())
         if render is None:
-            raise InvalidConfig(f"the name of a report must end in .json or .html, got {os.fspath(path)!r}.")
+            raise InvalidConfig(
+                f"the name of a report must end in .json or .html, got {os.fspath(path)!r}."
+            )
         content = render().encode()
         with open_private(Path(path), "wb") as file:
             file.write(content)
@@ -116,4 +135,7 @@ class EvaluationReport:
         return render_text(self.evaluation, self.summary, self.comparison)
 
     def __repr__(self) -> str:
-        return f"<EvaluationReport of {self.evaluation.pipeline!r}: {self.silent_rate} {silent_word(self.evaluation)}>"
+        return (
+            f"<EvaluationReport of {self.evaluation.pipeline!r}: {self.silent_rate} "
+            f"{silent_word(self.evaluation)}>"
+        )

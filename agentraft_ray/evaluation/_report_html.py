@@ -1,6 +1,7 @@
 """The report as one HTML page without scripts or external resources.
 
-Outputs of models are untrusted. `_tag` escapes every text and attribute, and the page's content security policy blocks all requests.
+Outputs of models are untrusted. `_tag` escapes every text and attribute, and the page's content
+security policy blocks all requests.
 """
 
 from __future__ import annotations
@@ -57,31 +58,51 @@ class _Markup(str):
 
 
 def _tag(name: str, /, *children: str, **attributes: str) -> _Markup:
-    pairs = "".join(f' {key.rstrip("_").replace("_", "-")}="{html.escape(wording.visible(value))}"' for key, value in attributes.items())
-    content = "".join(child if isinstance(child, _Markup) else html.escape(wording.visible(child)) for child in children)
+    pairs = "".join(
+        f' {key.rstrip("_").replace("_", "-")}="{html.escape(wording.visible(value))}"'
+        for key, value in attributes.items()
+    )
+    content = "".join(
+        child if isinstance(child, _Markup) else html.escape(wording.visible(child))
+        for child in children
+    )
     return _Markup(f"<{name}{pairs}>{content}</{name}>")
 
 
-def render_html(evaluation: Evaluation, summary: EvaluationSummary, comparison: Comparison | None) -> str:
+def render_html(
+    evaluation: Evaluation, summary: EvaluationSummary, comparison: Comparison | None
+) -> str:
     """Return the report as a self-contained page."""
     title, word = f"Evaluation of {evaluation.pipeline}", wording.silent_word(evaluation)
     body = [
         _tag("h1", title),
         _tag("p", wording.scope(evaluation), class_="dim"),
-        *(_tag("section", warning, class_="warning") for warning in wording.warnings_of(evaluation)),
+        *(
+            _tag("section", warning, class_="warning")
+            for warning in wording.warnings_of(evaluation)
+        ),
         _tag("div", *_figures(summary, word), class_="columns"),
         *([_comparison(comparison, word)] if comparison else []),
         _tag("div", _outcomes(summary), _weakest(evaluation, summary), class_="columns wide"),
-        _section(f"{word.capitalize()} faults by step, and who caught the others", _matrix(summary, word)),
+        _section(
+            f"{word.capitalize()} faults by step, and who caught the others", _matrix(summary, word)
+        ),
         _tag(
             "div",
             _clean_runs(summary),
             _section("Cost", _table(wording.cost_table(summary))),
             class_="columns wide",
         ),
-        *([_section(f"Examples of {word} faults", *map(_example, summary.examples))] if summary.examples else []),
+        *(
+            [_section(f"Examples of {word} faults", *map(_example, summary.examples))]
+            if summary.examples
+            else []
+        ),
     ]
-    return f'<!doctype html>\n<html lang="en"><head>{_HEAD}{_tag("title", title)}</head>\n{_tag("body", *body)}</html>\n'
+    return (
+        f'<!doctype html>\n<html lang="en"><head>{_HEAD}{_tag("title", title)}</head>\n'
+        f"{_tag('body', *body)}</html>\n"
+    )
 
 
 def _section(title: str, *children: str) -> _Markup:
@@ -90,7 +111,11 @@ def _section(title: str, *children: str) -> _Markup:
 
 def _table(table: Sequence[Sequence[str]]) -> _Markup:
     rows = [_tag("tr", *(_tag("td", cell) for cell in row)) for row in table[1:]]
-    return _tag("div", _tag("table", _tag("tr", *(_tag("th", name) for name in table[0])), *rows), class_="scroll")
+    return _tag(
+        "div",
+        _tag("table", _tag("tr", *(_tag("th", name) for name in table[0])), *rows),
+        class_="scroll",
+    )
 
 
 def _figures(summary: EvaluationSummary, word: str) -> Iterator[_Markup]:
@@ -99,7 +124,9 @@ def _figures(summary: EvaluationSummary, word: str) -> Iterator[_Markup]:
         rates[f"{word.capitalize()} faults without verification"] = summary.unverified.rates[word]
     rates["Clean runs with a false alarm"] = summary.false_alarm_rate
     for label, rate in rates.items():
-        figure = _tag("span", "-" if rate.value is None else f"{percent(rate.value)} %", class_="figure")
+        figure = _tag(
+            "span", "-" if rate.value is None else f"{percent(rate.value)} %", class_="figure"
+        )
         interval = "" if rate.value is None else f"{percent(rate.low)} to {percent(rate.high)}"
         yield _tag("section", _tag("div", label, class_="dim"), figure, _tag("small", interval))
 
@@ -107,23 +134,47 @@ def _figures(summary: EvaluationSummary, word: str) -> Iterator[_Markup]:
 def _outcomes(summary: EvaluationSummary) -> _Markup:
     bars = [_stack("With verification", summary.verified)]
     bars += [_stack("Without verification", summary.unverified)] if summary.unverified else []
-    keys = (_tag("span", f"{name}: {wording.MEANINGS[name]}", class_=f"key {name}") for name in summary.verified.rates)
-    return _section("How the faults ended", *bars, *keys, _table(wording.outcome_table("faults", summary.verified, summary.unverified)))
+    keys = (
+        _tag("span", f"{name}: {wording.MEANINGS[name]}", class_=f"key {name}")
+        for name in summary.verified.rates
+    )
+    return _section(
+        "How the faults ended",
+        *bars,
+        *keys,
+        _table(wording.outcome_table("faults", summary.verified, summary.unverified)),
+    )
 
 
 def _clean_runs(summary: EvaluationSummary) -> _Markup:
-    natural = [_table(wording.outcome_table("runs", summary.natural, summary.natural_unprotected))] if summary.natural else []
-    return _section("Runs without a fault", _tag("p", f"False alarms: {wording.false_alarms(summary)}"), *natural)
+    natural = (
+        [_table(wording.outcome_table("runs", summary.natural, summary.natural_unprotected))]
+        if summary.natural
+        else []
+    )
+    return _section(
+        "Runs without a fault",
+        _tag("p", f"False alarms: {wording.false_alarms(summary)}"),
+        *natural,
+    )
 
 
 def _stack(label: str, outcomes: Outcomes) -> _Markup:
     shares = {name: rate.value for name, rate in outcomes.rates.items() if rate.value}
     parts = (
-        _tag("div", f"{share:.0%}" if share > 0.08 else "", class_=name, style=f"flex-grow: {100 * share:.2f}", title=name)
+        _tag(
+            "div",
+            f"{share:.0%}" if share > 0.08 else "",
+            class_=name,
+            style=f"flex-grow: {100 * share:.2f}",
+            title=name,
+        )
         for name, share in shares.items()
     )
     description = ", ".join(f"{name} {share:.0%}" for name, share in shares.items())
-    return _tag("div", label, _tag("div", *parts, class_="stack", role="img", aria_label=description))
+    return _tag(
+        "div", label, _tag("div", *parts, class_="stack", role="img", aria_label=description)
+    )
 
 
 def _interval_plot(rate: Estimate) -> _Markup:
@@ -141,11 +192,22 @@ def _interval_plot(rate: Estimate) -> _Markup:
 
 
 def _weakest(evaluation: Evaluation, summary: EvaluationSummary) -> _Markup:
-    rows = [[cell.step, str(cell.silent_rate), _interval_plot(cell.silent_rate)] for cell in summary.steps]
+    rows = [
+        [cell.step, str(cell.silent_rate), _interval_plot(cell.silent_rate)]
+        for cell in summary.steps
+    ]
     urgent = summary.suggestions[: wording.MAX_SUGGESTIONS]
-    advice = (_tag("li", "Add ", _tag("code", one.check), f", which {wording.advice(one)}.") for one in urgent)
+    advice = (
+        _tag("li", "Add ", _tag("code", one.check), f", which {wording.advice(one)}.")
+        for one in urgent
+    )
     plot = _table([["step", wording.silent_word(evaluation), "0 to 100 %"], *rows])
-    return _section("What to improve", _tag("p", wording.weakest_step(evaluation, summary)), _tag("ol", *advice), plot)
+    return _section(
+        "What to improve",
+        _tag("p", wording.weakest_step(evaluation, summary)),
+        _tag("ol", *advice),
+        plot,
+    )
 
 
 def _matrix(summary: EvaluationSummary, word: str) -> _Markup:
@@ -155,23 +217,50 @@ def _matrix(summary: EvaluationSummary, word: str) -> _Markup:
         _tag("tr", _tag("td", fault), *(_heat(cells.get((fault, step)), word) for step in steps))
         for fault in sorted({cell.fault for cell in summary.matrix})
     )
-    return _tag("div", _tag("table", _tag("tr", *(_tag("th", name) for name in ("fault", *steps))), *rows), class_="scroll matrix")
+    return _tag(
+        "div",
+        _tag("table", _tag("tr", *(_tag("th", name) for name in ("fault", *steps))), *rows),
+        class_="scroll matrix",
+    )
 
 
 def _heat(cell: Cell | None, word: str) -> _Markup:
     if cell is None or cell.silent_rate.value is None:
         return _tag("td", "not applicable" if cell is None else "inconclusive", class_="dim")
-    counts, style = f"{cell.silent:,} of {cell.trials:,}", f"--share: {0.4 * cell.silent_rate.value:.0%}"
-    return _tag("td", counts, _tag("small", wording.catchers(cell)), class_="heat", style=style, title=f"{word}: {cell.silent_rate}")
+    counts, style = (
+        f"{cell.silent:,} of {cell.trials:,}",
+        f"--share: {0.4 * cell.silent_rate.value:.0%}",
+    )
+    return _tag(
+        "td",
+        counts,
+        _tag("small", wording.catchers(cell)),
+        class_="heat",
+        style=style,
+        title=f"{word}: {cell.silent_rate}",
+    )
 
 
 def _example(trial: Trial) -> _Markup:
-    fields = (part for label, text in wording.example_fields(trial) for part in (_tag("dt", label), _tag("dd", _tag("code", text))))
-    return _tag("div", _tag("h3", trial.fault, _tag("small", f" in the {wording.place(trial)}")), _tag("dl", *fields))
+    fields = (
+        part
+        for label, text in wording.example_fields(trial)
+        for part in (_tag("dt", label), _tag("dd", _tag("code", text)))
+    )
+    return _tag(
+        "div",
+        _tag("h3", trial.fault, _tag("small", f" in the {wording.place(trial)}")),
+        _tag("dl", *fields),
+    )
 
 
 def _comparison(comparison: Comparison, word: str) -> _Markup:
     lines = (_tag("p", line) for line in wording.comparison_lines(comparison, word))
-    rows = [[name, str(rate), _interval_plot(rate)] for name, rate in (("baseline", comparison.before), ("now", comparison.after))]
+    rows = [
+        [name, str(rate), _interval_plot(rate)]
+        for name, rate in (("baseline", comparison.before), ("now", comparison.after))
+    ]
     changes = [_table(wording.comparison_table(comparison, word))] if comparison.cells else []
-    return _section("Compared with the baseline", *lines, _table([["", word, "0 to 100 %"], *rows]), *changes)
+    return _section(
+        "Compared with the baseline", *lines, _table([["", word, "0 to 100 %"], *rows]), *changes
+    )

@@ -8,7 +8,13 @@ from collections.abc import Iterator, Sequence
 
 from agentraft_ray.evaluation._intervals import Estimate, percent
 from agentraft_ray.evaluation._suggestions import Suggestion
-from agentraft_ray.evaluation._summary import OUTCOMES, Cell, Comparison, EvaluationSummary, Outcomes
+from agentraft_ray.evaluation._summary import (
+    OUTCOMES,
+    Cell,
+    Comparison,
+    EvaluationSummary,
+    Outcomes,
+)
 from agentraft_ray.evaluation._trials import Evaluation, Trial, Usage
 from agentraft_ray.verifier._untrusted_text import coded, written_out
 
@@ -44,25 +50,54 @@ def scope(evaluation: Evaluation) -> str:
     """Return one sentence about the size and method of an evaluation."""
     tasks = len({trial.task_id for trial in evaluation.trials})
     basis = "A scorer" if evaluation.has_scorer else "Equality with the clean run"
-    method = f"{basis} decides what is correct." if evaluation.mode == "full" else "Only verifiers and guards were called."
-    return f"{len(evaluation.trials):,} faults in {tasks:,} tasks, seed {evaluation.seed}. {method} Intervals are 95 %, clustered by task."
+    method = (
+        f"{basis} decides what is correct."
+        if evaluation.mode == "full"
+        else "Only verifiers and guards were called."
+    )
+    return (
+        f"{len(evaluation.trials):,} faults in {tasks:,} tasks, seed {evaluation.seed}. {method} "
+        "Intervals are 95 %, clustered by task."
+    )
 
 
 def warnings_of(evaluation: Evaluation) -> list[str]:
     """Return the limits of the result that a reader must know."""
-    found = [f"The evaluation is incomplete: {evaluation.incomplete}"] if evaluation.incomplete else []
+    found = (
+        [f"The evaluation is incomplete: {evaluation.incomplete}"] if evaluation.incomplete else []
+    )
     if skipped := [run for run in evaluation.clean_runs if run.skipped]:
         first = skipped[0]
-        found.append(f"{len(skipped):,} of {len(evaluation.clean_runs):,} tasks got no faults, such as {first.task_id}: {first.skipped}")
+        found.append(
+            f"{len(skipped):,} of {len(evaluation.clean_runs):,} tasks got no faults, such as "
+            f"{first.task_id}: {first.skipped}"
+        )
     return [*found, *evaluation.warnings]
 
 
 def outcome_table(unit: str, verified: Outcomes, unverified: Outcomes | None) -> Table:
     """Return the counts and rates of all outcomes. `unit` names what is counted."""
     arms = [verified, *([unverified] if unverified else [])]
-    names = [name for name in verified.counts if name != "inconclusive" or any(arm.counts[name] for arm in arms)]
-    rows = [[name, *(cell for arm in arms for cell in (f"{arm.counts[name]:,}", str(arm.rates.get(name, ""))))] for name in names]
-    return [["outcome", unit, "with verification", unit, "without verification"][: 1 + 2 * len(arms)], *rows]
+    names = [
+        name
+        for name in verified.counts
+        if name != "inconclusive" or any(arm.counts[name] for arm in arms)
+    ]
+    rows = [
+        [
+            name,
+            *(
+                cell
+                for arm in arms
+                for cell in (f"{arm.counts[name]:,}", str(arm.rates.get(name, "")))
+            ),
+        ]
+        for name in names
+    ]
+    return [
+        ["outcome", unit, "with verification", unit, "without verification"][: 1 + 2 * len(arms)],
+        *rows,
+    ]
 
 
 def catchers(cell: Cell) -> str:
@@ -78,7 +113,10 @@ def cost_table(summary: EvaluationSummary) -> Table:
         "extra for a recovered fault": summary.recovery_cost,
         "this evaluation in total": summary.spent,
     }
-    return [["cost of", "tokens", "dollars", "seconds"], *([name, *_amounts(cost)] for name, cost in costs.items() if cost is not None)]
+    return [
+        ["cost of", "tokens", "dollars", "seconds"],
+        *([name, *_amounts(cost)] for name, cost in costs.items() if cost is not None),
+    ]
 
 
 def _amounts(cost: Usage, sign: str = "") -> list[str]:
@@ -91,7 +129,11 @@ def false_alarms(summary: EvaluationSummary) -> str:
     if summary.false_alarm_rate.value is None:
         return "No clean run was checked."
     sources = ", ".join(f"{name} ({count:,})" for name, count in summary.false_alarms.items())
-    detail = f": {sources}. Some of these objections may be real errors of the pipeline" if sources else ""
+    detail = (
+        f": {sources}. Some of these objections may be real errors of the pipeline"
+        if sources
+        else ""
+    )
     return f"{summary.false_alarm_rate} of clean runs had an objection{detail}."
 
 
@@ -100,10 +142,15 @@ def weakest_step(evaluation: Evaluation, summary: EvaluationSummary) -> str:
     word = silent_word(evaluation)
     for cell in summary.steps:
         if cell.step == summary.weakest_step:
-            return f"The weakest step is {cell.step}: {cell.silent:,} of {cell.trials:,} faults were {word}, {cell.silent_rate}."
+            return (
+                f"The weakest step is {cell.step}: {cell.silent:,} of {cell.trials:,} faults were "
+                f"{word}, {cell.silent_rate}."
+            )
     if not evaluation.trials:
         return "No fault was injected."
-    return "No trial was conclusive." if summary.silent_rate.value is None else f"No fault was {word}."
+    return (
+        "No trial was conclusive." if summary.silent_rate.value is None else f"No fault was {word}."
+    )
 
 
 def advice(suggestion: Suggestion) -> str:
@@ -113,12 +160,20 @@ def advice(suggestion: Suggestion) -> str:
 
 def place(trial: Trial) -> str:
     """Return where a fault was injected."""
-    return f"{trial.site.replace('_', ' ')}{f' of {trial.call}' if trial.call else ''} in step {trial.step}, task {trial.task_id}"
+    return (
+        f"{trial.site.replace('_', ' ')}{f' of {trial.call}' if trial.call else ''} in step "
+        f"{trial.step}, task {trial.task_id}"
+    )
 
 
 def example_fields(trial: Trial) -> list[tuple[str, str]]:
     """Return the labelled details of a silent trial."""
-    fields = {"before": trial.before, "after": trial.after, "result": trial.verified.detail, "reproduce": trial.reproduce}
+    fields = {
+        "before": trial.before,
+        "after": trial.after,
+        "result": trial.verified.detail,
+        "reproduce": trial.reproduce,
+    }
     return [(label, text) for label, text in fields.items() if text]
 
 
@@ -127,55 +182,98 @@ def comparison_lines(comparison: Comparison, word: str) -> list[str]:
     change = f"{_points(comparison.change)}, from {comparison.before} to {comparison.after}"
     lines = [
         f"{comparison.verdict.capitalize()}: the {word} rate changed by {change}.",
-        f"Of {comparison.pairs:,} paired faults, {comparison.fixed:,} are no longer {word} and {comparison.regressed:,} became {word}."
-        + (f" {comparison.unpaired:,} trials without a conclusive partner are left out." if comparison.unpaired else ""),
+        (
+            f"Of {comparison.pairs:,} paired faults, {comparison.fixed:,} are no longer {word} "
+            f"and {comparison.regressed:,} became {word}."
+        )
+        + (
+            f" {comparison.unpaired:,} trials without a conclusive partner are left out."
+            if comparison.unpaired
+            else ""
+        ),
     ]
     if comparison.cost_change is not None:
         tokens, usd, seconds = _amounts(comparison.cost_change, "+")
-        dollars = f", {usd} dollars" if comparison.cost_change.usd else ""  # zero can also mean that the prices are unknown
+        # Zero can also mean that the prices are unknown.
+        dollars = f", {usd} dollars" if comparison.cost_change.usd else ""
         lines.append(f"False alarms changed by {_points(comparison.false_alarm_change)}.")
-        lines.append(f"The cost of a clean run changed by {tokens} tokens{dollars} and {seconds} seconds.")
+        lines.append(
+            f"The cost of a clean run changed by {tokens} tokens{dollars} and {seconds} seconds."
+        )
     return lines
 
 
 def _points(change: Estimate) -> str:
-    value, low, high = (("+" if rate > 0 else "") + percent(rate) for rate in (change.value or 0, change.low, change.high))
+    value, low, high = (
+        ("+" if rate > 0 else "") + percent(rate)
+        for rate in (change.value or 0, change.low, change.high)
+    )
     return f"{value} points ({low} to {high})"
 
 
 def comparison_table(comparison: Comparison, word: str) -> Table:
     """Return the steps and faults whose results changed."""
-    rows = [[cell.step, cell.fault, f"{cell.pairs:,}", f"{cell.before:,}", f"{cell.after:,}"] for cell in comparison.cells]
+    rows = [
+        [cell.step, cell.fault, f"{cell.pairs:,}", f"{cell.before:,}", f"{cell.after:,}"]
+        for cell in comparison.cells
+    ]
     return [["step", "fault", "pairs", f"{word} before", f"{word} now"], *rows]
 
 
-def render_text(evaluation: Evaluation, summary: EvaluationSummary, comparison: Comparison | None) -> str:
+def render_text(
+    evaluation: Evaluation, summary: EvaluationSummary, comparison: Comparison | None
+) -> str:
     """Return the report for a terminal."""
     word = silent_word(evaluation)
     blocks = [
         _paragraph(f"Evaluation of {evaluation.pipeline}: {scope(evaluation)}"),
         *(_paragraph(f"Warning: {warning}") for warning in warnings_of(evaluation)),
-        *([_table(outcome_table("faults", summary.verified, summary.unverified))] if evaluation.trials else []),
+        *(
+            [_table(outcome_table("faults", summary.verified, summary.unverified))]
+            if evaluation.trials
+            else []
+        ),
         *_matrix(summary, word),
-        *([_table(outcome_table("clean runs", summary.natural, summary.natural_unprotected))] if summary.natural else []),
+        *(
+            [_table(outcome_table("clean runs", summary.natural, summary.natural_unprotected))]
+            if summary.natural
+            else []
+        ),
         _paragraph(f"False alarms: {false_alarms(summary)}"),
         _table(cost_table(summary)),
         *(_example(trial, word) for trial in summary.examples[:_MAX_EXAMPLES]),
         "\n".join(
             [_paragraph(weakest_step(evaluation, summary))]
-            + [_paragraph(f"Add {one.check}, which {advice(one)}.", "  ") for one in summary.suggestions[:MAX_SUGGESTIONS]]
+            + [
+                _paragraph(f"Add {one.check}, which {advice(one)}.", "  ")
+                for one in summary.suggestions[:MAX_SUGGESTIONS]
+            ]
         ),
     ]
     if comparison is not None:
-        blocks.append("\n".join(["Compared with the baseline", *(_paragraph(line, "  ") for line in comparison_lines(comparison, word))]))
-        blocks += [_table(comparison_table(comparison, word)[: _MAX_MATRIX_ROWS + 1])] if comparison.cells else []
+        blocks.append(
+            "\n".join(
+                [
+                    "Compared with the baseline",
+                    *(_paragraph(line, "  ") for line in comparison_lines(comparison, word)),
+                ]
+            )
+        )
+        blocks += (
+            [_table(comparison_table(comparison, word)[: _MAX_MATRIX_ROWS + 1])]
+            if comparison.cells
+            else []
+        )
     return "\n\n".join(blocks)
 
 
 def _matrix(summary: EvaluationSummary, word: str) -> Iterator[str]:
     worst = sorted(summary.matrix, key=lambda cell: -cell.silent)[:_MAX_MATRIX_ROWS]
     shown = [cell for cell in summary.matrix if cell in worst]
-    rows = [[cell.step, cell.fault, f"{cell.silent:,} of {cell.trials:,}", catchers(cell)] for cell in shown]
+    rows = [
+        [cell.step, cell.fault, f"{cell.silent:,} of {cell.trials:,}", catchers(cell)]
+        for cell in shown
+    ]
     if rows:
         yield _table([["step", "fault", word, "caught by"], *rows])
     if hidden := len(summary.matrix) - len(shown):
@@ -189,10 +287,19 @@ def _example(trial: Trial, word: str) -> str:
 
 def _paragraph(text: str, indent: str = "") -> str:
     unbroken = visible(text).replace(" %", "\0%")
-    return textwrap.fill(unbroken, _WIDTH, initial_indent=indent, subsequent_indent=2 * indent, break_on_hyphens=False).replace("\0", " ")
+    return textwrap.fill(
+        unbroken,
+        _WIDTH,
+        initial_indent=indent,
+        subsequent_indent=2 * indent,
+        break_on_hyphens=False,
+    ).replace("\0", " ")
 
 
 def _table(table: Sequence[Sequence[str]]) -> str:
     rows = [[visible(cell) for cell in row] for row in table]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows)
+    return "\n".join(
+        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+        for row in rows
+    )

@@ -1,8 +1,8 @@
 """A stratified random sample of a batch's outputs, and the error rate that its labels imply.
 
-The sample is a sequence. Within a stratum its order is random, so every prefix is a valid sample and
-a reviewer can stop at any point. Labels after a gap do not count until the gap is filled, because a
-reviewer who skips the hard cases would otherwise bias the estimate.
+The sample is a sequence. Within a stratum its order is random, so every prefix is a valid sample
+and a reviewer can stop at any point. Labels after a gap do not count until the gap is filled,
+because a reviewer who skips the hard cases would otherwise bias the estimate.
 """
 
 from __future__ import annotations
@@ -18,15 +18,24 @@ from typing import Literal, NamedTuple
 
 from agentraft_ray.evaluation._intervals import Estimate, StratumCounts, percent, stratified_rate
 
-__all__ = ["AuditEstimate", "Judgment", "Sampler", "Stratum", "estimate", "in_order", "proportional"]
+__all__ = [
+    "AuditEstimate",
+    "Judgment",
+    "Sampler",
+    "Stratum",
+    "estimate",
+    "in_order",
+    "proportional",
+]
 
 Judgment = Literal["right", "wrong", "unsure"]
 
 MAX_LABELS = 10_000
 _POOL = 3 * MAX_LABELS  # the most suspect stratum is sampled at about three times the average rate
 _MIN_SHARE = 0.005  # of a stratum, so that the pool has some of its outputs
-# The share of the outputs with the highest scores, and the sampling rate relative to the rest. Higher rates would find more errors
-# if the verifier is good, but leave too few labels for the errors that it cannot see.
+# The share of the outputs with the highest scores, and the sampling rate relative to the rest.
+# Higher rates would find more errors if the verifier is good, but leave too few labels for the
+# errors that it cannot see.
 _TIERS = ((0.05, 4), (0.25, 2))
 
 
@@ -56,10 +65,13 @@ class AuditEstimate:
         outputs: The number of outputs that the sample was drawn from.
         labels: The number of labels that count.
         wrong: The number of them that say "wrong".
-        unsure: The number that say "unsure". They count as right for the lower bound, and as wrong for the upper bound.
+        unsure: The number that say "unsure". They count as right for the lower bound, and as wrong
+            for the upper bound.
         waiting: The number of labels that do not count yet, because an earlier output has no label.
-        labels_to_halve: About how many more labels would halve the width of the interval, or None if the sample cannot.
-        is_outdated: Whether rows of the batch have run since the sample was drawn. The estimate does not cover their new outputs.
+        labels_to_halve: About how many more labels would halve the width of the interval, or None
+            if the sample cannot.
+        is_outdated: Whether rows of the batch have run since the sample was drawn. The estimate
+            does not cover their new outputs.
     """
 
     rate: Estimate
@@ -81,16 +93,23 @@ class AuditEstimate:
             f"This 95 % interval rests on {self.labels:,} labels ({self.wrong:,} wrong{unsure}).",
         ]
         if self.labels_to_halve is not None:
-            lines.append(f"About {round(self.labels_to_halve, 2 - len(str(self.labels_to_halve))):,} more labels would halve it.")
+            lines.append(
+                f"About {round(self.labels_to_halve, 2 - len(str(self.labels_to_halve))):,} more "
+                "labels would halve it."
+            )
         if self.waiting:
-            lines.append(f"{self.waiting:,} labels do not count until the outputs before them are labelled.")
+            lines.append(
+                f"{self.waiting:,} labels do not count until the outputs before them are labelled."
+            )
         if self.is_outdated:
             lines.append("Rows have run since the sample was drawn. Draw it again to include them.")
         return "\n".join(lines)
 
 
 class Sampler:
-    """Draws a sample from outputs that are added in parts. Its memory does not grow with their number."""
+    """Draws a sample from outputs that are added in parts. Its memory does not grow with their
+    number.
+    """
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -101,7 +120,13 @@ class Sampler:
         """Add ``(run id, score)`` pairs."""
         for run_id, score in outputs:
             self._counts[round(score, 3)] += 1
-            self._pool.append((hashlib.blake2b(f"{self._seed} {run_id}".encode(), digest_size=8).digest(), run_id, round(score, 3)))
+            self._pool.append(
+                (
+                    hashlib.blake2b(f"{self._seed} {run_id}".encode(), digest_size=8).digest(),
+                    run_id,
+                    round(score, 3),
+                )
+            )
             if len(self._pool) > 2 * _POOL:
                 self._pool = sorted(self._pool)[:_POOL]
 
@@ -110,10 +135,20 @@ class Sampler:
         pool, strata, above = sorted(self._pool)[:_POOL], [], float("inf")
         for lowest, boost in _boundaries(self._counts):
             size = sum(count for score, count in self._counts.items() if lowest <= score < above)
-            strata.append(Stratum(lowest, size, boost, tuple(run_id for _, run_id, score in pool if lowest <= score < above)))
+            strata.append(
+                Stratum(
+                    lowest,
+                    size,
+                    boost,
+                    tuple(run_id for _, run_id, score in pool if lowest <= score < above),
+                )
+            )
             above = lowest
         kept = Counter(itertools.islice(_sequence(strata), MAX_LABELS))
-        return tuple(replace(stratum, run_ids=stratum.run_ids[: kept[index]]) for index, stratum in enumerate(strata))
+        return tuple(
+            replace(stratum, run_ids=stratum.run_ids[: kept[index]])
+            for index, stratum in enumerate(strata)
+        )
 
 
 def _boundaries(counts: Counter[float]) -> Iterator[tuple[float, int]]:
@@ -121,7 +156,9 @@ def _boundaries(counts: Counter[float]) -> Iterator[tuple[float, int]]:
     scores, total, taken = sorted(counts, reverse=True), counts.total(), 0.0
     shares = [count / total for count in itertools.accumulate(counts[score] for score in scores)]
     for target, boost in _TIERS:
-        cuts = [(abs(share - target), share, score) for share, score in zip(shares, scores, strict=True)]
+        cuts = [
+            (abs(share - target), share, score) for share, score in zip(shares, scores, strict=True)
+        ]
         if cuts := [cut for cut in cuts if taken + _MIN_SHARE <= cut[1] <= 2 * target]:
             _, taken, lowest = min(cuts)
             yield lowest, boost
@@ -133,7 +170,9 @@ def _sequence(strata: Sequence[Stratum]) -> Iterator[int]:
     """Yield the stratum of each position of the sample. The first positions cover every stratum."""
 
     def times(index: int, stratum: Stratum) -> Iterator[tuple[float, int]]:
-        return ((rank / (stratum.size * stratum.boost), index) for rank in range(len(stratum.run_ids)))
+        return (
+            (rank / (stratum.size * stratum.boost), index) for rank in range(len(stratum.run_ids))
+        )
 
     return (index for _, index in heapq.merge(*itertools.starmap(times, enumerate(strata))))
 
@@ -149,10 +188,19 @@ def _prefix(stratum: Stratum, labels: Mapping[str, object]) -> list[str]:
 
 
 def proportional(strata: Sequence[Stratum], labels: Mapping[str, object]) -> list[str]:
-    """Return the largest set of labelled outputs that has the same share of each stratum, and so represents the batch without weights."""
+    """Return the largest set of labelled outputs that has the same share of each stratum, and so
+    represents the batch without weights.
+    """
     prefixes = [_prefix(stratum, labels) for stratum in strata]
-    share = min((len(prefix) / stratum.size for prefix, stratum in zip(prefixes, strata, strict=True)), default=0)
-    return [run_id for prefix, stratum in zip(prefixes, strata, strict=True) for run_id in prefix[: round(share * stratum.size)]]
+    share = min(
+        (len(prefix) / stratum.size for prefix, stratum in zip(prefixes, strata, strict=True)),
+        default=0,
+    )
+    return [
+        run_id
+        for prefix, stratum in zip(prefixes, strata, strict=True)
+        for run_id in prefix[: round(share * stratum.size)]
+    ]
 
 
 class _Tally(NamedTuple):
@@ -164,13 +212,18 @@ class _Tally(NamedTuple):
     def extended(self, labels: int) -> _Tally:
         """Return the tally that is expected after more labels."""
         factor = max(1, labels / self.labels)
-        return _Tally(self.size, max(self.labels, labels), factor * self.wrong, factor * self.unsure)
+        return _Tally(
+            self.size, max(self.labels, labels), factor * self.wrong, factor * self.unsure
+        )
 
 
 def estimate(strata: Sequence[Stratum], labels: Mapping[str, Judgment]) -> AuditEstimate:
     """Return the error rate that the labels imply."""
     found = [Counter(labels[run_id] for run_id in _prefix(stratum, labels)) for stratum in strata]
-    tallies = [_Tally(stratum.size, one.total(), one["wrong"], one["unsure"]) for stratum, one in zip(strata, found, strict=True)]
+    tallies = [
+        _Tally(stratum.size, one.total(), one["wrong"], one["unsure"])
+        for stratum, one in zip(strata, found, strict=True)
+    ]
     rate, total = _rate(tallies), sum(found, Counter[Judgment]())
     return AuditEstimate(
         rate=rate,
@@ -179,7 +232,9 @@ def estimate(strata: Sequence[Stratum], labels: Mapping[str, Judgment]) -> Audit
         wrong=total["wrong"],
         unsure=total["unsure"],
         waiting=len(labels) - total.total(),
-        labels_to_halve=None if rate.value is None else _labels_to_reach(strata, tallies, (rate.high - rate.low) / 2),
+        labels_to_halve=None
+        if rate.value is None
+        else _labels_to_reach(strata, tallies, (rate.high - rate.low) / 2),
     )
 
 
@@ -187,13 +242,21 @@ def _rate(tallies: Sequence[_Tally]) -> Estimate:
     best = stratified_rate([StratumCounts(one.size, one.labels, one.wrong) for one in tallies])
     if not any(one.unsure for one in tallies):
         return best
-    worst = stratified_rate([StratumCounts(one.size, one.labels, one.wrong + one.unsure) for one in tallies])
-    decided = stratified_rate([StratumCounts(one.size, one.labels - one.unsure, one.wrong) for one in tallies])
+    worst = stratified_rate(
+        [StratumCounts(one.size, one.labels, one.wrong + one.unsure) for one in tallies]
+    )
+    decided = stratified_rate(
+        [StratumCounts(one.size, one.labels - one.unsure, one.wrong) for one in tallies]
+    )
     return Estimate(decided.value, best.low, worst.high)
 
 
-def _labels_to_reach(strata: Sequence[Stratum], tallies: Sequence[_Tally], width: float) -> int | None:
-    """Return how many more labels narrow the interval to `width`, if they show the same rates as those so far."""
+def _labels_to_reach(
+    strata: Sequence[Stratum], tallies: Sequence[_Tally], width: float
+) -> int | None:
+    """Return how many more labels narrow the interval to `width`, if they show the same rates as
+    those so far.
+    """
     sequence, now = list(_sequence(strata)), round(sum(one.labels for one in tallies))
 
     def is_enough(labels: int) -> bool:

@@ -71,25 +71,31 @@ class SandboxRun(NamedTuple):
 
 
 def check_placement(pipeline: Pipeline) -> None:
-    """Raise InvalidConfig if a step needs a worker of its own. A trial runs all steps in one process."""
+    """Raise InvalidConfig if a step needs a worker of its own. A trial runs all steps in one
+    process.
+    """
     for step in pipeline.block:
         if step.isolate is not None or step.num_cpus or step.num_gpus or step.resources:
             raise InvalidConfig(
-                f"the steps of an evaluated pipeline must not set isolate, num_cpus, num_gpus or resources, got step {step.name!r}. "
-                "Evaluate a copy of the pipeline without them."
+                "the steps of an evaluated pipeline must not set isolate, num_cpus, num_gpus or "
+                f"resources, got step {step.name!r}. Evaluate a copy of the pipeline without them."
             )
 
 
 def _is_outside_trial(_: logging.LogRecord) -> bool:
     """Filter the warnings that injected faults cause."""
     interceptor = current_interceptor.get()
-    return not isinstance(interceptor, TrialInterceptor) or not (interceptor.is_quiet or interceptor.undeclared or interceptor.invalid_stub)
+    return not isinstance(interceptor, TrialInterceptor) or not (
+        interceptor.is_quiet or interceptor.undeclared or interceptor.invalid_stub
+    )
 
 
 class Sandbox:
-    """Makes the runs of one pipeline. Each run has its own store and breakers, so runs are independent.
+    """Makes the runs of one pipeline. Each run has its own store and breakers, so runs are
+    independent.
 
-    A simulated reviewer repeats the clean run's answers and approves the steps that it approved. Any other wait for a human ends the run.
+    A simulated reviewer repeats the clean run's answers and approves the steps that it approved.
+    Any other wait for a human ends the run.
 
     Args:
         answer: Answers the questions that the clean run has not answered.
@@ -104,7 +110,10 @@ class Sandbox:
     def _unverified(self) -> CompiledPipeline:
         """The same plan, so that it continues the same logs."""
         return dataclasses.replace(
-            self.compiled, pipeline=without_verifiers(self.compiled.pipeline), verifier=NoVerifier(), calibrated=None
+            self.compiled,
+            pipeline=without_verifiers(self.compiled.pipeline),
+            verifier=NoVerifier(),
+            calibrated=None,
         )
 
     async def run(self, task: Task, run_id: str, interceptor: TrialInterceptor) -> SandboxRun:
@@ -133,30 +142,53 @@ class Sandbox:
 
     def _coordinator(self, interceptor: TrialInterceptor) -> Coordinator:
         store = InMemoryCheckpointStore(limits=Limits())
-        return coordinator_of(self.compiled if interceptor.verifies else self._unverified, store, NoCipher(), owns_store=True)
+        return coordinator_of(
+            self.compiled if interceptor.verifies else self._unverified,
+            store,
+            NoCipher(),
+            owns_store=True,
+        )
 
     async def _finish(
-        self, coordinator: Coordinator, run_id: str, task: Task | None, interceptor: TrialInterceptor, cut: int, copied: Cost
+        self,
+        coordinator: Coordinator,
+        run_id: str,
+        task: Task | None,
+        interceptor: TrialInterceptor,
+        cut: int,
+        copied: Cost,
     ) -> SandboxRun:
         token, deadline = current_interceptor.set(interceptor), None
         try:
-            result = await (coordinator.resume(run_id) if task is None else coordinator.run(task, run_id=run_id))
+            result = await (
+                coordinator.resume(run_id) if task is None else coordinator.run(task, run_id=run_id)
+            )
             for _ in range(_MAX_RESUMES):
                 if result.status != "waiting":
                     break
                 if not await self._decide(coordinator, run_id, interceptor):
                     deadline = deadline or time.time() + _MAX_WAIT_S
-                    if is_for_people(result.waits) or result.resume_at is None or result.resume_at > deadline:
+                    if (
+                        is_for_people(result.waits)
+                        or result.resume_at is None
+                        or result.resume_at > deadline
+                    ):
                         break
                     await asyncio.sleep(result.resume_at - time.time())
                 result = await coordinator.resume(run_id)
         finally:
             current_interceptor.reset(token)
         recording = await read_recording(coordinator.client.logs, run_id, is_simulated=True)
-        return SandboxRun(result, recording, interceptor, cut, result.cost.less(copied).less(interceptor.replayed))
+        return SandboxRun(
+            result, recording, interceptor, cut, result.cost.less(copied).less(interceptor.replayed)
+        )
 
-    async def _decide(self, coordinator: Coordinator, run_id: str, interceptor: TrialInterceptor) -> bool:
-        """Make one decision that the run waits for. Return False if there is none that the reviewer makes."""
+    async def _decide(
+        self, coordinator: Coordinator, run_id: str, interceptor: TrialInterceptor
+    ) -> bool:
+        """Make one decision that the run waits for. Return False if there is none that the reviewer
+        makes.
+        """
         view, clean = await coordinator.client.view(run_id, steps_count=0), interceptor.clean
         for wait in (*view.waits, *view.child_waits):
             if wait.about != "question":
@@ -178,6 +210,14 @@ def _is_routine(wait: WaitView, interceptor: TrialInterceptor) -> bool:
     if wait.verdict is not None and wait.verdict.kind != "pass":
         return False
     clean = interceptor.clean
-    if clean is None or not interceptor.verifies or wait.about == "running" or wait.run_id != clean.run_id:
+    if (
+        clean is None
+        or not interceptor.verifies
+        or wait.about == "running"
+        or wait.run_id != clean.run_id
+    ):
         return True
-    return any(isinstance(one.record, OutputProposed) and one.record.certificate and one.step == wait.step for one in clean.entries)
+    return any(
+        isinstance(one.record, OutputProposed) and one.record.certificate and one.step == wait.step
+        for one in clean.entries
+    )

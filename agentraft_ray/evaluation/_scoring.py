@@ -29,7 +29,17 @@ from agentraft_ray.evaluation._sandbox import SandboxRun
 from agentraft_ray.evaluation._trials import Catch, TrialOutcome, TrialRun, Usage
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["MAX_REASON_CHARS", "NOT_HAPPENED", "Judge", "Objection", "Scorer", "Stability", "objections", "scorer_parameters", "usage_of"]
+__all__ = [
+    "MAX_REASON_CHARS",
+    "NOT_HAPPENED",
+    "Judge",
+    "Objection",
+    "Scorer",
+    "Stability",
+    "objections",
+    "scorer_parameters",
+    "usage_of",
+]
 
 Scorer = Callable[..., Any]
 """A sync or async function that returns True for a correct run; see `evaluate`."""
@@ -41,14 +51,20 @@ _NEEDS_SCORER = "Pass a scorer to decide whether that is correct."
 
 
 def scorer_parameters(scorer: Scorer | None) -> tuple[str, ...]:
-    """Return the names of the arguments that a scorer takes. Raises InvalidConfig for an unknown one."""
+    """Return the names of the arguments that a scorer takes. Raises InvalidConfig for an unknown
+    one.
+    """
     if scorer is None:
         return ()
     if not callable(scorer):
         raise InvalidConfig(f"scorer must be a function, got {type(scorer).__name__}.")
     parameters = inspect.signature(scorer).parameters.values()
-    if unknown := [one.name for one in parameters if one.name not in _PARAMETERS and one.default is one.empty]:
-        raise InvalidConfig(f"the parameters of a scorer must be among {', '.join(_PARAMETERS)}, got {unknown}.")
+    if unknown := [
+        one.name for one in parameters if one.name not in _PARAMETERS and one.default is one.empty
+    ]:
+        raise InvalidConfig(
+            f"the parameters of a scorer must be among {', '.join(_PARAMETERS)}, got {unknown}."
+        )
     return tuple(one.name for one in parameters if one.name in _PARAMETERS)
 
 
@@ -69,16 +85,37 @@ def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
     for _, step, record in entries:
         by, reason, subject = "", "", b""
         if isinstance(record, AttemptRejected | RolledBack):
-            by, reason, subject = record.certificate.verifier, getattr(record, "reasoning", "") or record.hint, record.certificate.output
-        elif isinstance(record, OutputProposed) and record.certificate is not None and not record.certificate.passed:
+            by, reason, subject = (
+                record.certificate.verifier,
+                getattr(record, "reasoning", "") or record.hint,
+                record.certificate.output,
+            )
+        elif (
+            isinstance(record, OutputProposed)
+            and record.certificate is not None
+            and not record.certificate.passed
+        ):
             remarks = record.certificate.remarks
-            by, reason, subject = record.certificate.verifier, "" if remarks is None else remarks.reasoning, record.output.digest
+            by, reason, subject = (
+                record.certificate.verifier,
+                "" if remarks is None else remarks.reasoning,
+                record.output.digest,
+            )
         elif isinstance(record, AttemptFailed):
             by, reason = "error", record.message
-        elif isinstance(record, CallRecorded) and record.check is not None and record.check.is_blocked and not record.check.is_copy:
+        elif (
+            isinstance(record, CallRecorded)
+            and record.check is not None
+            and record.check.is_blocked
+            and not record.check.is_copy
+        ):
             verdict = record.check.objections[0]
             by, reason, subject = verdict.rule or "reviewer", verdict.hint, record.arguments
-        elif isinstance(record, CallRecorded) and record.error is not None and record.error.kind == CallRejected.__name__:
+        elif (
+            isinstance(record, CallRecorded)
+            and record.error is not None
+            and record.error.kind == CallRejected.__name__
+        ):
             by, reason, subject = (
                 record.error.message.partition(" rejected ")[0].partition(" could ")[0],
                 record.error.message,
@@ -94,7 +131,8 @@ class Stability(NamedTuple):
     Attributes:
         output: Whether its controls had the output of the clean run.
         effects: Whether they had its effects.
-        stale_rules: The steps and guard rules that now object to the unchanged effects of a stored run.
+        stale_rules: The steps and guard rules that now object to the unchanged effects of a stored
+            run.
     """
 
     output: bool = True
@@ -103,11 +141,17 @@ class Stability(NamedTuple):
 
     def doubt_about(self, step: str, rule: str) -> str:
         """Return why an objection proves nothing, or ""."""
-        return f"The rule {rule} also objects without the fault." if (step, rule) in self.stale_rules else ""
+        return (
+            f"The rule {rule} also objects without the fault."
+            if (step, rule) in self.stale_rules
+            else ""
+        )
 
 
 class _Comparison(NamedTuple):
-    """A run against its clean run. `unexpected` lists changed and extra effects, and `missing` the others."""
+    """A run against its clean run. `unexpected` lists changed and extra effects, and `missing` the
+    others.
+    """
 
     has_same_output: bool
     effects: list[CallRecorded]
@@ -129,7 +173,13 @@ class Judge:
         independent_reads: The tools whose results no effect changes.
     """
 
-    def __init__(self, compiled: CompiledPipeline, clean: Recording, scorer: Scorer | None, independent_reads: Collection[str]) -> None:
+    def __init__(
+        self,
+        compiled: CompiledPipeline,
+        clean: Recording,
+        scorer: Scorer | None,
+        independent_reads: Collection[str],
+    ) -> None:
         self._compiled = compiled
         self._clean = clean
         self._scorer = scorer
@@ -138,24 +188,32 @@ class Judge:
         self._last = compiled.plan.size - 1
 
     async def accepts(self, run: Recording, effects: list[CallRecorded] | None = None) -> bool:
-        """Return the scorer's decision on a run that has succeeded, with its own effects or the given ones."""
+        """Return the scorer's decision on a run that has succeeded, with its own effects or the
+        given ones.
+        """
         assert self._scorer is not None
         plan, records = self._compiled.plan, _standing(run.effects) if effects is None else effects
         values: dict[str, Callable[[], Any]] = {
             "task": lambda: task_copy(run.state.task),
             "output": lambda: self._output(run, self._last),
-            "outputs": lambda: {plan.name(step): self._output(run, step) for step in range(plan.size)},
+            "outputs": lambda: {
+                plan.name(step): self._output(run, step) for step in range(plan.size)
+            },
             "effects": lambda: tuple(traced_call(record, 0, is_repeat=False) for record in records),
             "expected": lambda: self._output(self._clean, self._last),
         }
         scorer, arguments = self._scorer, {name: values[name]() for name in self._parameters}
-        decision = await (scorer(**arguments) if is_async(scorer) else in_thread(lambda: scorer(**arguments)))
+        decision = await (
+            scorer(**arguments) if is_async(scorer) else in_thread(lambda: scorer(**arguments))
+        )
         if type(decision).__name__ not in ("bool", "bool_"):  # NumPy has its own
             raise InvalidConfig(f"a scorer must return True or False, got {decision!r:.100}.")
         return bool(decision)
 
     async def control(self, run: SandboxRun) -> tuple[bool, Stability]:
-        """Return whether a fault-free repetition is correct, and what it has in common with the clean run."""
+        """Return whether a fault-free repetition is correct, and what it has in common with the
+        clean run.
+        """
         found = self._compare(run)
         stability = Stability(found.has_same_output, not found.wrong_effect)
         return run.result.success and not any(await self._flaws(run, found)), stability
@@ -175,7 +233,9 @@ class Judge:
             caught=caught,
             detail=detail,
             output=excerpt(run.result.output) if run.result.success else "",
-            extra=Usage(now.tokens - before.tokens, now.usd - before.usd, now.seconds - before.seconds),
+            extra=Usage(
+                now.tokens - before.tokens, now.usd - before.usd, now.seconds - before.seconds
+            ),
             spent=usage_of(run.spent),
         )
 
@@ -184,11 +244,22 @@ class Judge:
     ) -> tuple[TrialOutcome, str]:
         result, found = run.result, self._compare(run)
         if not run.interceptor.has_struck:
-            return "inconclusive", "The replay took another course and did not reach the fault. Make the step's code deterministic."
-        for doubt in filter(None, (stability.doubt_about(one.catch.step, one.catch.by) for one in objections(live))):
+            return (
+                "inconclusive",
+                (
+                    "The replay took another course and did not reach the fault. Make the step's "
+                    "code deterministic."
+                ),
+            )
+        for doubt in filter(
+            None, (stability.doubt_about(one.catch.step, one.catch.by) for one in objections(live))
+        ):
             return "inconclusive", doubt
         if read := self._read_after_stub(run, found):
-            return "inconclusive", f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip()
+            return (
+                "inconclusive",
+                f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip(),
+            )
         if result.status == "waiting" and not is_for_people(result.waits):
             return "inconclusive", abbreviated(result.error or "", MAX_REASON_CHARS)
         wrong_output, wrong_effect = await self._flaws(run, found)
@@ -196,61 +267,110 @@ class Judge:
             if not result.success:
                 return "stopped", abbreviated(result.error or "", MAX_REASON_CHARS)
             return "harmless" if caught is None else "recovered", ""
-        is_proven = bool(wrong_output) and (self._scorer is not None or self._proves_output(run, caught, stability))
-        if is_proven or (wrong_effect and ("effects" in self._parameters or stability.effects or self._ships_changed_effect(run, found))):
+        is_proven = bool(wrong_output) and (
+            self._scorer is not None or self._proves_output(run, caught, stability)
+        )
+        if is_proven or (
+            wrong_effect
+            and (
+                "effects" in self._parameters
+                or stability.effects
+                or self._ships_changed_effect(run, found)
+            )
+        ):
             return "silent", f"{wrong_output} {wrong_effect}".strip()
-        return "inconclusive", f"{wrong_output} {wrong_effect} It can also differ without the fault. {_NEEDS_SCORER}".strip()
+        return (
+            "inconclusive",
+            (
+                f"{wrong_output} {wrong_effect} It can also differ without the fault. "
+                f"{_NEEDS_SCORER}"
+            ).strip(),
+        )
 
     async def _flaws(self, run: SandboxRun, found: _Comparison) -> tuple[str, str]:
         """Return why the output is wrong and why the effects are, or "" for each that is not."""
         scores_effects = "effects" in self._parameters
-        if not run.result.success:  # only its effects have shipped; the scorer sees them with the clean output
-            is_wrong = bool(found.unexpected) and not (scores_effects and await self.accepts(self._clean, found.effects + found.missing))
+        # Only its effects have shipped; the scorer sees them with the clean output.
+        if not run.result.success:
+            is_wrong = bool(found.unexpected) and not (
+                scores_effects and await self.accepts(self._clean, found.effects + found.missing)
+            )
             return "", found.wrong_effect if is_wrong else ""
         if self._scorer is None:
-            return "" if found.has_same_output else "The output differs from that of the clean run.", found.wrong_effect
+            return (
+                "" if found.has_same_output else "The output differs from that of the clean run.",
+                found.wrong_effect,
+            )
         if await self.accepts(run.recording, found.effects):
             return "", "" if scores_effects else found.wrong_effect
         return "The scorer rejects the result.", found.wrong_effect
 
     def _proves_output(self, run: SandboxRun, caught: Catch | None, stability: Stability) -> bool:
-        """Return True if only the fault can explain a different output. A retry has a hint, so it may be correct in other words."""
+        """Return True if only the fault can explain a different output. A retry has a hint, so it
+        may be correct in other words.
+        """
         injection = run.interceptor.injection
         assert injection is not None
-        if injection.site.kind == "step_output" and run.recording.output(self._last) == injection.data:
+        if (
+            injection.site.kind == "step_output"
+            and run.recording.output(self._last) == injection.data
+        ):
             return True
-        return stability.output and (caught is None or caught.step != injection.step or caught.by == "runtime")
+        return stability.output and (
+            caught is None or caught.step != injection.step or caught.by == "runtime"
+        )
 
     def _ships_changed_effect(self, run: SandboxRun, found: _Comparison) -> bool:
         injection = run.interceptor.injection
         assert injection is not None
         changed = injection.after if injection.site.kind == "effect_arguments" else None
-        return any(traced_call(record, 0, is_repeat=False).arguments == changed for record in found.unexpected)
+        return any(
+            traced_call(record, 0, is_repeat=False).arguments == changed
+            for record in found.unexpected
+        )
 
     def _compare(self, run: SandboxRun) -> _Comparison:
-        effects = [one for one in self._clean.effects if one[0] < run.cut] + [one for one in run.recording.effects if one[0] >= run.cut]
+        effects = [one for one in self._clean.effects if one[0] < run.cut] + [
+            one for one in run.recording.effects if one[0] >= run.cut
+        ]
         records, missing, unexpected = _standing(effects), _standing(self._clean.effects), []
         for record in records:
-            index = next((index for index, one in enumerate(missing) if self._is_same(one, record)), None)
+            index = next(
+                (index for index, one in enumerate(missing) if self._is_same(one, record)), None
+            )
             if index is None:
                 unexpected.append(record)
             else:
                 del missing[index]
-        has_same_output = run.result.success and _is_equal(run.recording.output(self._last), self._clean.output(self._last))
+        has_same_output = run.result.success and _is_equal(
+            run.recording.output(self._last), self._clean.output(self._last)
+        )
         return _Comparison(has_same_output, records, unexpected, missing)
 
     def _is_same(self, recorded: CallRecorded, effect: CallRecorded) -> bool:
         assert effect.details is not None
         is_redacted = self._compiled.plan.policies.redacts
-        return is_same_effect(recorded, effect.details.name, effect.arguments, effect.details.arguments, is_redacted=is_redacted)
+        return is_same_effect(
+            recorded,
+            effect.details.name,
+            effect.arguments,
+            effect.details.arguments,
+            is_redacted=is_redacted,
+        )
 
     def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> str:
-        """Describe the first live read that would have seen an effect which has not happened, or return ""."""
+        """Describe the first live read that would have seen an effect which has not happened, or
+        return "".
+        """
         stubbed = found.effects if self._clean.is_simulated else found.unexpected
         copied = (record for position, record in self._clean.effects if position < run.cut)
         write = next((record for record in copied if record in stubbed), None)
         injection = run.interceptor.injection
-        replaced = injection.site.call if injection is not None and injection.site.kind == "tool_result" else None
+        replaced = (
+            injection.site.call
+            if injection is not None and injection.site.kind == "tool_result"
+            else None
+        )
         for position, _, record in run.recording.entries:
             if position < run.cut or not isinstance(record, CallRecorded) or record.details is None:
                 continue
@@ -258,8 +378,15 @@ class Judge:
                 replaced = None
             elif write is None:
                 write = record if record in stubbed else None
-            elif record.details.kind == "tool" and not record.is_generated and record.details.name not in self._independent:
-                return f"The tool {record.details.name} ran after the effect {write.public_name}, {NOT_HAPPENED}."
+            elif (
+                record.details.kind == "tool"
+                and not record.is_generated
+                and record.details.name not in self._independent
+            ):
+                return (
+                    f"The tool {record.details.name} ran after the effect {write.public_name}, "
+                    f"{NOT_HAPPENED}."
+                )
         return ""
 
     def _first_catch(self, run: SandboxRun, live: list[RunRecord]) -> Catch | None:
@@ -267,20 +394,30 @@ class Judge:
         assert injection is not None
         if injection.site.kind == "infrastructure":
             return Catch("runtime", injection.step)
-        usual = {(one.catch.by, one.catch.step, one.subject) for one in objections(self._clean.entries) if one.subject}
+        usual = {
+            (one.catch.by, one.catch.step, one.subject)
+            for one in objections(self._clean.entries)
+            if one.subject
+        }
         for catch, subject in objections(live):
             if (catch.by, catch.step, subject) not in usual:
                 return catch
         if run.result.success:
             return None
         waits = run.result.waits
-        step = next((step.name for step in run.result.steps if step.status != "committed"), injection.step)
+        step = next(
+            (step.name for step in run.result.steps if step.status != "committed"), injection.step
+        )
         return Catch(
-            "reviewer" if waits else "error", step, abbreviated(waits[0].detail if waits else run.result.error or "", MAX_REASON_CHARS)
+            "reviewer" if waits else "error",
+            step,
+            abbreviated(waits[0].detail if waits else run.result.error or "", MAX_REASON_CHARS),
         )
 
     def _output(self, run: Recording, step: int) -> Any:
-        return PastType(self._compiled.output_types[step % self._compiled.plan.width]).decode(run.output(step))
+        return PastType(self._compiled.output_types[step % self._compiled.plan.width]).decode(
+            run.output(step)
+        )
 
 
 def _standing(effects: list[tuple[int, CallRecorded]]) -> list[CallRecorded]:

@@ -14,7 +14,8 @@ __all__ = ["Suggestion", "suggestions_for"]
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """A check that is made for some of the faults that a step let through. Evaluate again to learn how many it catches.
+    """A check that is made for some of the faults that a step let through. Evaluate again to learn
+    how many it catches.
 
     Attributes:
         check: The verifier or guard to add.
@@ -36,14 +37,44 @@ class _Remedy(NamedTuple):
     uses_model: bool = False
 
 
-_GROUNDING = _Remedy("grounding", "GroundingVerifier()", "rejects numbers, dates and identifiers that are in no source")
-_FAITHFULNESS = _Remedy("faithfulness", "FaithfulnessVerifier()", "rejects sentences that the sources do not support", uses_model=True)
-_COMPLETENESS = _Remedy("completeness", "CompletenessVerifier(...)", "rejects outputs that lack the required sections, keys or values")
-_COMPLETION = _Remedy("completion", "CompletionVerifier()", "rejects an agent that gave up or did not finish")
-_SCHEMA = _Remedy("schema", "SchemaVerifier(...)", "rejects outputs that do not have the required form")
-_JUDGE = _Remedy("llm", "LLMVerifier(...)", "asks a model whether the output answers this task, and only this task", uses_model=True)
-_OWN = _Remedy("", "CallableVerifier(...)", "compares the output with the task's inputs and the step's calls, in your own code")
-_SOURCE = _Remedy("", "a check of the tool's result", "raises in the tool, or reads again in a guard, if the result is empty or outdated")
+_GROUNDING = _Remedy(
+    "grounding",
+    "GroundingVerifier()",
+    "rejects numbers, dates and identifiers that are in no source",
+)
+_FAITHFULNESS = _Remedy(
+    "faithfulness",
+    "FaithfulnessVerifier()",
+    "rejects sentences that the sources do not support",
+    uses_model=True,
+)
+_COMPLETENESS = _Remedy(
+    "completeness",
+    "CompletenessVerifier(...)",
+    "rejects outputs that lack the required sections, keys or values",
+)
+_COMPLETION = _Remedy(
+    "completion", "CompletionVerifier()", "rejects an agent that gave up or did not finish"
+)
+_SCHEMA = _Remedy(
+    "schema", "SchemaVerifier(...)", "rejects outputs that do not have the required form"
+)
+_JUDGE = _Remedy(
+    "llm",
+    "LLMVerifier(...)",
+    "asks a model whether the output answers this task, and only this task",
+    uses_model=True,
+)
+_OWN = _Remedy(
+    "",
+    "CallableVerifier(...)",
+    "compares the output with the task's inputs and the step's calls, in your own code",
+)
+_SOURCE = _Remedy(
+    "",
+    "a check of the tool's result",
+    "raises in the tool, or reads again in a guard, if the result is empty or outdated",
+)
 
 _BY_FAULT = {
     "changed_name": (_FAITHFULNESS,),
@@ -66,23 +97,49 @@ _BY_CLASS = {
 
 
 def suggestions_for(silent: Sequence[Trial], present: Collection[str]) -> tuple[Suggestion, ...]:
-    """Return checks for the silent trials of one step. Guards come first, because an effect cannot be undone.
+    """Return checks for the silent trials of one step. Guards come first, because an effect cannot
+    be undone.
 
     Args:
         silent: The trials whose fault nothing caught.
-        present: The names of the verifiers that are known to check the step. They are not suggested again.
+        present: The names of the verifiers that are known to check the step. They are not suggested
+            again.
     """
     groups = defaultdict(list)
     for trial in silent:
         groups[_remedy(trial, present)].append(trial)
-    ranked = sorted(groups.items(), key=lambda group: (group[1][0].site != "effect_arguments", -len(group[1]), group[0].uses_model))
+    ranked = sorted(
+        groups.items(),
+        key=lambda group: (
+            group[1][0].site != "effect_arguments",
+            -len(group[1]),
+            group[0].uses_model,
+        ),
+    )
     return tuple(
-        Suggestion(remedy.check, remedy.purpose, tuple(sorted({trial.fault for trial in trials})), len(trials)) for remedy, trials in ranked
+        Suggestion(
+            remedy.check,
+            remedy.purpose,
+            tuple(sorted({trial.fault for trial in trials})),
+            len(trials),
+        )
+        for remedy, trials in ranked
     )
 
 
 def _remedy(trial: Trial, present: Collection[str]) -> _Remedy:
     if trial.site == "effect_arguments":
-        return _Remedy("", f"@guard.before({trial.call})", "compares every argument with the task and a fresh read before the effect runs")
+        return _Remedy(
+            "",
+            f"@guard.before({trial.call})",
+            "compares every argument with the task and a fresh read before the effect runs",
+        )
     options = _BY_FAULT.get(trial.fault) or _BY_CLASS.get(trial.error_type, ())
-    return next((remedy for remedy in options if not (remedy.name and any(remedy.name in name for name in present))), _OWN)
+    return next(
+        (
+            remedy
+            for remedy in options
+            if not (remedy.name and any(remedy.name in name for name in present))
+        ),
+        _OWN,
+    )

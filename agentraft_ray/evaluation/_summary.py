@@ -10,9 +10,27 @@ from typing import TypeVar
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._intervals import Estimate, clustered_change, clustered_rate
 from agentraft_ray.evaluation._suggestions import Suggestion, suggestions_for
-from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode, Trial, TrialOutcome, TrialRun, Usage
+from agentraft_ray.evaluation._trials import (
+    CleanRun,
+    Evaluation,
+    Mode,
+    Trial,
+    TrialOutcome,
+    TrialRun,
+    Usage,
+)
 
-__all__ = ["OUTCOMES", "Cell", "CellChange", "Comparison", "EvaluationSummary", "Outcomes", "compare", "is_silent", "summarize"]
+__all__ = [
+    "OUTCOMES",
+    "Cell",
+    "CellChange",
+    "Comparison",
+    "EvaluationSummary",
+    "Outcomes",
+    "compare",
+    "is_silent",
+    "summarize",
+]
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
@@ -66,17 +84,21 @@ class EvaluationSummary:
     """The statistics of an evaluation. All intervals are clustered by task.
 
     Attributes:
-        silent_rate: The share of conclusive trials that were silent, or missed in the mode "detect".
+        silent_rate: The share of conclusive trials that were silent, or missed in the mode
+            "detect".
         verified: The outcomes with the pipeline's verifiers and guards.
         unverified: The outcomes without them, or None if those runs were not made.
         steps: The results of each step.
         matrix: The results of each kind of fault in each step.
-        weakest_step: The step whose silent rate has the highest lower bound, or None if no fault was silent.
+        weakest_step: The step whose silent rate has the highest lower bound, or None if no fault
+            was silent.
         suggestions: Checks for the weakest step, most urgent first.
         false_alarm_rate: The share of clean runs in which a verifier or guard objected.
         false_alarms: The number of those objections by verifier or guard rule.
-        natural: How the scorer judged the runs without a fault: "right", "wrong" or "stopped". None without a scorer.
-        natural_unprotected: The same without verifiers and guards, or None if those runs were not made.
+        natural: How the scorer judged the runs without a fault: "right", "wrong" or "stopped". None
+            without a scorer.
+        natural_unprotected: The same without verifiers and guards, or None if those runs were not
+            made.
         clean_cost: The mean cost of a clean run.
         verification_cost: The mean part of it that went to verification.
         recovery_cost: The mean extra cost of a recovered fault, or None if there was none.
@@ -110,32 +132,57 @@ def is_silent(run: TrialRun) -> bool:
 def summarize(evaluation: Evaluation) -> EvaluationSummary:
     """Return the statistics of an evaluation."""
     order = {step: position for position, step in enumerate(evaluation.steps)}
-    trials = sorted(evaluation.trials, key=lambda trial: (order.get(trial.step, len(order)), trial.step, trial.fault, trial.id))
+    trials = sorted(
+        evaluation.trials,
+        key=lambda trial: (order.get(trial.step, len(order)), trial.step, trial.fault, trial.id),
+    )
     by_step = _grouped(trials, lambda trial: trial.step)
     steps = tuple(_cell(step, "", found) for step, found in by_step.items())
-    weakest = max((cell for cell in steps if cell.silent), key=lambda cell: (cell.silent_rate.low, cell.silent), default=None)
-    weak = [trial for trial in by_step[weakest.step] if is_silent(trial.verified)] if weakest else []
+    weakest = max(
+        (cell for cell in steps if cell.silent),
+        key=lambda cell: (cell.silent_rate.low, cell.silent),
+        default=None,
+    )
+    weak = (
+        [trial for trial in by_step[weakest.step] if is_silent(trial.verified)] if weakest else []
+    )
     names, clean = OUTCOMES[evaluation.mode], evaluation.clean_runs
     verified = _outcomes([(trial.task_id, trial.verified.outcome) for trial in trials], names)
     bare = [(trial.task_id, trial.unverified) for trial in trials if trial.unverified is not None]
     unprotected = [(run.task_id, run.unprotected) for run in clean if run.unprotected is not None]
-    measured = [run for run in clean if run.verdicts or run.cost != Usage()]  # not the stored runs that could not be used
+    # Not the stored runs that could not be used.
+    measured = [run for run in clean if run.verdicts or run.cost != Usage()]
     return EvaluationSummary(
         silent_rate=verified.rates[names[-1]],
         verified=verified,
         unverified=_outcomes([(task, run.outcome) for task, run in bare], names) if bare else None,
         steps=steps,
-        matrix=tuple(_cell(*key, found) for key, found in _grouped(trials, lambda trial: (trial.step, trial.fault)).items()),
+        matrix=tuple(
+            _cell(*key, found)
+            for key, found in _grouped(trials, lambda trial: (trial.step, trial.fault)).items()
+        ),
         weakest_step=weakest.step if weakest else None,
         suggestions=suggestions_for(weak, weakest.caught_by) if weakest else (),
-        false_alarm_rate=clustered_rate((run.task_id, bool(run.alarms)) for run in clean if run.verdicts or run.alarms),
+        false_alarm_rate=clustered_rate(
+            (run.task_id, bool(run.alarms)) for run in clean if run.verdicts or run.alarms
+        ),
         false_alarms=dict(Counter(alarm.by for run in clean for alarm in run.alarms).most_common()),
-        natural=_outcomes([(run.task_id, _natural(run)) for run in clean], _NATURAL) if evaluation.has_scorer else None,
+        natural=_outcomes([(run.task_id, _natural(run)) for run in clean], _NATURAL)
+        if evaluation.has_scorer
+        else None,
         natural_unprotected=_outcomes(unprotected, _NATURAL) if unprotected else None,
         clean_cost=_mean([run.cost for run in measured]),
         verification_cost=_mean([run.verification for run in measured]),
-        recovery_cost=_mean([trial.verified.extra for trial in trials if trial.verified.outcome == "recovered"]),
-        spent=_total([*(run.spent for run in clean), *(trial.verified.spent for trial in trials), *(run.spent for _, run in bare)]),
+        recovery_cost=_mean(
+            [trial.verified.extra for trial in trials if trial.verified.outcome == "recovered"]
+        ),
+        spent=_total(
+            [
+                *(run.spent for run in clean),
+                *(trial.verified.spent for trial in trials),
+                *(run.spent for _, run in bare),
+            ]
+        ),
         examples=_examples(trials, weakest.step if weakest else ""),
     )
 
@@ -150,7 +197,10 @@ def _grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
 def _outcomes(runs: Sequence[tuple[str, str]], names: Sequence[str]) -> Outcomes:
     counts = Counter(outcome for _, outcome in runs)
     conclusive = [(task, outcome) for task, outcome in runs if outcome != "inconclusive"]
-    rates = {name: clustered_rate((task, outcome == name) for task, outcome in conclusive) for name in names}
+    rates = {
+        name: clustered_rate((task, outcome == name) for task, outcome in conclusive)
+        for name in names
+    }
     return Outcomes({name: counts[name] for name in (*names, "inconclusive")}, rates)
 
 
@@ -161,7 +211,11 @@ def _natural(run: CleanRun) -> str:
 
 
 def _cell(step: str, fault: str, trials: Sequence[Trial]) -> Cell:
-    runs = [(trial.task_id, trial.verified) for trial in trials if trial.verified.outcome != "inconclusive"]
+    runs = [
+        (trial.task_id, trial.verified)
+        for trial in trials
+        if trial.verified.outcome != "inconclusive"
+    ]
     return Cell(
         step=step,
         fault=fault,
@@ -169,22 +223,44 @@ def _cell(step: str, fault: str, trials: Sequence[Trial]) -> Cell:
         inconclusive=len(trials) - len(runs),
         silent=sum(is_silent(run) for _, run in runs),
         silent_rate=clustered_rate((task, is_silent(run)) for task, run in runs),
-        caught_by=dict(Counter(run.caught.by for _, run in runs if run.caught and not is_silent(run)).most_common()),
+        caught_by=dict(
+            Counter(
+                run.caught.by for _, run in runs if run.caught and not is_silent(run)
+            ).most_common()
+        ),
     )
 
 
 def _total(costs: Sequence[Usage]) -> Usage:
-    return Usage(sum(cost.tokens for cost in costs), sum(cost.usd for cost in costs), sum(cost.seconds for cost in costs))
+    return Usage(
+        sum(cost.tokens for cost in costs),
+        sum(cost.usd for cost in costs),
+        sum(cost.seconds for cost in costs),
+    )
 
 
 def _mean(costs: Sequence[Usage]) -> Usage | None:
     total = _total(costs)
-    return Usage(round(total.tokens / len(costs)), total.usd / len(costs), total.seconds / len(costs)) if costs else None
+    return (
+        Usage(round(total.tokens / len(costs)), total.usd / len(costs), total.seconds / len(costs))
+        if costs
+        else None
+    )
 
 
 def _examples(trials: Sequence[Trial], weakest: str) -> tuple[Trial, ...]:
-    groups = _grouped((trial for trial in trials if is_silent(trial.verified)), lambda trial: (trial.step, trial.fault)).values()
-    ranked = sorted(groups, key=lambda group: (group[0].site != "effect_arguments", group[0].step != weakest, -len(group)))
+    groups = _grouped(
+        (trial for trial in trials if is_silent(trial.verified)),
+        lambda trial: (trial.step, trial.fault),
+    ).values()
+    ranked = sorted(
+        groups,
+        key=lambda group: (
+            group[0].site != "effect_arguments",
+            group[0].step != weakest,
+            -len(group),
+        ),
+    )
     return tuple(group[0] for group in ranked[:_MAX_EXAMPLES])
 
 
@@ -237,23 +313,55 @@ class Comparison:
 
     @property
     def verdict(self) -> str:
-        """The conclusion: "better" or "worse" if the interval of the change excludes zero, and else "no significant change"."""
-        return "better" if self.change.high < 0 else "worse" if self.change.low > 0 else "no significant change"
+        """The conclusion: "better" or "worse" if the interval of the change excludes zero, and else
+        "no significant change".
+        """
+        return (
+            "better"
+            if self.change.high < 0
+            else "worse"
+            if self.change.low > 0
+            else "no significant change"
+        )
 
 
 def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
-    """Return the pairwise comparison of two evaluations. Raises InvalidConfig if they cannot be paired."""
+    """Return the pairwise comparison of two evaluations. Raises InvalidConfig if they cannot be
+    paired.
+    """
     if baseline.mode != current.mode:
-        raise InvalidConfig(f"compared evaluations must have the same mode, got {baseline.mode!r} and {current.mode!r}.")
+        raise InvalidConfig(
+            f"compared evaluations must have the same mode, got {baseline.mode!r} and "
+            f"{current.mode!r}."
+        )
     if baseline.has_scorer != current.has_scorer and current.mode == "full":
-        raise InvalidConfig("compared evaluations must both have a scorer or both have none, because it decides what is silent.")
-    earlier = {trial.id: is_silent(trial.verified) for trial in baseline.trials if trial.verified.outcome != "inconclusive"}
-    paired = [trial for trial in current.trials if trial.id in earlier and trial.verified.outcome != "inconclusive"]
+        raise InvalidConfig(
+            "compared evaluations must both have a scorer or both have none, because it decides "
+            "what is silent."
+        )
+    earlier = {
+        trial.id: is_silent(trial.verified)
+        for trial in baseline.trials
+        if trial.verified.outcome != "inconclusive"
+    }
+    paired = [
+        trial
+        for trial in current.trials
+        if trial.id in earlier and trial.verified.outcome != "inconclusive"
+    ]
     if not paired:
-        raise InvalidConfig("compared evaluations must have conclusive trials in common, got none. Use the same tasks, faults and seed.")
+        raise InvalidConfig(
+            "compared evaluations must have conclusive trials in common, got none. Use the same "
+            "tasks, faults and seed."
+        )
     changes = {trial.id: is_silent(trial.verified) - earlier[trial.id] for trial in paired}
     cells = [
-        CellChange(*key, len(found), sum(earlier[trial.id] for trial in found), sum(is_silent(trial.verified) for trial in found))
+        CellChange(
+            *key,
+            len(found),
+            sum(earlier[trial.id] for trial in found),
+            sum(is_silent(trial.verified) for trial in found),
+        )
         for key, found in _grouped(paired, lambda trial: (trial.step, trial.fault)).items()
         if any(changes[trial.id] for trial in found)
     ]
@@ -266,13 +374,27 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
         change=clustered_change((trial.task_id, changes[trial.id]) for trial in paired),
         fixed=sum(change < 0 for change in changes.values()),
         regressed=sum(change > 0 for change in changes.values()),
-        cells=tuple(sorted(cells, key=lambda cell: (cell.after <= cell.before, -abs(cell.after - cell.before), cell.step, cell.fault))),
-        false_alarm_change=clustered_change((new.task_id, bool(new.alarms) - bool(old.alarms)) for old, new in clean),
+        cells=tuple(
+            sorted(
+                cells,
+                key=lambda cell: (
+                    cell.after <= cell.before,
+                    -abs(cell.after - cell.before),
+                    cell.step,
+                    cell.fault,
+                ),
+            )
+        ),
+        false_alarm_change=clustered_change(
+            (new.task_id, bool(new.alarms) - bool(old.alarms)) for old, new in clean
+        ),
         cost_change=_mean([_difference(new.cost, old.cost) for old, new in clean]),
     )
 
 
-def _paired_clean_runs(baseline: Evaluation, current: Evaluation) -> Iterable[tuple[CleanRun, CleanRun]]:
+def _paired_clean_runs(
+    baseline: Evaluation, current: Evaluation
+) -> Iterable[tuple[CleanRun, CleanRun]]:
     earlier = {run.task_id: run for run in baseline.clean_runs}
     return ((earlier[run.task_id], run) for run in current.clean_runs if run.task_id in earlier)
 

@@ -1,6 +1,7 @@
 """Finds the tools of a pipeline before it runs, so that the user can confirm them together.
 
-The list can be incomplete. Safety does not depend on it, because the interceptor stops every tool that has not been confirmed.
+The list can be incomplete. Safety does not depend on it, because the interceptor stops every tool
+that has not been confirmed.
 """
 
 from __future__ import annotations
@@ -17,13 +18,23 @@ __all__ = ["known_tools"]
 
 
 def known_tools(pipeline: Pipeline) -> set[str]:
-    """Return the tools of agents that are not effects, and the functions that steps visibly pass to `ctx.call`."""
-    return {name for step in pipeline.block for name in (*getattr(step.fn, "undeclared_tools", ()), *_called_by(step.fn))}
+    """Return the tools of agents that are not effects, and the functions that steps visibly pass to
+    `ctx.call`.
+    """
+    return {
+        name
+        for step in pipeline.block
+        for name in (*getattr(step.fn, "undeclared_tools", ()), *_called_by(step.fn))
+    }
 
 
 def _called_by(fn: Any) -> Iterator[str]:
     function = inspect.unwrap(fn)
-    if not inspect.isfunction(function) or not function.__code__.co_argcount or function.__name__ == "<lambda>":
+    if (
+        not inspect.isfunction(function)
+        or not function.__code__.co_argcount
+        or function.__name__ == "<lambda>"
+    ):
         return
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
@@ -31,7 +42,11 @@ def _called_by(fn: Any) -> Iterator[str]:
     except (OSError, SyntaxError, ValueError):
         return
     for node in ast.walk(tree):
-        if isinstance(node, ast.Call) and node.args and ast.unparse(node.func) == f"{function.__code__.co_varnames[0]}.call":
+        if (
+            isinstance(node, ast.Call)
+            and node.args
+            and ast.unparse(node.func) == f"{function.__code__.co_varnames[0]}.call"
+        ):
             options = {one.arg: getattr(one.value, "value", None) for one in node.keywords}
             called = variables.get(node.args[0].id) if isinstance(node.args[0], ast.Name) else None
             name = options.get("name", getattr(called, "__name__", None))

@@ -9,7 +9,9 @@ from agentraft_ray.evaluation._faults import FaultSite
 
 __all__ = ["Catch", "CleanRun", "Evaluation", "Mode", "Trial", "TrialOutcome", "TrialRun", "Usage"]
 
-TrialOutcome = Literal["recovered", "stopped", "harmless", "silent", "inconclusive", "detected", "missed"]
+TrialOutcome = Literal[
+    "recovered", "stopped", "harmless", "silent", "inconclusive", "detected", "missed"
+]
 """How a fault ended. The mode "full" yields the first five, and "detect" the last three."""
 
 Mode = Literal["full", "detect"]
@@ -55,7 +57,8 @@ class TrialRun:
         caught: The first objection after the injection, or None.
         detail: Why the run is wrong, stopped or inconclusive.
         output: An excerpt of the run's output, or "" if there is none.
-        extra: The cost of this run minus that of the clean run. Replayed work counts at its recorded cost.
+        extra: The cost of this run minus that of the clean run. Replayed work counts at its
+            recorded cost.
         spent: The cost of the work that ran live. It counts against the evaluation's budget.
     """
 
@@ -84,7 +87,8 @@ class Trial:
         after: The same excerpt with the fault.
         verified: The run with the pipeline's verifiers and guards.
         unverified: The run without them, or None if it was not made.
-        reproduce: A shell command that repeats this trial, or a Python argument if the pipeline has no import path.
+        reproduce: A shell command that repeats this trial, or a Python argument if the pipeline has
+            no import path.
     """
 
     id: str
@@ -112,7 +116,8 @@ class CleanRun:
         is_correct: The scorer's decision, or None without a scorer or an output.
         skipped: Why no faults were injected into this run, or "".
         verdicts: The number of outputs and guarded actions that were checked.
-        alarms: The objections among them. They are false alarms unless the pipeline made a real mistake.
+        alarms: The objections among them. They are false alarms unless the pipeline made a real
+            mistake.
         cost: The cost of the run.
         verification: The part of `cost` that went to verifiers and rejected attempts.
         spent: The cost of the work that ran live, including the controls.
@@ -142,9 +147,11 @@ class Evaluation:
     Attributes:
         pipeline: The name of the pipeline.
         steps: The names of its steps, in order.
-        mode: "full" runs what follows each fault. "detect" only calls the verifiers and guards at the fault.
+        mode: "full" runs what follows each fault. "detect" only calls the verifiers and guards at
+            the fault.
         seed: The seed of the evaluation.
-        has_scorer: Whether a scorer decided what is correct. If not, equality with the clean run did.
+        has_scorer: Whether a scorer decided what is correct. If not, equality with the clean run
+            did.
         clean_runs: One record for each task.
         trials: One record for each fault that changed a value.
         incomplete: Why the evaluation ended early, such as an exhausted budget, or "".

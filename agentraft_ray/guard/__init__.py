@@ -5,7 +5,8 @@
     tools      the name, parameters and function of a tool of any framework
     permits    the check with which `Guard.effect` rejects a call that has no verdict
 
-Nothing here depends on a run. `agentraft_ray._runtime.journal.guarded_effects` records the verdicts and enforces them.
+Nothing here depends on a run. `agentraft_ray._runtime.journal.guarded_effects` records the verdicts
+and enforces them.
 """
 
 from agentraft_ray.guard._context import GuardTrace, Read, SyncGuardTrace

@@ -53,7 +53,8 @@ class ReadLog:
     Attributes:
         is_async: Whether the rule awaits its reads.
         unfinished: The number of reads that were requested and have not been awaited.
-        outage: The exception of a read whose service was unavailable. It counts even if the rule catches it.
+        outage: The exception of a read whose service was unavailable. It counts even if the rule
+            catches it.
     """
 
     is_async: bool = True
@@ -81,30 +82,53 @@ class _BaseTrace:
     def user_messages(self) -> list[str]:
         """The text of the user messages that the agent's model has received, oldest first.
 
-        This includes the hint after a rejection. It excludes the prompts of sub-agents, which a model wrote.
+        This includes the hint after a rejection. It excludes the prompts of sub-agents, which a
+        model wrote.
         """
         requests = [call for call in self.calls if call.kind == "model"]
         depth = min((call.depth for call in requests), default=0)
-        messages = [message for call in requests if call.depth == depth for message in call.arguments.get("messages", ())]
-        return [str(message["content"]) for message in messages if isinstance(message, Mapping) and message.get("role") == "user"]
+        messages = [
+            message
+            for call in requests
+            if call.depth == depth
+            for message in call.arguments.get("messages", ())
+        ]
+        return [
+            str(message["content"])
+            for message in messages
+            if isinstance(message, Mapping) and message.get("role") == "user"
+        ]
 
     def user_said(self, pattern: str) -> bool:
-        """Return True if a regular expression matches part of any of `user_messages`, ignoring case."""
+        """Return True if a regular expression matches part of any of `user_messages`, ignoring
+        case.
+        """
         return any(map(re.compile(pattern, re.IGNORECASE).search, self.user_messages))
 
     def results(self, tool: object, /, **arguments: object) -> list[Any]:
-        """Return the results of the successful calls of a tool, oldest first. Repeats of an effect that did not run are left out.
+        """Return the results of the successful calls of a tool, oldest first. Repeats of an effect
+        that did not run are left out.
 
         Args:
             tool: The tool, or its name.
             **arguments: Values that the arguments of the call must have.
         """
         name = name_of(tool)
-        calls = (call for call in self.calls if call.name == name and call.status == "succeeded" and not call.is_repeat)
-        return [call.result for call in calls if all(call.arguments.get(key) == value for key, value in arguments.items())]
+        calls = (
+            call
+            for call in self.calls
+            if call.name == name and call.status == "succeeded" and not call.is_repeat
+        )
+        return [
+            call.result
+            for call in calls
+            if all(call.arguments.get(key) == value for key, value in arguments.items())
+        ]
 
     def latest(self, tool: object, /, **arguments: object) -> Any:
-        """Return the last of `results`, or None. This is what the agent saw; use `read` for the current state."""
+        """Return the last of `results`, or None. This is what the agent saw; use `read` for the
+        current state.
+        """
         return next(reversed(self.results(tool, **arguments)), None)
 
 
@@ -116,19 +140,25 @@ class GuardTrace(_BaseTrace):
         call: The proposed call, with its name and arguments.
         calls: The earlier calls of the step, in order.
         task: The run's task.
-        reader: Performs each `read`, and returns its result or an awaitable. The default calls the function.
+        reader: Performs each `read`, and returns its result or an awaitable. The default calls the
+            function.
         history: The name and output of each earlier step, as in `VerifyInput`.
     """
 
     @overload
-    def read(self, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]: ...
+    def read(
+        self, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
-    def read(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]: ...
+    def read(
+        self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
     def read(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function that changes nothing, and return its result. Await this in an async rule; in a `def` rule it blocks.
+        """Call a function that changes nothing, and return its result. Await this in an async rule;
+        in a `def` rule it blocks.
 
-        In a run the call is recorded, but never replayed: each check reads the current state. If the service is unavailable, the guarded
-        call waits and is then checked again.
+        In a run the call is recorded, but never replayed: each check reads the current state. If
+        the service is unavailable, the guarded call waits and is then checked again.
 
         Args:
             fn: A sync or async function, or a framework's tool that wraps one.
@@ -161,7 +191,8 @@ class GuardTrace(_BaseTrace):
             result = self.reader(request)
             if not inspect.isawaitable(result):
                 return result
-            return user_threads.submit(asyncio.run, _resolved(result)).result()  # this thread may have an event loop of its own
+            # This thread may have an event loop of its own.
+            return user_threads.submit(asyncio.run, _resolved(result)).result()
         except Exception as error:
             self._reads.note_error(error)
             raise
@@ -175,10 +206,14 @@ if TYPE_CHECKING:
 
     @dataclass(slots=True)
     class SyncGuardTrace(_BaseTrace):
-        """The annotation for the `trace` of a `def` rule, in which `read` returns its value. At run time this is `GuardTrace`."""
+        """The annotation for the `trace` of a `def` rule, in which `read` returns its value. At run
+        time this is `GuardTrace`.
+        """
 
         @overload
-        def read(self, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+        def read(
+            self, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+        ) -> T: ...
         @overload
         def read(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
         def read(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any: ...

@@ -35,14 +35,20 @@ def permitted(guard: object, tool: str, arguments: Mapping[str, Any]) -> Iterato
     try:
         yield
     finally:
-        permit.is_valid = False  # tasks and threads that the block has started keep a copy of its context
+        # Tasks and threads that the block has started keep a copy of its context.
+        permit.is_valid = False
         _permit.reset(token)
 
 
 def requiring_permit(function: Callable[..., Any], guard: object, tool: str) -> Callable[..., Any]:
-    """Return a wrapper of `function` that raises NonRetryableError unless it is called inside `permitted`."""
+    """Return a wrapper of `function` that raises NonRetryableError unless it is called inside
+    `permitted`.
+    """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise InvalidConfig(f"guard.effect expects a function that returns its result, got the generator {tool!r}. List it in effects=.")
+        raise InvalidConfig(
+            "guard.effect expects a function that returns its result, got the generator "
+            f"{tool!r}. List it in effects=."
+        )
 
     @functools.wraps(function)
     async def async_effect(*args: Any, **kwargs: Any) -> Any:
@@ -57,16 +63,29 @@ def requiring_permit(function: Callable[..., Any], guard: object, tool: str) -> 
     return async_effect if inspect.iscoroutinefunction(function) else effect
 
 
-def _check_permit(function: Callable[..., Any], guard: object, tool: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+def _check_permit(
+    function: Callable[..., Any],
+    guard: object,
+    tool: str,
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+) -> None:
     permit = _permit.get()
     if permit is None or not permit.is_valid or permit.guard is not guard or permit.tool != tool:
         raise NonRetryableError(
-            f"the effect {tool!r} was called without a verdict from its guard. Make it a tool of an agent that has guard=, "
-            "or call it with ctx.once(..., guard=guard)."
+            f"the effect {tool!r} was called without a verdict from its guard. Make it a tool of "
+            "an agent that has guard=, or call it with ctx.once(..., guard=guard)."
         )
     received = bind_arguments(function, args, kwargs)
-    if changed := [name for name, value in permit.arguments.items() if not _is_same(received.get(name, value), value)]:
-        raise NonRetryableError(f"the effect {tool!r} must receive the arguments that its guard checked, got other values for {changed}.")
+    if changed := [
+        name
+        for name, value in permit.arguments.items()
+        if not _is_same(received.get(name, value), value)
+    ]:
+        raise NonRetryableError(
+            f"the effect {tool!r} must receive the arguments that its guard checked, got other "
+            f"values for {changed}."
+        )
 
 
 def _is_same(received: Any, checked: Any) -> bool:

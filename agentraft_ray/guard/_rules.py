@@ -15,7 +15,14 @@ from agentraft_ray._tracebacks import brief, without_secrets
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.guard._context import GuardTrace, ReadLog
 from agentraft_ray.guard._permits import permitted, requiring_permit
-from agentraft_ray.guard._tools import ToolInfo, bind_arguments, describe_tool, function_of, name_of, takes_any_keyword
+from agentraft_ray.guard._tools import (
+    ToolInfo,
+    bind_arguments,
+    describe_tool,
+    function_of,
+    name_of,
+    takes_any_keyword,
+)
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import FREE, Cost, FaultKind, VerdictKind, VerificationResult
@@ -40,8 +47,9 @@ class RuleVerdict:
 
     Attributes:
         rule: The name of the rule.
-        outcome: "pass" or "block" if the rule decided. "error" if it raised or returned an invalid value, which also blocks the call.
-            "abstain" if a human must decide, and "unavailable" if a service that the rule needs did not respond.
+        outcome: "pass" or "block" if the rule decided. "error" if it raised or returned an invalid
+            value, which also blocks the call. "abstain" if a human must decide, and "unavailable"
+            if a service that the rule needs did not respond.
         hint: The reason why the call did not pass, or "".
         error: The exception of the rule, if it raised one.
         outage: The unavailable service, if that is the outcome.
@@ -72,7 +80,10 @@ class _Precondition:
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         parameters = inspect.signature(function).parameters.values()
         if any(one.kind in (one.POSITIONAL_ONLY, one.VAR_POSITIONAL) for one in parameters):
-            raise InvalidConfig(f"the parameters of rule {name!r} must be usable as keywords, because they are bound by name.")
+            raise InvalidConfig(
+                f"the parameters of rule {name!r} must be usable as keywords, because they are "
+                "bound by name."
+            )
         named = [one for one in parameters if one.kind is not one.VAR_KEYWORD]
         self.name = name
         self.parameters = [one.name for one in named if one.name not in _TRACE_PARAMETERS]
@@ -80,18 +91,28 @@ class _Precondition:
         self._is_async = is_async(function)
         self.takes_all = len(named) < len(parameters)
         self._trace_parameters = [one.name for one in named if one.name in _TRACE_PARAMETERS]
-        self._hint = " ".join((function.__doc__ or "").split()) if inspect.isroutine(function) else ""
+        self._hint = (
+            " ".join((function.__doc__ or "").split()) if inspect.isroutine(function) else ""
+        )
         self._passed = RuleVerdict(name, "pass")
 
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:
         reads, call = ReadLog(self._is_async), _copied(trace.call)
         arguments = call.arguments
         own_trace = GuardTrace(call, trace.calls, trace.task, trace.reader, trace.history, reads)
-        keywords = dict(arguments) if self.takes_all else {name: arguments[name] for name in self.parameters if name in arguments}
+        keywords = (
+            dict(arguments)
+            if self.takes_all
+            else {name: arguments[name] for name in self.parameters if name in arguments}
+        )
         keywords.update(dict.fromkeys(self._trace_parameters, own_trace))
         try:
             is_threaded = use_threads and not self._is_async
-            answer = await in_thread(lambda: self._function(**keywords)) if is_threaded else self._function(**keywords)
+            answer = (
+                await in_thread(lambda: self._function(**keywords))
+                if is_threaded
+                else self._function(**keywords)
+            )
             answer = await answer if answer is not True and inspect.isawaitable(answer) else answer
         except Exception as error:  # noqa: BLE001 - the boundary to the user's function
             return self._failed(reads.outage or error)
@@ -103,15 +124,30 @@ class _Precondition:
 
     def _verdict(self, answer: object) -> RuleVerdict:
         if answer is False or isinstance(answer, str):
-            return RuleVerdict(self.name, "block", f"{answer or ''} {self._hint}".strip() or f"The rule {self.name} does not allow it.")
+            return RuleVerdict(
+                self.name,
+                "block",
+                f"{answer or ''} {self._hint}".strip()
+                or f"The rule {self.name} does not allow it.",
+            )
         if isinstance(answer, VerificationResult) and flaw_of(answer) is None:
             return _from_result(self.name, answer)
-        return self._failed(TypeError(f"a rule must return a bool, a string or a valid VerificationResult, got {type(answer).__name__}"))
+        return self._failed(
+            TypeError(
+                "a rule must return a bool, a string or a valid VerificationResult, got "
+                f"{type(answer).__name__}"
+            )
+        )
 
     def _failed(self, error: Exception) -> RuleVerdict:
         outage = outage_of(error)
-        hint = f"{self._hint} The rule {self.name} could not be checked ({without_secrets(brief(error))}).".lstrip()
-        return RuleVerdict(self.name, "error" if outage is None else "unavailable", hint, error, outage)
+        hint = (
+            f"{self._hint} The rule {self.name} could not be checked "
+            f"({without_secrets(brief(error))})."
+        ).lstrip()
+        return RuleVerdict(
+            self.name, "error" if outage is None else "unavailable", hint, error, outage
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,16 +160,26 @@ class _VerifierRule:
     async def check(self, trace: GuardTrace, timeout_s: float) -> RuleVerdict:
         call = _copied(trace.call)
         goal = (
-            f"Call the tool {call.name} only if the task and the earlier calls justify it, and with the right arguments. "
-            "The output is the arguments of the proposed call, which has not run yet."
+            f"Call the tool {call.name} only if the task and the earlier calls justify it, and "
+            "with the right arguments. The output is the arguments of the proposed call, which "
+            "has not run yet."
         )
         step = Step(call.name, _proposed_call, goal, Criticality.HIGH, may_be_empty=True)
-        request = VerifyInput(trace.task, step, dict(call.arguments), trace.history, deadline_s=timeout_s, calls=trace.calls)
+        request = VerifyInput(
+            trace.task,
+            step,
+            dict(call.arguments),
+            trace.history,
+            deadline_s=timeout_s,
+            calls=trace.calls,
+        )
         return _from_result(self.name, await ask(self.verifier, request))
 
 
 def _copied(call: TracedCall) -> TracedCall:
-    """Return a copy that one rule may change. A validator can produce objects that cannot be copied, and these are shared."""
+    """Return a copy that one rule may change. A validator can produce objects that cannot be
+    copied, and these are shared.
+    """
     copies = dict(call.arguments)
     for name, value in call.arguments.items():
         if type(value) not in (str, int, float, bool):
@@ -150,25 +196,35 @@ def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
     if result.passed:
         return RuleVerdict(rule, "pass", cost=result.cost)
     hint = " ".join(filter(None, dict.fromkeys((result.reasoning, result.hint))))
-    verdict, failure = RuleVerdict(rule, "block", hint or f"The rule {rule} does not allow it.", cost=result.cost), result.failure
+    verdict, failure = (
+        RuleVerdict(rule, "block", hint or f"The rule {rule} does not allow it.", cost=result.cost),
+        result.failure,
+    )
     if result.kind is VerdictKind.REJECT:
         return verdict
     if failure is not None and (failure.is_outage or failure.kind in _NEEDS_OPERATOR):
-        return replace(verdict, outcome="unavailable", outage=Outage(failure.kind, True, retry_after_s=failure.retry_after_s))
-    is_error = result.kind is VerdictKind.FAULT and failure is None  # with a failure, a model has responded without a verdict
+        return replace(
+            verdict,
+            outcome="unavailable",
+            outage=Outage(failure.kind, True, retry_after_s=failure.retry_after_s),
+        )
+    # With a failure, a model has responded without a verdict.
+    is_error = result.kind is VerdictKind.FAULT and failure is None
     return replace(verdict, outcome="error" if is_error else "abstain", hint=hint)
 
 
 class Guard:
     """The effects of a step, and the rules that each of them must pass before it runs.
 
-    Pass a guard to an agent adapter or to `StepContext.once`. Each of its effects is then checked first, runs once, and is listed in the
-    run's result.
+    Pass a guard to an agent adapter or to `StepContext.once`. Each of its effects is then checked
+    first, runs once, and is listed in the run's result.
 
     Args:
-        effects: The tools that change something. Each is a function, a tool of a framework, or the name of a tool.
-        unguarded: The tools that need no rules. This is required only while a name in `effects` matches none of an agent's tools, as with
-            a dynamic toolset. That name could be misspelled, so a call of a tool in neither list fails the step.
+        effects: The tools that change something. Each is a function, a tool of a framework, or the
+            name of a tool.
+        unguarded: The tools that need no rules. This is required only while a name in `effects`
+            matches none of an agent's tools, as with a dynamic toolset. That name could be
+            misspelled, so a call of a tool in neither list fails the step.
         shadow: Whether to only record the verdicts. No call is then blocked or delayed.
 
     Raises:
@@ -184,10 +240,19 @@ class Guard:
     ('is_small',)
     """
 
-    def __init__(self, effects: Iterable[object] = (), *, unguarded: Iterable[object] = (), shadow: bool = False) -> None:
+    def __init__(
+        self,
+        effects: Iterable[object] = (),
+        *,
+        unguarded: Iterable[object] = (),
+        shadow: bool = False,
+    ) -> None:
         for option, tools in (("effects", effects), ("unguarded", unguarded)):
             if isinstance(tools, str) or not isinstance(tools, Iterable):
-                raise InvalidConfig(f"{option} must be a collection of tools, got {tools!r:.100}. Write {option}=[...].")
+                raise InvalidConfig(
+                    f"{option} must be a collection of tools, got {tools!r:.100}. Write "
+                    f"{option}=[...]."
+                )
         self._unguarded = frozenset(describe_tool(tool).name for tool in unguarded)
         self._shadow = shadow
         self._tools = {info.name: info for info in map(describe_tool, effects)}
@@ -211,25 +276,38 @@ class Guard:
         return self._unguarded
 
     def has_function(self, name: str) -> bool:
-        """Return True if an effect was declared with its function or tool object, as opposed to its name only."""
+        """Return True if an effect was declared with its function or tool object, as opposed to its
+        name only.
+        """
         return self._tools[name].function is not None
 
     def rule_names(self, tool: object) -> tuple[str, ...]:
-        """Return the names of the rules for a tool or tool name, in the order in which they are checked."""
+        """Return the names of the rules for a tool or tool name, in the order in which they are
+        checked.
+        """
         name = describe_tool(tool).name
-        return tuple(rule.name for rules in (self._verifiers, self._preconditions) for rule in rules.get(name, ()))
+        return tuple(
+            rule.name
+            for rules in (self._verifiers, self._preconditions)
+            for rule in rules.get(name, ())
+        )
 
     def effect(self, function: F) -> F:
-        """Declare a function as an effect, and return a wrapper that cannot run without a verdict. Use this as a decorator.
+        """Declare a function as an effect, and return a wrapper that cannot run without a verdict.
+        Use this as a decorator.
 
-        The wrapper raises `NonRetryableError` if it is called directly, by an agent that has no guard, or with other arguments than the
-        rules have checked. In shadow mode the function is returned unchanged. Apply a framework's tool decorator on top of this one.
+        The wrapper raises `NonRetryableError` if it is called directly, by an agent that has no
+        guard, or with other arguments than the rules have checked. In shadow mode the function is
+        returned unchanged. Apply a framework's tool decorator on top of this one.
 
         Raises:
             InvalidConfig: `function` is not a plain sync or async function.
         """
         if not inspect.isfunction(function):
-            raise InvalidConfig(f"guard.effect expects a function, got {type(function).__name__}. Apply it below the tool decorator.")
+            raise InvalidConfig(
+                f"guard.effect expects a function, got {type(function).__name__}. Apply it below "
+                "the tool decorator."
+            )
         name = self._declare(function).name
         return function if self._shadow else cast("F", requiring_permit(function, self, name))
 
@@ -242,94 +320,140 @@ class Guard:
     def before(self, tool: object, rule: Any = ..., /, *, name: str | None = None) -> Any:
         """Add a rule that each call of a tool must pass. Without `rule`, return a decorator.
 
-        A rule is a sync or async function, or a verifier. The parameters of a function receive the call's arguments of the same name,
-        and a parameter named `trace` receives a `GuardTrace`. It returns True to allow the call, False or a string with the reason to
-        block it, or a `VerificationResult`. Any other value, or an exception, blocks the call. Its docstring is the hint for the agent.
+        A rule is a sync or async function, or a verifier. The parameters of a function receive the
+        call's arguments of the same name, and a parameter named `trace` receives a `GuardTrace`. It
+        returns True to allow the call, False or a string with the reason to block it, or a
+        `VerificationResult`. Any other value, or an exception, blocks the call. Its docstring is
+        the hint for the agent.
 
-        A verifier receives the call's arguments as the output, the tool's name as the step's name, and the earlier calls.
+        A verifier receives the call's arguments as the output, the tool's name as the step's name,
+        and the earlier calls.
 
         Args:
-            tool: A function, a tool of a framework, or the name of a tool. It becomes an effect of this guard.
+            tool: A function, a tool of a framework, or the name of a tool. It becomes an effect of
+                this guard.
             rule: The function or verifier.
-            name: The name of the rule in results and metrics. The default is the name of the function or verifier.
+            name: The name of the rule in results and metrics. The default is the name of the
+                function or verifier.
 
         Returns:
             The rule, or the decorator.
 
         Raises:
-            InvalidConfig: `tool` is a name that is missing from a non-empty `effects`, or the rule has a parameter that the tool lacks.
+            InvalidConfig: `tool` is a name that is missing from a non-empty `effects`, or the rule
+                has a parameter that the tool lacks.
         """
         if isinstance(tool, str) and self._has_list and tool not in self._tools:
-            raise InvalidConfig(f"tool must be one of the guard's effects {sorted(self._tools)}, got {tool!r}. Add it to effects=.")
+            raise InvalidConfig(
+                f"tool must be one of the guard's effects {sorted(self._tools)}, got {tool!r}. "
+                "Add it to effects=."
+            )
         info = self._declare(tool)
         if rule is ...:
             return lambda function: self.before(tool, function, name=name)
         if isinstance(rule, Verifier):
-            self._verifiers.setdefault(info.name, []).append(_VerifierRule(rule, self._unique(info.name, name or rule.name)))
+            self._verifiers.setdefault(info.name, []).append(
+                _VerifierRule(rule, self._unique(info.name, name or rule.name))
+            )
         elif callable(rule) and not inspect.isclass(rule):
-            precondition = _Precondition(rule, self._unique(info.name, name or name_of(rule) or type(rule).__name__))
+            precondition = _Precondition(
+                rule, self._unique(info.name, name or name_of(rule) or type(rule).__name__)
+            )
             _check_parameters(precondition, info)
             self._preconditions.setdefault(info.name, []).append(precondition)
         else:
-            raise InvalidConfig(f"a rule must be a function or a Verifier instance, got {rule!r:.100}.")
+            raise InvalidConfig(
+                f"a rule must be a function or a Verifier instance, got {rule!r:.100}."
+            )
         return rule
 
     def check_tools(self, tools: Mapping[str, object]) -> None:
-        """Raise InvalidConfig if the rules do not fit an agent's tools, which are given by the names under which its model calls them."""
+        """Raise InvalidConfig if the rules do not fit an agent's tools, which are given by the
+        names under which its model calls them.
+        """
         for name, tool in tools.items():
             function = function_of(tool)
             same = (one.name for one in self._tools.values() if _is_same(one.function, function))
             declared = next(same, name)
             if name not in self._tools and declared != name:
-                raise InvalidConfig(f"the guard must list the tool {name!r} by that name, got its function {declared!r}. Pass the name.")
+                raise InvalidConfig(
+                    f"the guard must list the tool {name!r} by that name, got its function "
+                    f"{declared!r}. Pass the name."
+                )
             if name in self._tools and function is not None:
                 self.check_parameters({name: describe_tool(tool).parameters})
 
-    def effect_name(self, name: str, function: Callable[..., Any], arguments: Mapping[str, Any]) -> str:
+    def effect_name(
+        self, name: str, function: Callable[..., Any], arguments: Mapping[str, Any]
+    ) -> str:
         """Return the effect that ``ctx.once(name, function)`` performs with these arguments.
 
         Raises:
-            InvalidConfig: Not exactly one effect matches, or the function hides an argument from the rules, as a lambda or partial can.
+            InvalidConfig: Not exactly one effect matches, or the function hides an argument from
+                the rules, as a lambda or partial can.
         """
         candidates = {name, name_of(function) or name}
         matches = candidates & self._tools.keys()
         if len(matches) != 1:
             raise InvalidConfig(
-                f"the function or the name of a guarded effect must match exactly one of the guard's effects {sorted(self._tools)}, "
-                f"got {sorted(candidates)}."
+                "the function or the name of a guarded effect must match exactly one of the "
+                f"guard's effects {sorted(self._tools)}, got {sorted(candidates)}."
             )
         tool = matches.pop()
-        if not self._shadow and (hidden := self._checked_parameters(self._tools[tool], function) - arguments.keys()):
+        if not self._shadow and (
+            hidden := self._checked_parameters(self._tools[tool], function) - arguments.keys()
+        ):
             raise InvalidConfig(
-                f"the effect {tool!r} must receive the arguments that its rules check, got none for {sorted(hidden)}. "
-                "Pass them to ctx.once instead of binding them in a lambda or partial."
+                f"the effect {tool!r} must receive the arguments that its rules check, got none "
+                f"for {sorted(hidden)}. Pass them to ctx.once instead of binding them in a lambda "
+                "or partial."
             )
         return tool
 
     def _checked_parameters(self, tool: ToolInfo, function: Callable[..., Any]) -> set[str]:
-        """Return the parameters that a function which stands in for a tool must have, or else its rules would check default values."""
+        """Return the parameters that a function which stands in for a tool must have, or else its
+        rules would check default values.
+        """
         if _is_same(tool.function, getattr(function, "__func__", function)):
             return set()
-        rules, declared = self._preconditions.get(tool.name, ()), set(tool.parameters or tool.defaults)
+        rules, declared = (
+            self._preconditions.get(tool.name, ()),
+            set(tool.parameters or tool.defaults),
+        )
         named = {parameter for rule in rules for parameter in rule.parameters}
         checks_all = tool.name in self._verifiers or any(rule.takes_all for rule in rules)
-        return (named & declared if takes_any_keyword(function) else named) | (declared if checks_all else set())
+        return (named & declared if takes_any_keyword(function) else named) | (
+            declared if checks_all else set()
+        )
 
     async def run_unrecorded(
-        self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], task: Task
+        self,
+        name: str,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        task: Task,
     ) -> Any:
-        """Check and perform an effect for a step that a test calls directly. Raises ActionBlocked unless every rule passes."""
+        """Check and perform an effect for a step that a test calls directly. Raises ActionBlocked
+        unless every rule passes.
+        """
         arguments = bind_arguments(function, args, kwargs)
         tool = self.effect_name(name, function, arguments)
-        verdicts = await self.check(GuardTrace(TracedCall(kind="effect", name=tool, arguments=arguments), task=task))
-        if not self._shadow and (objections := [(one.rule, one.hint) for one in verdicts if not one.passed]):
+        verdicts = await self.check(
+            GuardTrace(TracedCall(kind="effect", name=tool, arguments=arguments), task=task)
+        )
+        if not self._shadow and (
+            objections := [(one.rule, one.hint) for one in verdicts if not one.passed]
+        ):
             raise blocked_error(tool, objections)
         with permitted(self, tool, arguments):
             result = function(*args, **kwargs)
             return await result if inspect.isawaitable(result) else result
 
     def check_parameters(self, tools: Mapping[str, Iterable[str] | None]) -> None:
-        """Raise InvalidConfig if a rule has a parameter that its tool lacks. `tools` has the parameter names by tool, if they are known."""
+        """Raise InvalidConfig if a rule has a parameter that its tool lacks. `tools` has the
+        parameter names by tool, if they are known.
+        """
         for name, rules in self._preconditions.items():
             if (parameters := tools.get(name)) is not None:
                 for rule in rules:
@@ -343,13 +467,15 @@ class Guard:
         verifier_timeout_s: float = _DEFAULT_LIMITS.verifier_timeout_s,
         only: str | None = None,
     ) -> list[RuleVerdict]:
-        """Return the verdict of each rule on `trace.call`. This needs no run and records nothing, so tests and replays of logs can use it.
+        """Return the verdict of each rule on `trace.call`. This needs no run and records nothing,
+        so tests and replays of logs can use it.
 
         Verifiers are checked first, so that the reads of the other rules are as fresh as possible.
 
         Args:
             trace: The proposed call, the earlier calls and the way to read.
-            use_threads: Whether to run sync rules in a thread, so that they cannot block the event loop.
+            use_threads: Whether to run sync rules in a thread, so that they cannot block the event
+                loop.
             verifier_timeout_s: The time limit for each verifier, in seconds.
             only: The name of the one rule to check. By default all rules of the tool are checked.
 
@@ -359,10 +485,20 @@ class Guard:
         name = trace.call.name
         info = self._tools.get(name)
         if info is not None and not info.defaults.keys() <= trace.call.arguments.keys():
-            trace = replace(trace, call=replace(trace.call, arguments={**info.defaults, **trace.call.arguments}))
-        verdicts = [await rule.check(trace, verifier_timeout_s) for rule in self._verifiers.get(name, ()) if only in (None, rule.name)]
-        preconditions = (rule for rule in self._preconditions.get(name, ()) if only in (None, rule.name))
-        return verdicts + [await rule.check(trace, use_threads=use_threads) for rule in preconditions]
+            trace = replace(
+                trace, call=replace(trace.call, arguments={**info.defaults, **trace.call.arguments})
+            )
+        verdicts = [
+            await rule.check(trace, verifier_timeout_s)
+            for rule in self._verifiers.get(name, ())
+            if only in (None, rule.name)
+        ]
+        preconditions = (
+            rule for rule in self._preconditions.get(name, ()) if only in (None, rule.name)
+        )
+        return verdicts + [
+            await rule.check(trace, use_threads=use_threads) for rule in preconditions
+        ]
 
     def _declare(self, tool: object) -> ToolInfo:
         info = describe_tool(tool)
@@ -374,24 +510,34 @@ class Guard:
 
     def _unique(self, tool: str, name: str) -> str:
         taken = self.rule_names(tool)
-        return next(one for one in (name, *(f"{name} {number}" for number in range(2, len(taken) + 2))) if one not in taken)
+        return next(
+            one
+            for one in (name, *(f"{name} {number}" for number in range(2, len(taken) + 2)))
+            if one not in taken
+        )
 
 
 def blocked_error(tool: str, objections: Sequence[tuple[str, str]]) -> ActionBlocked:
     """Return the error for a call, given the name and hint of each rule that blocks it."""
     hint = " ".join(dict.fromkeys(hint for _, hint in objections))
     message = f"The call of {tool} was blocked and did not run. {hint}"
-    return ActionBlocked(message, call=tool, kind=ActionBlocked.__name__, rule=objections[0][0], hint=hint)
+    return ActionBlocked(
+        message, call=tool, kind=ActionBlocked.__name__, rule=objections[0][0], hint=hint
+    )
 
 
 def _is_same(declared: Callable[..., Any] | None, function: Callable[..., Any] | None) -> bool:
     """Return True if `function` is the declared function or a wrapper of it."""
-    return function is not None and declared == inspect.unwrap(function, stop=lambda inner: inner == declared)
+    return function is not None and declared == inspect.unwrap(
+        function, stop=lambda inner: inner == declared
+    )
 
 
 def _check_parameters(rule: _Precondition, tool: ToolInfo) -> None:
-    if tool.parameters is not None and (unknown := [name for name in rule.parameters if name not in tool.parameters]):
+    if tool.parameters is not None and (
+        unknown := [name for name in rule.parameters if name not in tool.parameters]
+    ):
         raise InvalidConfig(
-            f"the parameters of rule {rule.name!r} must be 'trace' or parameters of {tool.name!r} ({', '.join(sorted(tool.parameters))}), "
-            f"got {unknown}."
+            f"the parameters of rule {rule.name!r} must be 'trace' or parameters of {tool.name!r} "
+            f"({', '.join(sorted(tool.parameters))}), got {unknown}."
         )

@@ -1,4 +1,6 @@
-"""Describes a function, a tool name, or a tool object of an agent framework, without importing that framework."""
+"""Describes a function, a tool name, or a tool object of an agent framework, without importing that
+framework.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +11,18 @@ from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["ToolInfo", "bind_arguments", "describe_schema", "describe_tool", "function_of", "name_of", "takes_any_keyword"]
+__all__ = [
+    "ToolInfo",
+    "bind_arguments",
+    "describe_schema",
+    "describe_tool",
+    "function_of",
+    "name_of",
+    "takes_any_keyword",
+]
 
-_NAME_ATTRIBUTES = ("qualified_name", "tool_name", "name", "__name__")  # OpenAI Agents, Strands, LangChain and PydanticAI, functions
+# OpenAI Agents, Strands, LangChain and PydanticAI, functions.
+_NAME_ATTRIBUTES = ("qualified_name", "tool_name", "name", "__name__")
 _FUNCTION_ATTRIBUTES = ("coroutine", "func", "function", "__wrapped__")
 
 
@@ -21,7 +32,8 @@ class ToolInfo:
 
     Attributes:
         name: The name under which a model calls the tool.
-        parameters: The names of its parameters, or None if they are unknown or it accepts any keyword.
+        parameters: The names of its parameters, or None if they are unknown or it accepts any
+            keyword.
         defaults: The default values of its parameters.
         function: Its Python function, if that is known.
     """
@@ -36,14 +48,25 @@ def name_of(tool: object) -> str | None:
     """Return the name of a tool, or None if it has none."""
     if isinstance(tool, str):
         return tool
-    return next((name for attribute in _NAME_ATTRIBUTES if isinstance(name := getattr(tool, attribute, None), str)), None)
+    return next(
+        (
+            name
+            for attribute in _NAME_ATTRIBUTES
+            if isinstance(name := getattr(tool, attribute, None), str)
+        ),
+        None,
+    )
 
 
 def function_of(tool: object) -> Callable[..., Any] | None:
     """Return the Python function of a tool, or None if it has none."""
     if inspect.isroutine(tool) or inspect.isclass(tool):
         return tool
-    inner = () if name_of(tool) is None else (getattr(tool, attribute, None) for attribute in _FUNCTION_ATTRIBUTES)
+    inner = (
+        ()
+        if name_of(tool) is None
+        else (getattr(tool, attribute, None) for attribute in _FUNCTION_ATTRIBUTES)
+    )
     return next((function for function in (*inner, tool) if callable(function)), None)
 
 
@@ -51,7 +74,10 @@ def describe_tool(tool: object) -> ToolInfo:
     """Return the description of a tool. Raises InvalidConfig if it has no name."""
     name = name_of(tool)
     if not name or name == "<lambda>":
-        raise InvalidConfig(f"a guarded tool must be a named function, a tool or the name of a tool, got {tool!r:.100}.")
+        raise InvalidConfig(
+            "a guarded tool must be a named function, a tool or the name of a tool, got "
+            f"{tool!r:.100}."
+        )
     function = function_of(tool)
     signature = _signature(function)
     if signature is None:
@@ -70,12 +96,24 @@ def describe_tool(tool: object) -> ToolInfo:
 def describe_schema(name: str, schema: Mapping[str, Any]) -> ToolInfo:
     """Return the description of a tool whose arguments have this JSON Schema."""
     properties = schema.get("properties", {})
-    defaults = {key: one["default"] for key, one in properties.items() if isinstance(one, Mapping) and "default" in one}
-    return ToolInfo(name, frozenset(properties) if properties and not schema.get("additionalProperties") else None, defaults)
+    defaults = {
+        key: one["default"]
+        for key, one in properties.items()
+        if isinstance(one, Mapping) and "default" in one
+    }
+    return ToolInfo(
+        name,
+        frozenset(properties) if properties and not schema.get("additionalProperties") else None,
+        defaults,
+    )
 
 
-def bind_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of a call by parameter name, including defaults. Raises TypeError if the function does not accept them."""
+def bind_arguments(
+    function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments of a call by parameter name, including defaults. Raises TypeError if the
+    function does not accept them.
+    """
     signature = _signature(function)
     if signature is None:
         return {"args": args, **kwargs} if args else dict(kwargs)
@@ -83,14 +121,20 @@ def bind_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: 
     bound.apply_defaults()
     arguments: dict[str, Any] = {}
     for name, value in bound.arguments.items():
-        arguments |= value if signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD else {name: value}
+        arguments |= (
+            value
+            if signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD
+            else {name: value}
+        )
     return arguments
 
 
 def takes_any_keyword(function: Callable[..., Any]) -> bool:
     """Return True if a function has a ``**`` parameter, or its signature is unknown."""
     signature = _signature(function)
-    return signature is None or any(one.kind is one.VAR_KEYWORD for one in signature.parameters.values())
+    return signature is None or any(
+        one.kind is one.VAR_KEYWORD for one in signature.parameters.values()
+    )
 
 
 def _signature(function: Callable[..., Any] | None) -> inspect.Signature | None:

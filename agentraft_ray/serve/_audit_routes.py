@@ -18,7 +18,9 @@ __all__ = ["audit_router"]
 
 _MAX_CHARS = 200_000
 
-audit_router = APIRouter(prefix="/v1/batches/{name}/audit", tags=["batches"], responses=problems(404))
+audit_router = APIRouter(
+    prefix="/v1/batches/{name}/audit", tags=["batches"], responses=problems(404)
+)
 
 _Name = Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="the name of a batch")]
 
@@ -34,7 +36,9 @@ class AuditLabel(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class AuditView:
-    """The estimate, also as `text`, and the next output to label. They are null or empty until a sample has been drawn."""
+    """The estimate, also as `text`, and the next output to label. They are null or empty until a
+    sample has been drawn.
+    """
 
     estimate: AuditEstimate | None = None
     text: str = ""
@@ -59,7 +63,9 @@ async def read_audit(name: _Name, services: Serving, _: Reader, __: InTurn) -> A
 
 @audit_router.post("", response_model=AuditView)
 async def draw_audit_sample(audit: _Changeable, _: InTurn, again: bool = False) -> AuditView:
-    """Draw a sample of the rows that have succeeded, unless there is one. `again` replaces it, and keeps the labels."""
+    """Draw a sample of the rows that have succeeded, unless there is one. `again` replaces it, and
+    keeps the labels.
+    """
     await audit.draw(again=again)
     return await _view(audit)
 
@@ -74,10 +80,19 @@ async def label_audited_output(body: AuditLabel, audit: _Changeable, _: InTurn) 
 async def _view(audit: BatchAudit) -> AuditView:
     estimate, item = await audit.estimate(), next(iter(await audit.unlabelled()), None)
     if item is not None:
-        item = replace(item, given=_shown(item.given), effects=tuple(map(_shown, item.effects)), output=_shown(item.output))
+        item = replace(
+            item,
+            given=_shown(item.given),
+            effects=tuple(map(_shown, item.effects)),
+            output=_shown(item.output),
+        )
     return AuditView(estimate, str(estimate), item)
 
 
 def _shown(text: str) -> str:
-    rest = f"\n[{len(text) - _MAX_CHARS:,} more characters are on the page of the run]" if len(text) > _MAX_CHARS else ""
+    rest = (
+        f"\n[{len(text) - _MAX_CHARS:,} more characters are on the page of the run]"
+        if len(text) > _MAX_CHARS
+        else ""
+    )
     return text[:_MAX_CHARS] + rest

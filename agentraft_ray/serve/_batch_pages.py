@@ -1,4 +1,6 @@
-"""Sorted pages of a batch's rows, and its failures by cause. Memory does not depend on the number of rows."""
+"""Sorted pages of a batch's rows, and its failures by cause. Memory does not depend on the number
+of rows.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,15 @@ from agentraft_ray.checkpoint._codec import decode_output, output_as_json
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 
-__all__ = ["BatchCostView", "BatchPages", "CauseGroup", "CausePage", "RowPage", "RowSort", "RowView"]
+__all__ = [
+    "BatchCostView",
+    "BatchPages",
+    "CauseGroup",
+    "CausePage",
+    "RowPage",
+    "RowSort",
+    "RowView",
+]
 
 RowSort = Literal["position", "id", "status", "attempts", "cost", "seconds"]
 
@@ -32,7 +42,11 @@ _MAX_READS = 8  # logs at a time; the inputs of a row can be large
 
 _SORT_KEYS: dict[RowSort, Callable[[Entry], Any]] = {
     "position": lambda _: 0,
-    "id": lambda entry: (not (entry.id or "").isdecimal(), len(entry.id) if entry.id and entry.id.isdecimal() else 0, entry.id or ""),
+    "id": lambda entry: (
+        not (entry.id or "").isdecimal(),
+        len(entry.id) if entry.id and entry.id.isdecimal() else 0,
+        entry.id or "",
+    ),
     "status": lambda entry: ROW_STATUSES.index(entry.status),
     "attempts": lambda entry: entry.attempts,
     "cost": lambda entry: (entry.cost.nano_usd, entry.cost.tokens),
@@ -53,8 +67,8 @@ class RowView(BaseModel):
     """A row of a batch. Its run has the complete values.
 
     `inputs` and `output` map up to 20 fields to shortened text, and a value without fields has the
-    name "". They are null if they are unavailable. The output of a waiting row is one that waits for
-    approval, and `digest` identifies it.
+    name "". They are null if they are unavailable. The output of a waiting row is one that waits
+    for approval, and `digest` identifies it.
     """
 
     position: int
@@ -105,30 +119,46 @@ class BatchPages(AsyncBatch):
     async def cause_page(self) -> CausePage:
         """Group the waiting, failed and cancelled rows."""
         counts, examples = Counter[tuple[RowStatus, str]](), dict[tuple[RowStatus, str], str]()
-        async for entries in BatchTable(self._reader.logs, self.name).scan(("waiting", "failed", "cancelled")):
+        async for entries in BatchTable(self._reader.logs, self.name).scan(
+            ("waiting", "failed", "cancelled")
+        ):
             for entry in entries:
                 counts[entry.status, entry.cause] += 1
                 examples.setdefault((entry.status, entry.cause), entry.reason)
         groups = [
-            CauseGroup(status=key[0], cause=key[1], rows=rows, example=examples[key]) for key, rows in counts.most_common(_MAX_CAUSES)
+            CauseGroup(status=key[0], cause=key[1], rows=rows, example=examples[key])
+            for key, rows in counts.most_common(_MAX_CAUSES)
         ]
-        return CausePage(causes=groups, other_rows=counts.total() - sum(group.rows for group in groups))
+        return CausePage(
+            causes=groups, other_rows=counts.total() - sum(group.rows for group in groups)
+        )
 
-    async def selection(self, filters: RowFilter, among: Collection[RowStatus], start: int, limit: int) -> list[tuple[Entry, str | None]]:
+    async def selection(
+        self, filters: RowFilter, among: Collection[RowStatus], start: int, limit: int
+    ) -> list[tuple[Entry, str | None]]:
         """Return the first selected rows from a position on, each with the id of its run."""
         table, found = BatchTable(self._reader.logs, self.name), list[Entry]()
-        async with contextlib.aclosing(self._select(table, filters, among, start=start, refreshes=False)) as chunks:
+        async with contextlib.aclosing(
+            self._select(table, filters, among, start=start, refreshes=False)
+        ) as chunks:
             async for entries in chunks:
                 found += entries
                 if len(found) >= limit:
                     break
         return [(entry, table.run_id(entry) if entry.has_run else None) for entry in found[:limit]]
 
-    async def row_page(self, filters: RowFilter, sort: RowSort, *, descending: bool, after: int | None, limit: int) -> RowPage:
+    async def row_page(
+        self, filters: RowFilter, sort: RowSort, *, descending: bool, after: int | None, limit: int
+    ) -> RowPage:
         """Return the selected rows that follow the row at position `after` in the given order."""
         table = BatchTable(self._reader.logs, self.name)
         if sort == "position" and not descending:
-            entries = [entry for entry, _ in await self.selection(filters, ROW_STATUSES, 0 if after is None else after + 1, limit + 1)]
+            entries = [
+                entry
+                for entry, _ in await self.selection(
+                    filters, ROW_STATUSES, 0 if after is None else after + 1, limit + 1
+                )
+            ]
         else:
             entries = await self._sorted(table, filters, sort, descending, after, limit + 1)
         await refresh(self._reader, table, entries[:limit])
@@ -138,13 +168,25 @@ class BatchPages(AsyncBatch):
             async with reads:
                 return await self._view(table, entry)
 
-        rows = await asyncio.gather(*map(view, await table.entries([entry.position for entry in entries[:limit]])))
-        return RowPage(rows=rows, next=entries[limit - 1].position if len(entries) > limit else None)
+        rows = await asyncio.gather(
+            *map(view, await table.entries([entry.position for entry in entries[:limit]]))
+        )
+        return RowPage(
+            rows=rows, next=entries[limit - 1].position if len(entries) > limit else None
+        )
 
     async def _sorted(
-        self, table: BatchTable, filters: RowFilter, sort: RowSort, descending: bool, after: int | None, limit: int
+        self,
+        table: BatchTable,
+        filters: RowFilter,
+        sort: RowSort,
+        descending: bool,
+        after: int | None,
+        limit: int,
     ) -> list[Entry]:
-        """Read every selected row, and keep the first `limit`. There is no index to maintain while the batch runs."""
+        """Read every selected row, and keep the first `limit`. There is no index to maintain while
+        the batch runs.
+        """
 
         def key(entry: Entry) -> tuple[Any, int]:
             return _SORT_KEYS[sort](entry), entry.position
@@ -152,10 +194,17 @@ class BatchPages(AsyncBatch):
         await table.head()
         bounds = [] if after is None else list(map(key, await table.entries([after])))
         if after is not None and not bounds:
-            raise InvalidConfig(f"after must be the position of a row, got {after}. Use `next` of the previous page.")
+            raise InvalidConfig(
+                f"after must be the position of a row, got {after}. Use `next` of the previous "
+                "page."
+            )
         kept: list[Entry] = []
         async for entries in self._select(table, filters, refreshes=False):
-            rest = [one for one in entries if not bounds or (key(one) < bounds[0] if descending else key(one) > bounds[0])]
+            rest = [
+                one
+                for one in entries
+                if not bounds or (key(one) < bounds[0] if descending else key(one) > bounds[0])
+            ]
             kept = (heapq.nlargest if descending else heapq.nsmallest)(limit, kept + rest, key=key)
         return kept
 
@@ -168,8 +217,16 @@ class BatchPages(AsyncBatch):
             cause=entry.cause,
             reason=entry.reason,
             attempts=entry.attempts,
-            cost=BatchCostView(tokens=cost.tokens, usd=cost.usd, usd_at_least=cost.usd_at_least, seconds=cost.seconds),
-            effects=[f"{one.name} {abbreviated(one.arguments, _MAX_VALUE_CHARS)}: {one.status}" for one in entry.effects[:_MAX_FIELDS]],
+            cost=BatchCostView(
+                tokens=cost.tokens,
+                usd=cost.usd,
+                usd_at_least=cost.usd_at_least,
+                seconds=cost.seconds,
+            ),
+            effects=[
+                f"{one.name} {abbreviated(one.arguments, _MAX_VALUE_CHARS)}: {one.status}"
+                for one in entry.effects[:_MAX_FIELDS]
+            ],
             run_id=table.run_id(entry) if entry.has_run else None,
             input_changed=entry.input_changed,
         )
@@ -186,12 +243,16 @@ class BatchPages(AsyncBatch):
     async def _add_from_log(self, row: RowView, table: BatchTable, entry: Entry) -> None:
         if row.run_id is None:
             return
-        row.inputs = _preview(decode_output((await self._reader.logs.first_record(row.run_id)).task.inputs))
+        row.inputs = _preview(
+            decode_output((await self._reader.logs.first_record(row.run_id)).task.inputs)
+        )
         if entry.status == "succeeded" and entry.output is None:
             row.output = _preview(await self._output(table, entry))
         elif entry.status == "waiting" or entry.cause.startswith("OutputUndecided"):
             run = await self._reader.view(row.run_id, steps_count=0)
-            if wait := next((wait for wait in (*run.waits, *run.child_waits) if wait.about == "output"), None):
+            if wait := next(
+                (wait for wait in (*run.waits, *run.child_waits) if wait.about == "output"), None
+            ):
                 output, row.digest = await self._reader.awaited(wait.run_id, wait.step, wait.digest)
                 row.output = _preview(output)
 
@@ -204,10 +265,19 @@ def _preview(value: object) -> dict[str, str]:
     """
     plain = output_as_json(value)
     fields = list(plain.items()) if isinstance(plain, dict) and plain else [("", plain)]
-    shown = {_text(name, _MAX_NAME_CHARS): _text(one, _MAX_VALUE_CHARS) for name, one in fields[:_MAX_FIELDS]}
-    return shown if len(shown) == len(fields) else shown | {"...": f"{len(fields) - len(shown):,} more fields"}
+    shown = {
+        _text(name, _MAX_NAME_CHARS): _text(one, _MAX_VALUE_CHARS)
+        for name, one in fields[:_MAX_FIELDS]
+    }
+    return (
+        shown
+        if len(shown) == len(fields)
+        else shown | {"...": f"{len(fields) - len(shown):,} more fields"}
+    )
 
 
 def _text(value: object, max_chars: int) -> str:
-    text = abbreviated(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), max_chars)
+    text = abbreviated(
+        value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), max_chars
+    )
     return text.encode(errors="backslashreplace").decode()

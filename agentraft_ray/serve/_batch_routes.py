@@ -1,4 +1,6 @@
-"""The routes under ``/v1/batches``. An action on a row obeys the rules for the same action on its run."""
+"""The routes under ``/v1/batches``. An action on a row obeys the rules for the same action on its
+run.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,15 @@ from agentraft_ray.batch._table import Entry
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.serve._auth import Principal, approve, refuse_pipeline
 from agentraft_ray.serve._batch_pages import BatchCostView, BatchPages, CausePage, RowPage, RowSort
-from agentraft_ray.serve._routes import IdempotencyKey, InTurn, Operator, Reader, Serving, key_id, notify
+from agentraft_ray.serve._routes import (
+    IdempotencyKey,
+    InTurn,
+    Operator,
+    Reader,
+    Serving,
+    key_id,
+    notify,
+)
 from agentraft_ray.serve._schemas import Refusal, problems
 from agentraft_ray.serve._services import Services
 
@@ -55,7 +65,9 @@ class BatchView(BaseModel):
 
 
 class RowSelection(BaseModel):
-    """The rows for an action, which must match every given field. At least one of `positions`, `status` and `cause` is required."""
+    """The rows for an action, which must match every given field. At least one of `positions`,
+    `status` and `cause` is required.
+    """
 
     model_config = ConfigDict(extra="forbid")
 
@@ -69,7 +81,9 @@ class RowApproval(RowSelection):
     """The rows to approve."""
 
     digests: list[Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]] | None = Field(
-        None, max_length=_MAX_ROWS, description="if given, an output is approved only if it has one of these digests"
+        None,
+        max_length=_MAX_ROWS,
+        description="if given, an output is approved only if it has one of these digests",
     )
     note: str = Field("", max_length=2_000)
 
@@ -82,14 +96,19 @@ class SkippedRow(BaseModel):
 
 
 class RowsChanged(BaseModel):
-    """The result of an action on up to 200 rows. Unless `next` is null, repeat the request with it as `start`."""
+    """The result of an action on up to 200 rows. Unless `next` is null, repeat the request with it
+    as `start`.
+    """
 
     rows: int
     skipped: list[SkippedRow]
     next: int | None
 
 
-def _batch(name: Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", examples=["november"])], services: Serving) -> BatchPages:
+def _batch(
+    name: Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", examples=["november"])],
+    services: Serving,
+) -> BatchPages:
     return BatchPages(services.client, name)
 
 
@@ -107,7 +126,14 @@ async def get_batch(
     who: Reader,
     batch: NamedBatch,
     services: Serving,
-    refresh: Annotated[bool, Query(description="first check the runs of the rows that have not succeeded, which takes longer")] = False,
+    refresh: Annotated[
+        bool,
+        Query(
+            description=(
+                "first check the runs of the rows that have not succeeded, which takes longer"
+            )
+        ),
+    ] = False,
 ) -> BatchView:
     """Return the progress, cost and estimated time left of a batch."""
     if not refresh:
@@ -128,22 +154,38 @@ async def list_batch_rows(
     batch: NamedBatch,
     status: Annotated[list[RowStatus] | None, Query()] = None,
     cause: Annotated[str | None, Query(max_length=_MAX_CAUSE_CHARS)] = None,
-    row_id: Annotated[str | None, Query(alias="id", max_length=2_000, description="the exact id of a row")] = None,
-    sort: Annotated[RowSort, Query(description="any order but ascending `position` reads all selected rows")] = "position",
+    row_id: Annotated[
+        str | None, Query(alias="id", max_length=2_000, description="the exact id of a row")
+    ] = None,
+    sort: Annotated[
+        RowSort, Query(description="any order but ascending `position` reads all selected rows")
+    ] = "position",
     descending: bool = False,
-    after: Annotated[int | None, Query(ge=0, le=_MAX_POSITION, description="`next` of the previous page")] = None,
+    after: Annotated[
+        int | None, Query(ge=0, le=_MAX_POSITION, description="`next` of the previous page")
+    ] = None,
     limit: Annotated[int, Query(ge=1, le=_MAX_ROWS)] = 50,
 ) -> RowPage:
-    """Return a page of rows with their inputs and outputs. A row that changes between two requests may move to another page."""
-    filters = RowFilter(status=status or None, cause=cause, ids=None if row_id is None else [row_id])
+    """Return a page of rows with their inputs and outputs. A row that changes between two requests
+    may move to another page.
+    """
+    filters = RowFilter(
+        status=status or None, cause=cause, ids=None if row_id is None else [row_id]
+    )
     return await batch.row_page(filters, sort, descending=descending, after=after, limit=limit)
 
 
-@batch_router.post("/{name}/retry", status_code=202, response_model=RowsChanged, responses=problems(404))
-async def retry_batch_rows(who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving) -> RowsChanged:
-    """Queue failed, cancelled and waiting rows to run again. An output or question that waits for a human is discarded.
+@batch_router.post(
+    "/{name}/retry", status_code=202, response_model=RowsChanged, responses=problems(404)
+)
+async def retry_batch_rows(
+    who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
+) -> RowsChanged:
+    """Queue failed, cancelled and waiting rows to run again. An output or question that waits for a
+    human is discarded.
 
-    The process that is running the batch starts them within its limits. If there is none, the next `agentraft batch run` does.
+    The process that is running the batch starts them within its limits. If there is none, the next
+    `agentraft batch run` does.
     """
     positions: list[int] = []
 
@@ -159,15 +201,23 @@ async def retry_batch_rows(who: Operator, batch: NamedBatch, selection: RowSelec
     return result
 
 
-@batch_router.post("/{name}/cancel", status_code=202, response_model=RowsChanged, responses=problems(404))
-async def cancel_batch_rows(who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving) -> RowsChanged:
-    """Cancel rows that have not ended. Rows of the input that the batch has not read yet are not affected."""
+@batch_router.post(
+    "/{name}/cancel", status_code=202, response_model=RowsChanged, responses=problems(404)
+)
+async def cancel_batch_rows(
+    who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
+) -> RowsChanged:
+    """Cancel rows that have not ended. Rows of the input that the batch has not read yet are not
+    affected.
+    """
     runs: dict[int, str | None] = {}
 
     async def collect(entry: Entry, run_id: str | None) -> None:
         runs[entry.position] = None if entry.status == "pending" else run_id
 
-    result = await _for_each(services, who, batch, selection, ("pending", "running", "waiting"), collect)
+    result = await _for_each(
+        services, who, batch, selection, ("pending", "running", "waiting"), collect
+    )
     result.rows = await batch.cancel(by=who.name, positions=list(runs))
     for run_id in filter(None, runs.values()):
         if not await services.client.has_ended(run_id):
@@ -175,11 +225,19 @@ async def cancel_batch_rows(who: Operator, batch: NamedBatch, selection: RowSele
     return result
 
 
-@batch_router.post("/{name}/approve", status_code=202, response_model=RowsChanged, responses=problems(404))
+@batch_router.post(
+    "/{name}/approve", status_code=202, response_model=RowsChanged, responses=problems(404)
+)
 async def approve_batch_rows(
-    who: Operator, batch: NamedBatch, selection: RowApproval, services: Serving, idempotency_key: IdempotencyKey = None
+    who: Operator,
+    batch: NamedBatch,
+    selection: RowApproval,
+    services: Serving,
+    idempotency_key: IdempotencyKey = None,
 ) -> RowsChanged:
-    """Approve the outputs and step starts that rows wait for, under the server's rules for approvers. Questions are not answered."""
+    """Approve the outputs and step starts that rows wait for, under the server's rules for
+    approvers. Questions are not answered.
+    """
     client = services.client
 
     async def approve_row(_: Entry, run_id: str | None) -> str | None:
@@ -189,15 +247,27 @@ async def approve_batch_rows(
         waits = [wait for wait in (*run.waits, *run.child_waits) if wait.about != "question"]
         if not waits:
             return "The row waits for no approval."
-        waits = [wait for wait in waits if selection.digests is None or not wait.digest or wait.digest in selection.digests]
+        waits = [
+            wait
+            for wait in waits
+            if selection.digests is None or not wait.digest or wait.digest in selection.digests
+        ]
         if not waits:
             return "The output that waits is not the one that was displayed."
         missing = 0
         for wait in waits:
             refuse_pipeline(who, (await client.summary(wait.run_id)).pipeline)
             command_id = key_id(who, idempotency_key, "approve", wait.run_id, wait.step)
-            details = {"by": who.name, "note": selection.note, "digest": wait.digest, "command_id": command_id}
-            missing = max(missing, await approve(client, services.approvers, wait.run_id, wait.step, **details))
+            details = {
+                "by": who.name,
+                "note": selection.note,
+                "digest": wait.digest,
+                "command_id": command_id,
+            }
+            missing = max(
+                missing,
+                await approve(client, services.approvers, wait.run_id, wait.step, **details),
+            )
             await notify(services, wait.run_id)
         return f"Your approval was recorded, and {missing} more must approve." if missing else None
 
@@ -212,17 +282,24 @@ async def _for_each(
     among: Collection[RowStatus],
     act: Callable[[Entry, str | None], Awaitable[str | None]],
 ) -> RowsChanged:
-    """Call `act` with each selected row that the client may decide about. It returns the reason for skipping the row, or None."""
-    filters = RowFilter(positions=selection.positions, status=selection.status, cause=selection.cause)
+    """Call `act` with each selected row that the client may decide about. It returns the reason for
+    skipping the row, or None.
+    """
+    filters = RowFilter(
+        positions=selection.positions, status=selection.status, cause=selection.cause
+    )
     if all(value is None for value in filters.values()):
-        raise Refusal(422, "invalid", "The request must select rows with positions, status or cause.")
+        raise Refusal(
+            422, "invalid", "The request must select rows with positions, status or cause."
+        )
     refuse_pipeline(who, (await batch.status(refresh=False)).pipeline)
     skipped = []
     async with services.heavy.one(who.name):
         rows = await batch.selection(filters, among, selection.start, _MAX_ROWS + 1)
         for entry, run_id in rows[:_MAX_ROWS]:
             try:
-                if who.pipelines and run_id is not None:  # an earlier pipeline of the batch may have had another name
+                # An earlier pipeline of the batch may have had another name.
+                if who.pipelines and run_id is not None:
                     refuse_pipeline(who, (await services.client.summary(run_id)).pipeline)
                 reason = await act(entry, run_id)
             except StoreError:

@@ -18,7 +18,14 @@ from agentraft_ray.cluster._cluster import Cluster
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Task
-from agentraft_ray.serve._services import BreakerView, Opening, Services, breaker_views, not_served, refuse_alike
+from agentraft_ray.serve._services import (
+    BreakerView,
+    Opening,
+    Services,
+    breaker_views,
+    not_served,
+    refuse_alike,
+)
 from agentraft_ray.serve.settings import ServeSettings
 
 __all__ = ["ClusterHost", "opened_on_cluster"]
@@ -29,10 +36,18 @@ _log = logging.getLogger("agentraft_ray")
 class ClusterHost:
     """See `Host`. `coordinators` = what may be submitted, by name.
 
-    The cluster resumes their runs without an owner when the host opens, and then every `adopt_s` seconds.
+    The cluster resumes their runs without an owner when the host opens, and then every `adopt_s`
+    seconds.
     """
 
-    def __init__(self, cluster: Cluster, client: Client, coordinators: Mapping[str, Coordinator], *, adopt_s: float = 15.0) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        client: Client,
+        coordinators: Mapping[str, Coordinator],
+        *,
+        adopt_s: float = 15.0,
+    ) -> None:
         self._cluster = cluster
         self._client = client
         self._coordinators = coordinators
@@ -50,7 +65,11 @@ class ClusterHost:
             try:
                 await self._cluster.adopt(fingerprints)
             except AgentRaftError as error:
-                _log.warning("Could not resume runs without an owner; retrying in %g s: %s", self._adopt_s, error)
+                _log.warning(
+                    "Could not resume runs without an owner; retrying in %g s: %s",
+                    self._adopt_s,
+                    error,
+                )
             await asyncio.sleep(self._adopt_s)
 
     async def close(self) -> None:
@@ -68,15 +87,20 @@ class ClusterHost:
         known = self._coordinators.get(name)
         if known is None:
             raise not_served(name, self._coordinators)
-        return await self._cluster.background.wait(self._cluster.accept(known.compiled, run_id, task))
+        return await self._cluster.background.wait(
+            self._cluster.accept(known.compiled, run_id, task)
+        )
 
     async def resume(self, run_id: str) -> bool:
         """See `Host.resume`."""
         plan = await self._client.logs.admitted_plan(run_id)
-        if await definition_in(self._client.store, plan) is None:  # started by a script: the cluster needs its definition
+        # Started by a script: the cluster needs its definition.
+        if await definition_in(self._client.store, plan) is None:
             for known in self._coordinators.values():
                 if known.compiled.plan.fingerprint == plan.fingerprint:
-                    await self._client.store.put_document(document_name(plan.fingerprint), known.compiled.definition)
+                    await self._client.store.put_document(
+                        document_name(plan.fingerprint), known.compiled.definition
+                    )
         await self._cluster.background.wait(self._cluster.wake(run_id))
         return True
 
@@ -94,10 +118,13 @@ class ClusterHost:
 
 
 def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Opening:
-    """Runs are driven by the deployment that `place` names: it is joined where it runs, else launched, and then ends with the server."""
+    """Runs are driven by the deployment that `place` names: it is joined where it runs, else
+    launched, and then ends with the server.
+    """
     if settings.max_runs != ServeSettings.model_fields["max_runs"].default:
         raise InvalidConfig(
-            f"the server's max_runs must be left unset on a cluster, got {settings.max_runs}. Set AGENTRAFT_MAX_RUNS instead."
+            f"the server's max_runs must be left unset on a cluster, got {settings.max_runs}. Set "
+            "AGENTRAFT_MAX_RUNS instead."
         )
 
     @asynccontextmanager
@@ -125,7 +152,8 @@ def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Openin
 
 def _coordinators(cluster: Cluster, settings: ServeSettings) -> dict[str, Coordinator]:
     found = {
-        name: cluster.coordinator(one.path, one.verifier or None, one.run_settings(), None) for name, one in settings.pipelines.items()
+        name: cluster.coordinator(one.path, one.verifier or None, one.run_settings(), None)
+        for name, one in settings.pipelines.items()
     }
     refuse_alike({name: coordinator.compiled for name, coordinator in found.items()})
     return found

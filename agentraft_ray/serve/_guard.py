@@ -1,4 +1,6 @@
-"""The guard in front of every route: authentication, allowed hosts and origins, and the limits of each client. Plain ASGI."""
+"""The guard in front of every route: authentication, allowed hosts and origins, and the limits of
+each client. Plain ASGI.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +35,8 @@ _API = "/v1/"
 _HEALTH = "/healthz"  # which probes ask for by address
 _SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
 _CONTENT = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; "
-    "form-action 'none'; frame-ancestors 'none'"
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src "
+    "'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
 _HEADERS = (
     (b"content-security-policy", _CONTENT.encode()),
@@ -52,9 +54,17 @@ class RequestGuard:
         self._app = app
         self._settings = settings
         self._tokens = tokens
-        self._rates = Rates(settings.requests_per_s, max(1, int(_BURST_S * settings.requests_per_s)))
+        self._rates = Rates(
+            settings.requests_per_s, max(1, int(_BURST_S * settings.requests_per_s))
+        )
         self._in_flight = Shares(room_for(settings.max_connections), "requests")
-        self._hosts = {"localhost", "127.0.0.1", "::1", settings.host.strip("[]"), *settings.allowed_hosts}
+        self._hosts = {
+            "localhost",
+            "127.0.0.1",
+            "::1",
+            settings.host.strip("[]"),
+            *settings.allowed_hosts,
+        }
 
     async def __call__(self, scope: MutableMapping[str, Any], receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -66,9 +76,14 @@ class RequestGuard:
         with ExitStack() as taken:
             await self._answer(scope, receive, send, taken)
 
-    async def _answer(self, scope: MutableMapping[str, Any], receive: Receive, send: Send, taken: ExitStack) -> None:
+    async def _answer(
+        self, scope: MutableMapping[str, Any], receive: Receive, send: Send, taken: ExitStack
+    ) -> None:
         is_api = _route(scope).startswith(_API)
-        headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]}
+        headers = {
+            name.decode("latin-1").lower(): value.decode("latin-1")
+            for name, value in scope["headers"]
+        }
         try:
             if self._settings.allowed_hosts and _route(scope) != _HEALTH:
                 self._check_place(scope["method"], headers)
@@ -89,24 +104,39 @@ class RequestGuard:
         principal = None
         if scheme.lower() == "bearer" and 0 < len(presented) <= _TOKEN_CHARS_MAX:
             principal = self._tokens.find(presented.strip())
-        if principal is None:  # however often: no token can be guessed, and others may ask from the same address
-            raise Refusal(401, "no-token", "send Authorization: Bearer TOKEN", {"www-authenticate": 'Bearer realm="agentraft"'})
+        # However often: no token can be guessed, and others may ask from the same address.
+        if principal is None:
+            raise Refusal(
+                401,
+                "no-token",
+                "send Authorization: Bearer TOKEN",
+                {"www-authenticate": 'Bearer realm="agentraft"'},
+            )
         if principal.name == self._settings.proxy_token:
             principal = self._person(scope, principal)
         wait_s = self._rates.wait_s(principal.name)
         if wait_s:
             detail = f"more than {self._settings.requests_per_s:g} requests/s; go slower"
-            raise Refusal(429, "too-many", detail, {"retry-after": str(max(1, round(wait_s + 0.5)))})
+            raise Refusal(
+                429, "too-many", detail, {"retry-after": str(max(1, round(wait_s + 0.5)))}
+            )
         return principal
 
     def _person(self, scope: MutableMapping[str, Any], proxy: Principal) -> Principal:
         """Who has signed in at a proxy. A second name beside the proxy's was added by the client."""
         header = self._settings.proxy_header
-        names = [value.decode("latin-1") for name, value in scope["headers"] if name.lower() == header.lower().encode()]
+        names = [
+            value.decode("latin-1")
+            for name, value in scope["headers"]
+            if name.lower() == header.lower().encode()
+        ]
         person = proxy.named(names[0]) if len(names) == 1 else None
         if person is None:
             raise Refusal(
-                401, "no-user", f"the proxy must say in one header {header} who has signed in, in up to 128 of A-Z a-z 0-9 . _ @ + -"
+                401,
+                "no-user",
+                f"the proxy must say in one header {header} who has signed in, in up to 128 of "
+                "A-Z a-z 0-9 . _ @ + -",
             )
         return person
 
@@ -114,16 +144,24 @@ class RequestGuard:
         """Refuse requests from pages of other sites, and for host names that are not ours."""
         host, origin = headers.get("host", ""), headers.get("origin")
         if _host_of(host) not in self._hosts:
-            raise Refusal(403, "wrong-host", "this server does not answer to that host name; allow it: --allow-host NAME")
+            raise Refusal(
+                403,
+                "wrong-host",
+                "this server does not answer to that host name; allow it: --allow-host NAME",
+            )
         if origin is None or method in _SAFE:
             return
         place = urlsplit(origin)
-        is_known = place.hostname in self._settings.allowed_hosts and not is_loopback(place.hostname)
+        is_known = place.hostname in self._settings.allowed_hosts and not is_loopback(
+            place.hostname
+        )
         if place.netloc != host and not is_known:
             raise Refusal(403, "wrong-origin", "a page of another site may not decide about runs")
 
     async def _arrived(self, headers: dict[str, str], receive: Receive) -> Receive:
-        """The whole body, within its limits of bytes and time; what the application receives instead."""
+        """The whole body, within its limits of bytes and time; what the application receives
+        instead.
+        """
         limit = self._settings.max_body_bytes
         declared = headers.get("content-length", "0")
         if not declared.isdecimal() or int(declared[:20]) > limit:
@@ -141,7 +179,9 @@ class RequestGuard:
                     if not message.get("more_body"):
                         break
         except TimeoutError:
-            raise Refusal(408, "too-slow", f"the request did not arrive within {_BODY_TIMEOUT_S:g} s") from None
+            raise Refusal(
+                408, "too-slow", f"the request did not arrive within {_BODY_TIMEOUT_S:g} s"
+            ) from None
         is_delivered = False
 
         async def replay() -> Message:
@@ -155,7 +195,9 @@ class RequestGuard:
 
 
 def _too_large(limit: int) -> Refusal:
-    return Refusal(413, "too-large", f"a request may have {limit:,} bytes; pass references to larger inputs")
+    return Refusal(
+        413, "too-large", f"a request may have {limit:,} bytes; pass references to larger inputs"
+    )
 
 
 def _route(scope: MutableMapping[str, Any]) -> str:
@@ -172,10 +214,15 @@ def _host_of(header: str) -> str:
 
 async def _refuse(refusal: Refusal, send: Send) -> None:
     body = encoded(refusal.problem)
-    headers = [(b"content-type", PROBLEM_JSON.encode()), (b"content-length", str(len(body)).encode())]
+    headers = [
+        (b"content-type", PROBLEM_JSON.encode()),
+        (b"content-length", str(len(body)).encode()),
+    ]
     headers += [(name.encode(), value.encode("latin-1")) for name, value in refusal.headers.items()]
     send_with_headers = _with_headers(send, is_api=True)
-    await send_with_headers({"type": "http.response.start", "status": refusal.problem.status, "headers": headers})
+    await send_with_headers(
+        {"type": "http.response.start", "status": refusal.problem.status, "headers": headers}
+    )
     await send_with_headers({"type": "http.response.body", "body": body})
 
 
@@ -186,9 +233,12 @@ def _with_headers(send: Send, *, is_api: bool) -> Send:
             if is_api and not any(name == b"cache-control" for name, _ in headers):
                 headers.append((b"cache-control", b"no-store"))
             message = {**message, "headers": headers}
-        elif len(body := message.get("body", b"")) > _PIECE_BYTES:  # a request is in progress until its client has read the answer
+        elif len(body := message.get("body", b"")) > _PIECE_BYTES:
+            # A request is in progress until its client has read the answer.
             for start in range(0, len(body) - _PIECE_BYTES, _PIECE_BYTES):
-                await send({**message, "body": body[start : start + _PIECE_BYTES], "more_body": True})
+                await send(
+                    {**message, "body": body[start : start + _PIECE_BYTES], "more_body": True}
+                )
             message = {**message, "body": body[start + _PIECE_BYTES :]}
         await send(message)
 
@@ -199,15 +249,25 @@ _CLIENTS_MAX = 10_000
 
 
 def room_for(max_connections: int) -> int:
-    """How many connections there may be: at most half of the files that this process may open, for runs need files as well."""
+    """How many connections there may be: at most half of the files that this process may open, for
+    runs need files as well.
+    """
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return max_connections if files == resource.RLIM_INFINITY else max(1, min(max_connections, files // 2))
+    return (
+        max_connections
+        if files == resource.RLIM_INFINITY
+        else max(1, min(max_connections, files // 2))
+    )
 
 
 class Rates:
-    """A token bucket for every client: `burst` at once, `per_s` in the long run. The clients seen last are remembered."""
+    """A token bucket for every client: `burst` at once, `per_s` in the long run. The clients seen
+    last are remembered.
+    """
 
-    def __init__(self, per_s: float, burst: int, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, per_s: float, burst: int, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self._per_s = per_s
         self._burst = burst
         self._clock = clock
@@ -226,7 +286,9 @@ class Rates:
 
 
 class Shares:
-    """`total` places. A client gets a further one only while more are free than it has, so there is always one for others."""
+    """`total` places. A client gets a further one only while more are free than it has, so there is
+    always one for others.
+    """
 
     def __init__(self, total: int, what: str) -> None:
         self._total = total
@@ -246,7 +308,10 @@ class Shares:
             detail = f"all {self._total:,} {self._what} are taken; try again when some have ended"
             raise Refusal(503, "store-unavailable", detail, {"retry-after": "1"})
         if self._taken[client] >= free:
-            detail = f"you have {self._taken[client]:,} {self._what}, and the {free:,} that are free are kept for others; end some of yours"
+            detail = (
+                f"you have {self._taken[client]:,} {self._what}, and the {free:,} that are free "
+                "are kept for others; end some of yours"
+            )
             raise Refusal(429, "too-many", detail, {"retry-after": "1"})
         self._taken[client] += 1
         try:
@@ -258,7 +323,9 @@ class Shares:
 
 
 class RequestSlots:
-    """For requests that take much memory or time: one of a client at a time, and `total` in all. The others wait."""
+    """For requests that take much memory or time: one of a client at a time, and `total` in all.
+    The others wait.
+    """
 
     def __init__(self, total: int) -> None:
         self._all = asyncio.Semaphore(total)
@@ -273,7 +340,9 @@ class RequestSlots:
 
 
 class _Sparing(logging.Filter):
-    """Lets through ten lines of a kind at once, and then one every six seconds: clients decide how often these things happen."""
+    """Lets through ten lines of a kind at once, and then one every six seconds: clients decide how
+    often these things happen.
+    """
 
     def __init__(self) -> None:
         super().__init__()

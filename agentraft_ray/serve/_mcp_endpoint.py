@@ -1,4 +1,5 @@
-"""The pipelines of a server as tools of agents, over MCP at ``/v1/mcp``. A caller has the rights of its token.
+"""The pipelines of a server as tools of agents, over MCP at ``/v1/mcp``. A caller has the rights of
+its token.
 
 Needs the extra ``mcp``. It takes a second to import, so that happens at the first request for it.
 """
@@ -34,13 +35,20 @@ _LOOK = "look_at_run"
 _WAIT_S = 45.0  # clients time out after a minute
 _OUTPUT_CHARS = 65_536
 _RUN_ID = {"type": "string", "pattern": "^[A-Za-z0-9._-]{1,128}$"}
-_START = {"type": "integer", "minimum": 0, "description": "for a large output: the character at which the returned part starts"}
+_START = {
+    "type": "integer",
+    "minimum": 0,
+    "description": "for a large output: the character at which the returned part starts",
+}
 _TASK = {
     "type": "object",
     "properties": {
         "goal": {"type": "string", "description": "what is to be done"},
         "inputs": {"type": "object", "description": "data for the steps"},
-        "run_id": {**_RUN_ID, "description": "an id of your own: with the same one again the task is not done twice"},
+        "run_id": {
+            **_RUN_ID,
+            "description": "an id of your own: with the same one again the task is not done twice",
+        },
     },
     "required": ["goal"],
 }
@@ -55,7 +63,12 @@ class McpEndpoint:
         self._begun: asyncio.Task[Any] | None = None
         self._serves: asyncio.Task[None] | None = None
 
-    async def __call__(self, scope: MutableMapping[str, Any], receive: Callable[[], Awaitable[Any]], send: Callable[..., Any]) -> None:
+    async def __call__(
+        self,
+        scope: MutableMapping[str, Any],
+        receive: Callable[[], Awaitable[Any]],
+        send: Callable[..., Any],
+    ) -> None:
         if self._begun is None:
             self._begun = asyncio.create_task(self._begin())
         manager = await asyncio.shield(self._begun)
@@ -84,10 +97,12 @@ class McpEndpoint:
         from mcp.server.lowlevel import Server  # noqa: PLC0415 - an extra
         from mcp.server.streamable_http_manager import StreamableHTTPSessionManager  # noqa: PLC0415
 
-        server = Server("agentraft", version=__version__, on_list_tools=self._list, on_call_tool=self._call)
+        server = Server(
+            "agentraft", version=__version__, on_list_tools=self._list, on_call_tool=self._call
+        )
         return StreamableHTTPSessionManager(server, json_response=True, stateless=True)
 
-    # --- the two requests ------------------------------------------------------------------------------------------------------
+    # --- the two requests ---
 
     async def _list(self, ctx: Any, _: Any) -> Any:
         from mcp import types  # noqa: PLC0415
@@ -96,10 +111,23 @@ class McpEndpoint:
         tools = []
         if "submit" in who.scopes:
             plans = self._plans(who).items()
-            tools += [types.Tool(name=name, description=_described(plan), input_schema=_TASK) for name, (_, plan) in plans]
+            tools += [
+                types.Tool(name=name, description=_described(plan), input_schema=_TASK)
+                for name, (_, plan) in plans
+            ]
         if "read" in who.scopes:
-            schema = {"type": "object", "properties": {"run_id": _RUN_ID, "start": _START}, "required": ["run_id"]}
-            tools.append(types.Tool(name=_LOOK, description="The state of a run, and its output when it has ended.", input_schema=schema))
+            schema = {
+                "type": "object",
+                "properties": {"run_id": _RUN_ID, "start": _START},
+                "required": ["run_id"],
+            }
+            tools.append(
+                types.Tool(
+                    name=_LOOK,
+                    description="The state of a run, and its output when it has ended.",
+                    input_schema=schema,
+                )
+            )
         return types.ListToolsResult(tools=tools)
 
     async def _call(self, ctx: Any, params: Any) -> Any:
@@ -108,31 +136,50 @@ class McpEndpoint:
         try:
             text, found = await self._done(_who(ctx), params.name, params.arguments or {})
         except Refusal as refusal:
-            return types.CallToolResult(content=[types.TextContent(text=refusal.problem.detail)], is_error=True)
+            return types.CallToolResult(
+                content=[types.TextContent(text=refusal.problem.detail)], is_error=True
+            )
         except AgentRaftError as error:
             return types.CallToolResult(content=[types.TextContent(text=str(error))], is_error=True)
         is_error = found["status"] in {"failed", "cancelled"}
-        return types.CallToolResult(content=[types.TextContent(text=text)], structured_content=found, is_error=is_error)
+        return types.CallToolResult(
+            content=[types.TextContent(text=text)], structured_content=found, is_error=is_error
+        )
 
-    async def _done(self, who: Principal, tool: str, given: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    async def _done(
+        self, who: Principal, tool: str, given: dict[str, Any]
+    ) -> tuple[str, dict[str, Any]]:
         """What a tool returns, as text and as data."""
-        run_id, goal, inputs = given.get("run_id") or uuid.uuid4().hex, given.get("goal", ""), given.get("inputs", {})
+        run_id, goal, inputs = (
+            given.get("run_id") or uuid.uuid4().hex,
+            given.get("goal", ""),
+            given.get("inputs", {}),
+        )
         if not (isinstance(run_id, str) and isinstance(goal, str) and isinstance(inputs, dict)):
             raise Refusal(422, "invalid", "goal and run_id are texts, inputs is an object")
         start = given.get("start", 0) if tool == _LOOK else 0
         if type(start) is not int or start < 0:
-            raise Refusal(422, "invalid", f"start must be a non-negative integer, got {start!r:.50}.")
+            raise Refusal(
+                422, "invalid", f"start must be a non-negative integer, got {start!r:.50}."
+            )
         if tool == _LOOK:
             _check(who, "read")
         else:
             _check(who, "submit")
             if tool not in (plans := self._plans(who)):
-                raise Refusal(404, "not-found", f"there is no tool {tool!r:.200} for you; there are: {', '.join(plans) or 'none'}")
+                raise Refusal(
+                    404,
+                    "not-found",
+                    f"there is no tool {tool!r:.200} for you; there are: "
+                    f"{', '.join(plans) or 'none'}",
+                )
             await self._services.host.start(plans[tool][0], Task(goal, inputs, run_id), run_id)
         return await self._reply(await self._settled(run_id), start)
 
     async def _settled(self, run_id: str) -> RunSummary:
-        """The run when it has ended or waits for something, or its state when the client's time is over."""
+        """The run when it has ended or waits for something, or its state when the client's time is
+        over.
+        """
         client = self._services.client
         try:
             async with asyncio.timeout(_WAIT_S):
@@ -148,30 +195,64 @@ class McpEndpoint:
         match run.status:
             case "succeeded":
                 client = self._services.client
-                last = (await client.view(run.run_id, steps_from=run.steps - 1, steps_count=1)).steps_shown[0].name
+                last = (
+                    (await client.view(run.run_id, steps_from=run.steps - 1, steps_count=1))
+                    .steps_shown[0]
+                    .name
+                )
                 output = await client.output(run.run_id, last, start=start, count=_OUTPUT_CHARS)
                 if not output.is_shown:
-                    part = {"output_part": output.text, "start": start, "next_start": output.next, "is_text": output.is_text}
-                    return f"{_part_notice(run.run_id, output, start)}\n\n{output.text}", found | part
+                    part = {
+                        "output_part": output.text,
+                        "start": start,
+                        "next_start": output.next,
+                        "is_text": output.is_text,
+                    }
+                    return (
+                        f"{_part_notice(run.run_id, output, start)}\n\n{output.text}",
+                        found | part,
+                    )
                 value = output.value
-                return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), found | {"output": value}
+                return value if isinstance(value, str) else json.dumps(
+                    value, ensure_ascii=False
+                ), found | {"output": value}
             case "running" | "waiting":
-                waiting_for = (await self._services.client.view(run.run_id, steps_count=0)).waiting_for  # a summary abbreviates them
-                waits = f"waits for {written_out(', '.join(waiting_for), coded)}" if waiting_for else "is running"
-                return f"run {run.run_id} {waits}; {_LOOK} returns its state", found | {"waiting_for": list(waiting_for)}
+                # A summary abbreviates them.
+                waiting_for = (
+                    await self._services.client.view(run.run_id, steps_count=0)
+                ).waiting_for
+                waits = (
+                    f"waits for {written_out(', '.join(waiting_for), coded)}"
+                    if waiting_for
+                    else "is running"
+                )
+                return f"run {run.run_id} {waits}; {_LOOK} returns its state", found | {
+                    "waiting_for": list(waiting_for)
+                }
             case _:
                 return run.error or run.status, found | {"error": run.error}
 
     def _plans(self, who: Principal) -> dict[str, tuple[str, PlanSpec]]:
         """The pipelines that he may start: name of the tool -> (name here, plan)."""
         plans = sorted(self._services.host.plans().items())
-        return {re.sub(r"[^A-Za-z0-9_-]", "_", name): (name, plan) for name, plan in plans if who.may_use(plan.name)}
+        return {
+            re.sub(r"[^A-Za-z0-9_-]", "_", name): (name, plan)
+            for name, plan in plans
+            if who.may_use(plan.name)
+        }
 
 
 def _part_notice(run_id: str, output: OutputView, start: int) -> str:
     notation = "" if output.is_text else ", in Python notation"
-    rest = "This is the last part." if output.next is None else f"Call {_LOOK} with run_id={run_id!r} and start={output.next} for the next."
-    return f"[The output ({output.size_bytes:,} bytes) is returned in parts{notation}. This part starts at character {start}. {rest}]"
+    rest = (
+        "This is the last part."
+        if output.next is None
+        else f"Call {_LOOK} with run_id={run_id!r} and start={output.next} for the next."
+    )
+    return (
+        f"[The output ({output.size_bytes:,} bytes) is returned in parts{notation}. This part "
+        f"starts at character {start}. {rest}]"
+    )
 
 
 def _who(ctx: Any) -> Principal:
@@ -182,7 +263,11 @@ def _who(ctx: Any) -> Principal:
 
 def _check(who: Principal, scope: Scope) -> None:
     if scope not in who.scopes:
-        raise Refusal(403, "scope", f"token {who.name!r} may {', '.join(sorted(who.scopes))}, but this takes {scope!r}")
+        raise Refusal(
+            403,
+            "scope",
+            f"token {who.name!r} may {', '.join(sorted(who.scopes))}, but this takes {scope!r}",
+        )
 
 
 def _described(plan: PlanSpec) -> str:

@@ -1,4 +1,6 @@
-"""The application on Ray Serve: replicas in front of a cluster that executes the runs. Ray Serve is on no run's path."""
+"""The application on Ray Serve: replicas in front of a cluster that executes the runs. Ray Serve is
+on no run's path.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +19,28 @@ from agentraft_ray.cluster._signals import wait_for_stop_signal
 from agentraft_ray.serve._cluster_host import opened_on_cluster
 from agentraft_ray.serve._server import ListenAddress
 from agentraft_ray.serve.app import create_app
-from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, reject_settings, tokens_of, with_token
+from agentraft_ray.serve.settings import (
+    ServeSettings,
+    refuse_open_door,
+    reject_settings,
+    tokens_of,
+    with_token,
+)
 
 __all__ = ["deployment", "run"]
 
 _APPLICATION = "agentraft"
-_ANSWERS_MAX = 1_000  # concurrent requests of a replica besides event streams: a stream over the limit must reach it to be refused
+# Concurrent requests of a replica besides event streams: a stream over the limit must reach it to
+# be refused.
+_ANSWERS_MAX = 1_000
 
 
 def deployment(settings: ServeSettings, place: ClusterSettings, *, replicas: int = 1) -> Any:
-    """A Ray Serve application, for `serve.run` or a Serve configuration; its replicas join the deployment that `place` names.
+    """A Ray Serve application, for `serve.run` or a Serve configuration; its replicas join the
+    deployment that `place` names.
 
-    Raises MissingExtra where Ray Serve is not installed, and InvalidConfig for a server without tokens.
+    Raises MissingExtra where Ray Serve is not installed, and InvalidConfig for a server without
+    tokens.
     """
     with importing_extra("Ray Serve", "ray-serve"):
         from ray import serve  # noqa: PLC0415
@@ -40,14 +52,19 @@ def deployment(settings: ServeSettings, place: ClusterSettings, *, replicas: int
     def build() -> FastAPI:
         return create_app(settings, opened_on_cluster(settings, place))
 
-    return serve.deployment(name=_APPLICATION, num_replicas=replicas, max_ongoing_requests=settings.max_streams + _ANSWERS_MAX)(
-        serve.ingress(build)()
-    ).bind()
+    return serve.deployment(
+        name=_APPLICATION,
+        num_replicas=replicas,
+        max_ongoing_requests=settings.max_streams + _ANSWERS_MAX,
+    )(serve.ingress(build)()).bind()
 
 
-def run(settings: ServeSettings, place: ClusterSettings, ready: Callable[[ListenAddress], None]) -> None:
-    """Serve on the cluster until Ctrl-C or SIGTERM; `ready` gets the address. A Ray Serve that runs there already keeps its address, and
-    its other applications. Raises as `deployment` and `Cluster.auto` do.
+def run(
+    settings: ServeSettings, place: ClusterSettings, ready: Callable[[ListenAddress], None]
+) -> None:
+    """Serve on the cluster until Ctrl-C or SIGTERM; `ready` gets the address. A Ray Serve that runs
+    there already keeps its address, and its other applications. Raises as `deployment` and
+    `Cluster.auto` do.
     """
     settings, token = with_token(settings)
     given = {name: getattr(place, name) for name in place.model_fields_set}

@@ -1,4 +1,6 @@
-"""The bodies of the HTTP API: requests, short answers, and errors as RFC 9457 problem documents. The client makes the views of runs."""
+"""The bodies of the HTTP API: requests, short answers, and errors as RFC 9457 problem documents.
+The client makes the views of runs.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +88,9 @@ _MESSAGES = {
 
 
 class Problem(BaseModel):
-    """An RFC 9457 problem: `type` names its kind, `title` says what that is, `detail` what happened here and what to do next."""
+    """An RFC 9457 problem: `type` names its kind, `title` says what that is, `detail` what happened
+    here and what to do next.
+    """
 
     type: str
     title: str
@@ -97,7 +101,9 @@ class Problem(BaseModel):
 class Refusal(Exception):
     """A request that is answered with a problem before or instead of what it asks for."""
 
-    def __init__(self, status: int, kind: str, detail: str, headers: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, status: int, kind: str, detail: str, headers: dict[str, str] | None = None
+    ) -> None:
         super().__init__(detail)
         self.problem = _problem(status, kind, detail)
         self.headers = headers or {}
@@ -105,7 +111,9 @@ class Refusal(Exception):
 
 def problem_of(error: AgentRaftError) -> Problem:
     """The problem that an error of ours is to a client."""
-    status, kind = next((status, kind) for known, status, kind in _KINDS if isinstance(error, known))
+    status, kind = next(
+        (status, kind) for known, status, kind in _KINDS if isinstance(error, known)
+    )
     return _problem(status, kind, str(error))
 
 
@@ -115,10 +123,15 @@ def encoded(problem: Problem) -> bytes:
 
 
 def problems(*statuses: int) -> dict[int | str, dict[str, Any]]:
-    """For the OpenAPI document: that these problems can be answered, besides those of every request."""
+    """For the OpenAPI document: that these problems can be answered, besides those of every
+    request.
+    """
     schema = {"schema": {"$ref": "#/components/schemas/Problem"}}
     every = sorted({400, 401, 403, 408, 413, 415, 422, 429, 500, 503, *statuses})
-    return {status: {"description": _MESSAGES[status], "content": {PROBLEM_JSON: schema}} for status in every}
+    return {
+        status: {"description": _MESSAGES[status], "content": {PROBLEM_JSON: schema}}
+        for status in every
+    }
 
 
 def _problem(status: int, kind: str, detail: str) -> Problem:
@@ -130,8 +143,22 @@ _NOTE_CHARS_MAX = 2_000
 _GOAL_CHARS_MAX = 100_000
 _STEP_CHARS_MAX = 250
 
-RunId = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,128}$", description="1 to 128 of A-Z a-z 0-9 . _ -", examples=["memo-17"])]
-StepName = Annotated[str, Field(min_length=1, max_length=_STEP_CHARS_MAX, description="the name of a step of the run's pipeline")]
+RunId = Annotated[
+    str,
+    Field(
+        pattern=r"^[A-Za-z0-9._-]{1,128}$",
+        description="1 to 128 of A-Z a-z 0-9 . _ -",
+        examples=["memo-17"],
+    ),
+]
+StepName = Annotated[
+    str,
+    Field(
+        min_length=1,
+        max_length=_STEP_CHARS_MAX,
+        description="the name of a step of the run's pipeline",
+    ),
+]
 
 
 class _Body(BaseModel):
@@ -139,20 +166,30 @@ class _Body(BaseModel):
 
 
 class Submission(_Body):
-    """A task for a pipeline that is served here. With a `run_id` of your own it is safe to send it again."""
+    """A task for a pipeline that is served here. With a `run_id` of your own it is safe to send it
+    again.
+    """
 
-    pipeline: str = Field(max_length=500, description="one of the names that GET /v1/pipelines lists")
+    pipeline: str = Field(
+        max_length=500, description="one of the names that GET /v1/pipelines lists"
+    )
     goal: str = Field(max_length=_GOAL_CHARS_MAX)
     inputs: dict[str, Any] = Field({}, description="plain data for the steps")
     run_id: RunId | None = None
 
 
 class Decision(_Body):
-    """A decision about what a run waits for at a step; with `digest` only if it is about exactly that output."""
+    """A decision about what a run waits for at a step; with `digest` only if it is about exactly
+    that output.
+    """
 
     step: StepName
-    digest: str | None = Field(None, pattern=r"^[0-9a-f]{64}$", description="of the output that was looked at")
-    note: str = Field("", max_length=_NOTE_CHARS_MAX, description="of a denial: the hint for the next attempt")
+    digest: str | None = Field(
+        None, pattern=r"^[0-9a-f]{64}$", description="of the output that was looked at"
+    )
+    note: str = Field(
+        "", max_length=_NOTE_CHARS_MAX, description="of a denial: the hint for the next attempt"
+    )
 
 
 class AnswerRequest(_Body):
@@ -174,15 +211,26 @@ class Forking(_Body):
     """A new run that shares everything before `step`."""
 
     step: StepName
-    run_id: RunId | None = Field(None, description="of the new run; with one of your own it is safe to send it again")
-    new_keys: bool = Field(False, description="new idempotency keys: the effects of its steps happen again")
+    run_id: RunId | None = Field(
+        None, description="of the new run; with one of your own it is safe to send it again"
+    )
+    new_keys: bool = Field(
+        False, description="new idempotency keys: the effects of its steps happen again"
+    )
 
 
 class Retrying(_Body):
     """Another try of a run that has failed."""
 
-    budget: dict[str, float] = Field({}, description="limits that replace those of the run: attempts, tokens, usd, seconds")
-    fresh: bool = Field(False, description="replay no recorded call of the failed step; its effects still do not run again")
+    budget: dict[str, float] = Field(
+        {}, description="limits that replace those of the run: attempts, tokens, usd, seconds"
+    )
+    fresh: bool = Field(
+        False,
+        description=(
+            "replay no recorded call of the failed step; its effects still do not run again"
+        ),
+    )
 
 
 class Accepted(BaseModel):
@@ -200,8 +248,9 @@ class Forked(BaseModel):
 
 
 class Done(BaseModel):
-    """An accepted decision. `is_ended`: the run has ended; else its coordinator acts on it. `missing` = how many other people
-    must approve the same before it counts."""
+    """An accepted decision. `is_ended`: the run has ended; else its coordinator acts on it.
+    `missing` = how many other people must approve the same before it counts.
+    """
 
     run_id: str
     is_ended: bool = False

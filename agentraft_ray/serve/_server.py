@@ -1,4 +1,6 @@
-"""uvicorn as this server needs it: limits on connections, deadlines for clients, and event streams that end when it stops."""
+"""uvicorn as this server needs it: limits on connections, deadlines for clients, and event streams
+that end when it stops.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +34,24 @@ from agentraft_ray.serve._services import Opening, Services
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, with_token
 
-__all__ = ["Connections", "HttpConnection", "ListenAddress", "Server", "Waiting", "listening", "raise_files_limit", "run", "serving"]
+__all__ = [
+    "Connections",
+    "HttpConnection",
+    "ListenAddress",
+    "Server",
+    "Waiting",
+    "listening",
+    "raise_files_limit",
+    "run",
+    "serving",
+]
 
 _DRAIN_S = 10
 _BACKLOG = 2_048
 _POLL_S = 0.01
-_KEEP_ALIVE_S = 75  # longer than the minute after which clients and proxies let idle connections go: who closes first loses requests
+# Longer than the minute after which clients and proxies let idle connections go: who closes first
+# loses requests.
+_KEEP_ALIVE_S = 75
 
 
 class Server(uvicorn.Server):
@@ -68,8 +82,16 @@ class Server(uvicorn.Server):
         """Begin to accept connections on the sockets."""
         await super().startup([])
         settings = self._services.settings
-        self._connections = Connections(self.server_state, room_for(settings.max_connections), settings.client_timeout_s, self._connection)
-        self._accepting = [asyncio.create_task(self._connections.accept(one), name="accepting connections") for one in sockets or ()]
+        self._connections = Connections(
+            self.server_state,
+            room_for(settings.max_connections),
+            settings.client_timeout_s,
+            self._connection,
+        )
+        self._accepting = [
+            asyncio.create_task(self._connections.accept(one), name="accepting connections")
+            for one in sockets or ()
+        ]
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Accept no more connections, and answer the requests in progress."""
@@ -81,7 +103,13 @@ class Server(uvicorn.Server):
 
     def _connection(self, waiting: Waiting) -> HttpConnection:
         client_timeout_s = self._services.settings.client_timeout_s
-        return HttpConnection(waiting, client_timeout_s, config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
+        return HttpConnection(
+            waiting,
+            client_timeout_s,
+            config=self.config,
+            server_state=self.server_state,
+            app_state=self.lifespan.state,
+        )
 
     def stop(self) -> None:
         """Stop accepting requests; streams end, and requests in progress are answered."""
@@ -90,11 +118,16 @@ class Server(uvicorn.Server):
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
-        """Handle signals here while it serves; the second signal does not wait. Nothing is raised again: a requested stop is no failure."""
+        """Handle signals here while it serves; the second signal does not wait. Nothing is raised
+        again: a requested stop is no failure.
+        """
         if not self._heeds_signals:
             yield
             return
-        before = {number: signal.signal(number, self._on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+        before = {
+            number: signal.signal(number, self._on_signal)
+            for number in (signal.SIGINT, signal.SIGTERM)
+        }
         try:
             yield
         finally:
@@ -112,27 +145,36 @@ def listening(host: str, port: int) -> socket.socket:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         found = socket.create_server((host.strip("[]"), port), family=family, backlog=_BACKLOG)
     except OSError as error:
-        raise InvalidConfig(f"a server cannot listen on {host}:{port} ({error.strerror}); choose another --port") from None
-    # Connections inherit this; asyncio does not set it on them. Without it, a body waits 40 ms for the client to acknowledge the headers.
+        raise InvalidConfig(
+            f"a server cannot listen on {host}:{port} ({error.strerror}); choose another --port"
+        ) from None
+    # Connections inherit this; asyncio does not set it on them. Without it, a body waits 40 ms for
+    # the client to acknowledge the headers.
     found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return found
 
 
 @dataclass(frozen=True, slots=True)
 class ListenAddress:
-    """Where a server is reached. `token` = the one that was made for it when it started, "" where its settings name tokens."""
+    """Where a server is reached. `token` = the one that was made for it when it started, "" where
+    its settings name tokens.
+    """
 
     url: str
     token: str = ""
 
     @property
     def link(self) -> str:
-        """The monitor, opened with the token. Browsers do not send what follows a ``#``, so no proxy logs it."""
+        """The monitor, opened with the token. Browsers do not send what follows a ``#``, so no
+        proxy logs it.
+        """
         return f"{self.url}/#token={self.token}" if self.token else self.url
 
 
 def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddress], None]) -> None:
-    """Serve until Ctrl-C or SIGTERM; `ready` gets the address. Raises InvalidConfig, and any error of opening the services."""
+    """Serve until Ctrl-C or SIGTERM; `ready` gets the address. Raises InvalidConfig, and any error
+    of opening the services.
+    """
     raise_files_limit()
     settings, token = with_token(settings)
     app = create_app(settings, opening)
@@ -157,7 +199,9 @@ async def serving(settings: ServeSettings, opening: Opening) -> AsyncIterator[Li
 
 
 @asynccontextmanager
-async def _served(app: FastAPI, opening: Opening, found: socket.socket, *, heeds_signals: bool) -> AsyncIterator[asyncio.Task[None]]:
+async def _served(
+    app: FastAPI, opening: Opening, found: socket.socket, *, heeds_signals: bool
+) -> AsyncIterator[asyncio.Task[None]]:
     async with opening() as services:
         app.state.services = services
         server = Server(app, services, heeds_signals=heeds_signals)
@@ -182,7 +226,8 @@ _FILES_MAX = 65_536  # beyond this, programs that steps start take long to close
 _NO_FILES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _AGAIN_S = 0.1
 _AT_ONCE = 10  # connections are accepted and closed between two steps of the runs
-_CLOSED_PER_S, _CLOSED_BURST = 200, 500  # to make room: a client that keeps connecting does not slow down the runs
+# To make room: a client that keeps connecting does not slow down the runs.
+_CLOSED_PER_S, _CLOSED_BURST = 200, 500
 
 
 def raise_files_limit() -> None:
@@ -194,7 +239,9 @@ def raise_files_limit() -> None:
 
 
 class HttpConnection(H11Protocol):
-    """One connection. It is closed when for `client_timeout_s` seconds a request does not arrive whole, or nothing of an answer is read."""
+    """One connection. It is closed when for `client_timeout_s` seconds a request does not arrive
+    whole, or nothing of an answer is read.
+    """
 
     def __init__(self, waiting: Waiting, client_timeout_s: float, **words: Any) -> None:
         super().__init__(**words)
@@ -289,7 +336,9 @@ class HttpConnection(H11Protocol):
 
 
 class PendingConnection:
-    """A client that has connected and has said nothing yet. There may be many, so it is no more than a socket. `others` = all of them."""
+    """A client that has connected and has said nothing yet. There may be many, so it is no more
+    than a socket. `others` = all of them.
+    """
 
     is_known = False
 
@@ -299,7 +348,9 @@ class PendingConnection:
         self._others = others
         self._deadline: asyncio.TimerHandle | None = None
 
-    def expect(self, said: Callable[[], object], late: Callable[[], object], client_timeout_s: float) -> None:
+    def expect(
+        self, said: Callable[[], object], late: Callable[[], object], client_timeout_s: float
+    ) -> None:
         """Call `said` when something comes, or `late` if nothing does."""
         loop = asyncio.get_running_loop()
         self._others.add(self)
@@ -320,10 +371,14 @@ class PendingConnection:
 
 
 class Waiting:
-    """The connections without a request. To lose one first are those who have shown no token, and of these the address with the most."""
+    """The connections without a request. To lose one first are those who have shown no token, and
+    of these the address with the most.
+    """
 
     def __init__(self) -> None:
-        self._places: dict[tuple[bool, str], OrderedDict[HttpConnection | PendingConnection, None]] = {}
+        self._places: dict[
+            tuple[bool, str], OrderedDict[HttpConnection | PendingConnection, None]
+        ] = {}
         self._place_of: dict[HttpConnection | PendingConnection, tuple[bool, str]] = {}
 
     def add(self, connection: HttpConnection | PendingConnection) -> None:
@@ -352,10 +407,16 @@ class Waiting:
 
 
 class Connections:
-    """Accepts connections, at most `max_connections` at a time. When all are taken, one that only waits makes room for the next."""
+    """Accepts connections, at most `max_connections` at a time. When all are taken, one that only
+    waits makes room for the next.
+    """
 
     def __init__(
-        self, state: ServerState, max_connections: int, client_timeout_s: float, make: Callable[[Waiting], HttpConnection]
+        self,
+        state: ServerState,
+        max_connections: int,
+        client_timeout_s: float,
+        make: Callable[[Waiting], HttpConnection],
     ) -> None:
         self._state = state
         self._max_connections = max_connections
@@ -371,13 +432,15 @@ class Connections:
         listener.setblocking(False)
         turn = 0
         while True:
-            if not (turn := (turn + 1) % _AT_ONCE):  # `sock_accept` does not yield while connections are waiting
+            # `sock_accept` does not yield while connections are waiting.
+            if not (turn := (turn + 1) % _AT_ONCE):
                 await asyncio.sleep(0)
             try:
                 found, address = await asyncio.get_running_loop().sock_accept(listener)
             except ConnectionError:  # the client has gone already
                 continue
-            except OSError as error:  # network errors pass; file descriptors are free again when a client leaves
+            except OSError as error:
+                # Network errors pass; file descriptors are free again when a client leaves.
                 _log.warning("no connection can be accepted: %s", error)
                 if error.errno in _NO_FILES:
                     self._waiting.close_one()
@@ -399,11 +462,18 @@ class Connections:
             if self._rates.wait_s(""):
                 await asyncio.sleep(_AT_ONCE / _CLOSED_PER_S)
             elif not self._waiting.close_one():
-                _log.warning("all %d connections are answering requests; a further one is refused", self._max_connections)
+                _log.warning(
+                    "all %d connections are answering requests; a further one is refused",
+                    self._max_connections,
+                )
                 newcomer.socket.close()
                 return
         self._waiting.add(newcomer)
-        newcomer.expect(partial(self._let_in, newcomer), partial(self._turn_away, newcomer), self._client_timeout_s)
+        newcomer.expect(
+            partial(self._let_in, newcomer),
+            partial(self._turn_away, newcomer),
+            self._client_timeout_s,
+        )
 
     def _turn_away(self, newcomer: PendingConnection) -> None:
         self._waiting.discard(newcomer)
@@ -419,4 +489,6 @@ class Connections:
 
     async def _connected(self, newcomer: PendingConnection) -> None:
         with contextlib.suppress(OSError):  # it has gone meanwhile
-            await asyncio.get_running_loop().connect_accepted_socket(lambda: self._make(self._waiting), newcomer.socket)
+            await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: self._make(self._waiting), newcomer.socket
+            )

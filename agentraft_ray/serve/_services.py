@@ -1,4 +1,6 @@
-"""What the routes work with: the client of a store, and the host of the runs that a server accepts (a cluster: see `cluster_host`)."""
+"""What the routes work with: the client of a store, and the host of the runs that a server accepts
+(a cluster: see `cluster_host`).
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,13 @@ from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import cipher_of, store_of
-from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError, StoreUnavailable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    FingerprintMismatch,
+    InvalidConfig,
+    StoreError,
+    StoreUnavailable,
+)
 from agentraft_ray.events import Event
 from agentraft_ray.pipeline import Task
 from agentraft_ray.serve._auth import Approvers
@@ -72,18 +80,26 @@ Opening = Callable[[], AbstractAsyncContextManager[Services]]
 
 
 def opened_here(settings: ServeSettings, store: ClusterSettings) -> Opening:
-    """Executes runs in this process, over the store that the settings name; without pipelines, none.
+    """Executes runs in this process, over the store that the settings name; without pipelines,
+    none.
 
     Imports the pipelines now. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable.
     """
-    references = {name: load_reference(one.path, one.verifier, one.run_settings()) for name, one in settings.pipelines.items()}
+    references = {
+        name: load_reference(one.path, one.verifier, one.run_settings())
+        for name, one in settings.pipelines.items()
+    }
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
         opened = store_of(store)
         await opened.open()
         client = Client(opened, cipher_of(store), lease_ttl_s=store.lease_ttl_s)
-        host: Host = LocalHost(client, references, max_runs=settings.max_runs, adopt_s=settings.adopt_s) if references else ReadOnlyHost()
+        host: Host = (
+            LocalHost(client, references, max_runs=settings.max_runs, adopt_s=settings.adopt_s)
+            if references
+            else ReadOnlyHost()
+        )
         try:
             await host.open()
             yield Services(client, host, settings)
@@ -100,7 +116,9 @@ _log = logging.getLogger("agentraft_ray")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BreakerView:
-    """A breaker: `failures` of its last `outcomes`; when it is open, nothing starts there before `retry_at`."""
+    """A breaker: `failures` of its last `outcomes`; when it is open, nothing starts there before
+    `retry_at`.
+    """
 
     scope: str
     state: Literal["closed", "open", "half_open"]
@@ -122,7 +140,9 @@ class Host(Protocol):
         """What may be submitted, by name."""
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
-        """Start a run; whether it is a new one. Returns when it is stored. Raises InvalidConfig, RunIdConflict ..."""
+        """Start a run; whether it is a new one. Returns when it is stored. Raises InvalidConfig,
+        RunIdConflict ...
+        """
 
     async def resume(self, run_id: str) -> bool:
         """Resume an unfinished run; returns whether this host drives it. Raises RunNotFound."""
@@ -164,30 +184,42 @@ class ReadOnlyHost:
 
 
 def refuse_alike(served: Mapping[str, CompiledPipeline]) -> None:
-    """Raise InvalidConfig for two pipelines with the same plan: a log identifies only the plan, and its run would resume with the code of
-    either one."""
+    """Raise InvalidConfig for two pipelines with the same plan: a log identifies only the plan, and
+    its run would resume with the code of either one.
+    """
     names: dict[bytes, str] = {}
     for name, compiled in served.items():
         other = names.setdefault(compiled.plan.fingerprint, name)
         if served[other].identity != compiled.identity:
-            raise InvalidConfig(f"the pipelines {other!r} and {name!r} have the same steps; tell them apart with Pipeline(name=)")
+            raise InvalidConfig(
+                f"the pipelines {other!r} and {name!r} have the same steps; tell them apart with "
+                "Pipeline(name=)"
+            )
 
 
 class LocalHost:
-    """Drives runs in this process, over the store of `client`. `references` = what may be submitted, by name.
+    """Drives runs in this process, over the store of `client`. `references` = what may be
+    submitted, by name.
 
-    Runs of these pipelines without an owner are resumed, wherever they started: at once, and again every `adopt_s` seconds.
+    Runs of these pipelines without an owner are resumed, wherever they started: at once, and again
+    every `adopt_s` seconds.
     """
 
     def __init__(
-        self, client: Client, references: Mapping[str, PipelineReference], *, max_runs: int = 20_000, adopt_s: float = 15.0
+        self,
+        client: Client,
+        references: Mapping[str, PipelineReference],
+        *,
+        max_runs: int = 20_000,
+        adopt_s: float = 15.0,
     ) -> None:
         self._client = client
         self._references = dict(references)
         self._adopt_s = adopt_s
         refuse_alike({name: known.compiled for name, known in self._references.items()})
         self._pipelines = {
-            known.fingerprint: pipeline_factory(known.compiled, client, self._note_child)() for known in self._references.values()
+            known.fingerprint: pipeline_factory(known.compiled, client, self._note_child)()
+            for known in self._references.values()
         }
         self._manager: RunManager[LocalPipeline] = RunManager(
             client.logs,
@@ -222,15 +254,25 @@ class LocalHost:
         return {name: known.compiled.plan.spec for name, known in self._references.items()}
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
-        """See `Host.start`. Raises StoreUnavailable also if so many runs are in progress that this one has to wait."""
+        """See `Host.start`. Raises StoreUnavailable also if so many runs are in progress that this
+        one has to wait.
+        """
         known = self._references.get(name)
         if known is None:
             raise not_served(name, self._references)
         record = task_record(task, known.compiled.limits)
-        submission = RunRequest(check_run_id(run_id), self._pipelines[known.fingerprint], record, trace=current_trace(), passive=True)
+        submission = RunRequest(
+            check_run_id(run_id),
+            self._pipelines[known.fingerprint],
+            record,
+            trace=current_trace(),
+            passive=True,
+        )
         [answer] = await self._manager.submit([submission])
         if isinstance(answer, AgentRaftError):
-            raise StoreUnavailable(str(answer), url="") if isinstance(answer, AtCapacity) else answer
+            raise (
+                StoreUnavailable(str(answer), url="") if isinstance(answer, AtCapacity) else answer
+            )
         return answer
 
     async def resume(self, run_id: str) -> bool:
@@ -252,12 +294,21 @@ class LocalHost:
     async def breakers(self) -> list[BreakerView]:
         """See `Host.breakers`."""
         now = time.time()
-        return breaker_views({scope: one for hosted in self._pipelines.values() for scope, one in hosted.standings(now).items()}, now)
+        return breaker_views(
+            {
+                scope: one
+                for hosted in self._pipelines.values()
+                for scope, one in hosted.standings(now).items()
+            },
+            now,
+        )
 
     async def _find(self, admitted: Plan) -> LocalPipeline:
         hosted = self._pipelines.get(admitted.fingerprint)
         if hosted is None:
-            raise FingerprintMismatch(f"this server does not have its version of pipeline {admitted.spec.name!r}")
+            raise FingerprintMismatch(
+                f"this server does not have its version of pipeline {admitted.spec.name!r}"
+            )
         return hosted
 
     def _note(self, run_id: str, position: int) -> None:
@@ -273,19 +324,28 @@ class LocalHost:
         while True:
             try:
                 await manager.resume_lost()
-                await manager.adopt_orphans(lambda run_id, _: run_id not in manager.stuck, watch_waiting=True)
+                await manager.adopt_orphans(
+                    lambda run_id, _: run_id not in manager.stuck, watch_waiting=True
+                )
             except StoreError as error:
-                _log.warning("the runs without an owner could not be listed: %s; trying again", error)
+                _log.warning(
+                    "the runs without an owner could not be listed: %s; trying again", error
+                )
             await asyncio.sleep(self._adopt_s)
 
 
 def not_served(name: str, known: Iterable[str]) -> InvalidConfig:
     """The error for a pipeline that is not on the list."""
     there = ", ".join(sorted(known)) or "none"
-    return InvalidConfig(f"pipeline {name!r:.200} is not served here; there are: {there}. [serve] pipelines in agentraft.toml lists them")
+    return InvalidConfig(
+        f"pipeline {name!r:.200} is not served here; there are: {there}. [serve] pipelines in "
+        "agentraft.toml lists them"
+    )
 
 
-def breaker_views(standings: Mapping[str, tuple[ScopeStatus, int, int]], now: float) -> list[BreakerView]:
+def breaker_views(
+    standings: Mapping[str, tuple[ScopeStatus, int, int]], now: float
+) -> list[BreakerView]:
     """Breakers as clients see them, the open ones first."""
     urgency = {"open": 0, "half_open": 1, "closed": 2}
     views = [
@@ -297,6 +357,7 @@ def breaker_views(standings: Mapping[str, tuple[ScopeStatus, int, int]], now: fl
             outcomes=outcomes,
         )
         for scope, (standing, failures, outcomes) in standings.items()
-        if standing.state is BreakerState.OPEN or not scope.startswith(SCOPE)  # it no longer waits for a service
+        # It no longer waits for a service.
+        if standing.state is BreakerState.OPEN or not scope.startswith(SCOPE)
     ]
     return sorted(views, key=lambda view: (urgency[view.state], -view.failures, view.scope))

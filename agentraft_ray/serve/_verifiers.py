@@ -1,4 +1,6 @@
-"""What the API reports about verifiers: counts from the logs, figures from calibration files, and doubtful cases that people label."""
+"""What the API reports about verifiers: counts from the logs, figures from calibration files, and
+doubtful cases that people label.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,12 @@ from agentraft_ray.serve._schemas import Label, Refusal
 from agentraft_ray.verifier._prompt import compact, request_text
 from agentraft_ray.verifier._untrusted_text import coded, written_out
 from agentraft_ray.verifier.calibration import Calibration
-from agentraft_ray.verifier.calibration._cases import LabelledCase, cases_in, is_in_doubt, keep_label
+from agentraft_ray.verifier.calibration._cases import (
+    LabelledCase,
+    cases_in,
+    is_in_doubt,
+    keep_label,
+)
 from agentraft_ray.verifier.calibration._measurement import Proportion
 
 __all__ = ["CasePage", "MeasuredScore", "calibrations_of", "doubtful", "label", "measured_scores"]
@@ -31,8 +38,9 @@ class ShareView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasuredScore(VerifierScore):
-    """A score, with what the calibration that its certificates name has measured; None where this server has not got that file.
-    `is_complete`: all logs of the store are counted."""
+    """A score, with what the calibration that its certificates name has measured; None where this
+    server has not got that file. `is_complete`: all logs of the store are counted.
+    """
 
     recall: ShareView | None = None
     false_positives: ShareView | None = None
@@ -46,27 +54,38 @@ def calibrations_of(files: Iterable[Path]) -> dict[str, Calibration]:
 
 
 def measured_scores(
-    scores: Iterable[VerifierScore], calibrations: Mapping[str, Calibration], *, is_complete: bool = True
+    scores: Iterable[VerifierScore],
+    calibrations: Mapping[str, Calibration],
+    *,
+    is_complete: bool = True,
 ) -> list[MeasuredScore]:
     """Scores beside what was measured."""
     return [_measured(score, calibrations.get(score.calibration), is_complete) for score in scores]
 
 
-def _measured(score: VerifierScore, calibration: Calibration | None, is_complete: bool) -> MeasuredScore:
-    words = {field.name: getattr(score, field.name) for field in fields(score)} | {"is_complete": is_complete}
+def _measured(
+    score: VerifierScore, calibration: Calibration | None, is_complete: bool
+) -> MeasuredScore:
+    words = {field.name: getattr(score, field.name) for field in fields(score)} | {
+        "is_complete": is_complete
+    }
     if calibration is None:
         return MeasuredScore(**words)
     return MeasuredScore(
         **words,
         recall=_share([step.recall for step in calibration.steps.values()]),
         # Right outputs that set a threshold do not estimate its false alarms.
-        false_positives=_share([step.false_alarms for step in calibration.steps.values() if step.threshold is None]),
+        false_positives=_share(
+            [step.false_alarms for step in calibration.steps.values() if step.threshold is None]
+        ),
         measured_at=calibration.measured_at.timestamp(),
     )
 
 
 def _share(steps: list[Proportion]) -> ShareView | None:
-    """Pool the shares of several steps. Steps of one run are not independent, so the interval uses the largest step's groups."""
+    """Pool the shares of several steps. Steps of one run are not independent, so the interval uses
+    the largest step's groups.
+    """
     groups = max((step.groups or step.of for step in steps), default=0)
     share = Proportion(sum(step.count for step in steps), sum(step.of for step in steps), groups)
     return None if share.rate is None else ShareView(share.rate, share.low, share.high, share.of)
@@ -77,8 +96,9 @@ _CHARS_MAX = 16_000  # of an output, and of what was given
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CaseView:
-    """An output in doubt. `label`: what is wrong with it, or NONE, as `origin` says; `given` = what its step was to do, and with what.
-    `is_cut`: one of the texts is longer than what is shown."""
+    """An output in doubt. `label`: what is wrong with it, or NONE, as `origin` says; `given` = what
+    its step was to do, and with what. `is_cut`: one of the texts is longer than what is shown.
+    """
 
     run_id: str
     pipeline: str
@@ -94,8 +114,9 @@ class CaseView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CasePage:
-    """Some of the outputs in doubt, and where the next ones begin, None after the last. `total` = all that are in doubt. `has_file`: there
-    is a file of cases."""
+    """Some of the outputs in doubt, and where the next ones begin, None after the last. `total` =
+    all that are in doubt. `has_file`: there is a file of cases.
+    """
 
     cases: tuple[CaseView, ...] = ()
     next: int | None = None
@@ -104,9 +125,15 @@ class CasePage:
 
 
 async def doubtful(file: Path | None, start: int, limit: int) -> CasePage:
-    """`limit` of the outputs in doubt, from the case at `start` in the file on. Raises InvalidConfig for a file that holds other things."""
+    """`limit` of the outputs in doubt, from the case at `start` in the file on. Raises
+    InvalidConfig for a file that holds other things.
+    """
     try:
-        return CasePage(has_file=False) if file is None else await runtime_threads.run(_page, file, start, limit)
+        return (
+            CasePage(has_file=False)
+            if file is None
+            else await runtime_threads.run(_page, file, start, limit)
+        )
     except FileNotFoundError:  # the file does not exist yet
         return CasePage(has_file=False)
 
@@ -146,8 +173,12 @@ def _excerpt(text: str) -> str:
 
 
 async def label(file: Path | None, run_id: str, said: Label) -> None:
-    """Write a person's label into the file, as `agentraft verifier label` does. Raises Refusal, and InvalidConfig for no such output."""
-    missing = Refusal(404, "no-cases", "this server has no file of cases; `cases` under [serve] names one")
+    """Write a person's label into the file, as `agentraft verifier label` does. Raises Refusal, and
+    InvalidConfig for no such output.
+    """
+    missing = Refusal(
+        404, "no-cases", "this server has no file of cases; `cases` under [serve] names one"
+    )
     if file is None:
         raise missing
     try:
@@ -155,4 +186,6 @@ async def label(file: Path | None, run_id: str, said: Label) -> None:
     except FileNotFoundError:
         raise missing from None
     except OSError as error:
-        raise Refusal(500, "cases", f"the file of cases cannot be changed: {error.strerror}") from None
+        raise Refusal(
+            500, "cases", f"the file of cases cannot be changed: {error.strerror}"
+        ) from None

@@ -1,4 +1,6 @@
-"""The application: routes, errors as problems, the monitor's files, and the guard in front of all of them. One factory for every server."""
+"""The application: routes, errors as problems, the monitor's files, and the guard in front of all
+of them. One factory for every server.
+"""
 
 from __future__ import annotations
 
@@ -56,11 +58,16 @@ def from_settings() -> FastAPI:
 
 
 def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
-    """The application over what `opening` opens. Raises InvalidConfig for tokens or calibrations that cannot be read, or no tokens."""
+    """The application over what `opening` opens. Raises InvalidConfig for tokens or calibrations
+    that cannot be read, or no tokens.
+    """
     tokens = tokens_of(settings)
     refuse_open_door(settings.host, tokens)
     if settings.proxy_token and settings.proxy_token not in tokens.names:
-        raise InvalidConfig(f"proxy_token names no token of this server: {settings.proxy_token!r}; there are: {', '.join(tokens.names)}")
+        raise InvalidConfig(
+            f"proxy_token names no token of this server: {settings.proxy_token!r}; there are: "
+            f"{', '.join(tokens.names)}"
+        )
 
     @asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncIterator[None]:
@@ -92,7 +99,9 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
 
     def openapi() -> dict[str, Any]:
         made = document()
-        made["components"].setdefault("schemas", {}).setdefault("Problem", Problem.model_json_schema())
+        made["components"].setdefault("schemas", {}).setdefault(
+            "Problem", Problem.model_json_schema()
+        )
         return made
 
     app.openapi = openapi  # type: ignore[method-assign]
@@ -126,8 +135,17 @@ def _add_errors(app: FastAPI) -> None:
     @app.exception_handler(RequestValidationError)
     async def invalid(_: Request, error: RequestValidationError) -> Response:
         if isinstance(error.body, bytes):  # it was not read as JSON
-            return _answer(Refusal(415, "content-type", "send the body with the header Content-Type: application/json").problem, {})
-        wrong = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
+            return _answer(
+                Refusal(
+                    415,
+                    "content-type",
+                    "send the body with the header Content-Type: application/json",
+                ).problem,
+                {},
+            )
+        wrong = "; ".join(
+            f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors()
+        )
         return _answer(Refusal(422, "invalid", wrong[:2_000]).problem, {})
 
     @app.exception_handler(HTTPException)
@@ -139,7 +157,10 @@ def _add_errors(app: FastAPI) -> None:
     @app.exception_handler(Exception)
     async def unexpected(_: Request, error: Exception) -> Response:
         _log.error("internal error in a request", exc_info=error)
-        return _answer(Refusal(500, "unexpected", "internal error; the server's log has the details").problem, {})
+        return _answer(
+            Refusal(500, "unexpected", "internal error; the server's log has the details").problem,
+            {},
+        )
 
 
 def _answer(problem: Problem, headers: dict[str, str]) -> Response:

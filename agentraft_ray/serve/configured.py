@@ -1,4 +1,6 @@
-"""The application for a Serve configuration, such as KubeRay's RayService applies: all settings come from the environment and files."""
+"""The application for a Serve configuration, such as KubeRay's RayService applies: all settings
+come from the environment and files.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +15,11 @@ __all__ = ["application"]
 
 
 def application(arguments: dict[str, str]) -> Any:
-    """What `import_path: agentraft_ray.serve.configured:application` builds; `args` there are settings of the server.
+    """What `import_path: agentraft_ray.serve.configured:application` builds; `args` there are
+    settings of the server.
 
-    One replica, which joins the deployment of AgentRaft that the settings name, or launches it: then that ends with the replica, and the
-    next one resumes its runs. Raises InvalidConfig.
+    One replica, which joins the deployment of AgentRaft that the settings name, or launches it:
+    then that ends with the replica, and the next one resumes its runs. Raises InvalidConfig.
     """
     settings = made(ServeSettings, **arguments)
     reject_settings(settings, "a Ray Serve configuration", "port")

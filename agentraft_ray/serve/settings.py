@@ -1,4 +1,6 @@
-"""The settings of a server: where it listens, what may be run through it, and the limits of a client."""
+"""The settings of a server: where it listens, what may be run through it, and the limits of a
+client.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +18,21 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided, Price, RateLimit
 from agentraft_ray.serve._auth import Tokens, new_token, read_tokens
 
-__all__ = ["PipelineSettings", "ServeSettings", "is_loopback", "refuse_open_door", "reject_settings", "tokens_of", "with_token"]
+__all__ = [
+    "PipelineSettings",
+    "ServeSettings",
+    "is_loopback",
+    "refuse_open_door",
+    "reject_settings",
+    "tokens_of",
+    "with_token",
+]
 
 
 class PipelineSettings(BaseModel):
-    """A pipeline that may be submitted: where it is imported from, and the settings of `wrap` for its runs."""
+    """A pipeline that may be submitted: where it is imported from, and the settings of `wrap` for
+    its runs.
+    """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -39,7 +51,9 @@ class PipelineSettings(BaseModel):
     rate_limits: dict[str, RateLimit] = {}
 
     def run_settings(self, base: RunSettings | None = None) -> RunSettings:
-        """Return `base`, or the defaults of `wrap`, with the settings that are given here. Raises InvalidConfig."""
+        """Return `base`, or the defaults of `wrap`, with the settings that are given here. Raises
+        InvalidConfig.
+        """
         given = {name: getattr(self, name) for name in self.model_fields_set - {"path", "verifier"}}
         return with_settings(base or RunSettings(), given)
 
@@ -47,36 +61,94 @@ class PipelineSettings(BaseModel):
 class ServeSettings(LayeredSettings):
     """The deployment settings of an HTTP server.
 
-    Sources in order of precedence: arguments, environment variables (``AGENTRAFT_SERVE_PORT=8700``), ``[serve]`` in ``agentraft.toml``,
-    and ``[tool.agentraft.serve]`` in ``pyproject.toml``.
+    Sources in order of precedence: arguments, environment variables
+    (``AGENTRAFT_SERVE_PORT=8700``), ``[serve]`` in ``agentraft.toml``, and ``[tool.agentraft.serve]`` in ``pyproject.toml``.
     """
 
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_SERVE_", extra="forbid", frozen=True)
     table: ClassVar[str] = "serve"
     what: ClassVar[str] = "server settings"
 
-    host: str = Field("127.0.0.1", description="The address to listen on. Any address other than loopback requires tokens.")
-    port: int = Field(8700, ge=0, le=65535, description="The port to listen on. 0 selects a free port.")
+    host: str = Field(
+        "127.0.0.1",
+        description="The address to listen on. Any address other than loopback requires tokens.",
+    )
+    port: int = Field(
+        8700, ge=0, le=65535, description="The port to listen on. 0 selects a free port."
+    )
     pipelines: dict[str, PipelineSettings] = Field(
-        {}, description="The pipelines that clients may submit: a list of 'package.module:attribute' paths, or a table of them by name."
+        {},
+        description=(
+            "The pipelines that clients may submit: a list of 'package.module:attribute' paths, "
+            "or a table of them by name."
+        ),
     )
-    tokens_file: Path | None = Field(None, description="A file with one line 'NAME SCOPES SHA256' for each token.")
-    tokens: SecretStr | None = Field(None, description="The lines of a tokens file, separated by ';'. Replaces tokens_file.")
+    tokens_file: Path | None = Field(
+        None, description="A file with one line 'NAME SCOPES SHA256' for each token."
+    )
+    tokens: SecretStr | None = Field(
+        None, description="The lines of a tokens file, separated by ';'. Replaces tokens_file."
+    )
     allowed_hosts: tuple[str, ...] = Field(
-        (), description="Additional Host headers to accept. If this is empty and tokens are configured, any host is accepted."
+        (),
+        description=(
+            "Additional Host headers to accept. If this is empty and tokens are configured, any "
+            "host is accepted."
+        ),
     )
-    proxy_token: str = Field("", description="The name of the token with which an authenticating proxy acts for its users.")
-    proxy_header: str = Field("X-Forwarded-User", description="The header in which that proxy sends the user's name.")
-    approvers: int | str = Field(1, description="The number of reviewers who must approve, or a 'module:function' that returns it.")
-    calibrations: tuple[Path, ...] = Field((), description="Calibration files. The monitor shows the recall of their verifiers.")
-    cases: Path | None = Field(None, description="A file from `agentraft verifier logs` whose outputs reviewers label in the monitor.")
-    max_connections: int = Field(2_000, ge=1, description="The maximum number of open connections, capped at half the open-file limit.")
-    client_timeout_s: float = Field(10.0, gt=0, description="Seconds before a client that stops sending or reading is disconnected.")
-    max_body_bytes: int = Field(1024 * 1024, ge=1, description="The maximum size of a request body.")
-    requests_per_s: float = Field(100.0, gt=0, description="The sustained request rate of one client. Bursts may be twice as large.")
+    proxy_token: str = Field(
+        "",
+        description="The name of the token with which an authenticating proxy acts for its users.",
+    )
+    proxy_header: str = Field(
+        "X-Forwarded-User", description="The header in which that proxy sends the user's name."
+    )
+    approvers: int | str = Field(
+        1,
+        description=(
+            "The number of reviewers who must approve, or a 'module:function' that returns it."
+        ),
+    )
+    calibrations: tuple[Path, ...] = Field(
+        (), description="Calibration files. The monitor shows the recall of their verifiers."
+    )
+    cases: Path | None = Field(
+        None,
+        description=(
+            "A file from `agentraft verifier logs` whose outputs reviewers label in the monitor."
+        ),
+    )
+    max_connections: int = Field(
+        2_000,
+        ge=1,
+        description="The maximum number of open connections, capped at half the open-file limit.",
+    )
+    client_timeout_s: float = Field(
+        10.0,
+        gt=0,
+        description="Seconds before a client that stops sending or reading is disconnected.",
+    )
+    max_body_bytes: int = Field(
+        1024 * 1024, ge=1, description="The maximum size of a request body."
+    )
+    requests_per_s: float = Field(
+        100.0,
+        gt=0,
+        description="The sustained request rate of one client. Bursts may be twice as large.",
+    )
     max_streams: int = Field(1_000, ge=1, description="The maximum number of open event streams.")
-    max_runs: int = Field(20_000, ge=1, description="The maximum number of active runs in this server. Further submissions receive 503.")
-    adopt_s: float = Field(15.0, gt=0, description="The interval in seconds at which runs without an owner are found and resumed.")
+    max_runs: int = Field(
+        20_000,
+        ge=1,
+        description=(
+            "The maximum number of active runs in this server. Further submissions receive 503."
+        ),
+    )
+    adopt_s: float = Field(
+        15.0,
+        gt=0,
+        description="The interval in seconds at which runs without an owner are found and resumed.",
+    )
 
     @field_validator("pipelines", mode="before")
     @classmethod
@@ -84,22 +156,33 @@ class ServeSettings(LayeredSettings):
         if isinstance(given, (list, tuple)):
             return {path: {"path": path} for path in given}
         if isinstance(given, dict):
-            return {name: {"path": one} if isinstance(one, str) else one for name, one in given.items()}
+            return {
+                name: {"path": one} if isinstance(one, str) else one for name, one in given.items()
+            }
         return given
 
 
 def tokens_of(settings: ServeSettings) -> Tokens:
-    """The tokens that the settings name. Raises InvalidConfig, also where they name two places: one of them may hold revoked tokens."""
+    """The tokens that the settings name. Raises InvalidConfig, also where they name two places: one
+    of them may hold revoked tokens.
+    """
     if settings.tokens is not None and settings.tokens_file is not None:
-        raise InvalidConfig(f"tokens come from the file {settings.tokens_file} or from AGENTRAFT_SERVE_TOKENS, not both; unset one of them")
+        raise InvalidConfig(
+            f"tokens come from the file {settings.tokens_file} or from AGENTRAFT_SERVE_TOKENS, "
+            "not both; unset one of them"
+        )
     if settings.tokens is not None:
-        return read_tokens(settings.tokens.get_secret_value().replace(";", "\n"), "AGENTRAFT_SERVE_TOKENS")
+        return read_tokens(
+            settings.tokens.get_secret_value().replace(";", "\n"), "AGENTRAFT_SERVE_TOKENS"
+        )
     if settings.tokens_file is None:
         return Tokens(())
     try:
         return read_tokens(settings.tokens_file.read_text(), str(settings.tokens_file))
     except OSError as error:
-        raise InvalidConfig(f"the file of tokens {settings.tokens_file} cannot be read: {error.strerror}") from None
+        raise InvalidConfig(
+            f"the file of tokens {settings.tokens_file} cannot be read: {error.strerror}"
+        ) from None
 
 
 def is_loopback(host: str) -> bool:
@@ -113,24 +196,32 @@ def is_loopback(host: str) -> bool:
 
 
 def refuse_open_door(host: str, tokens: Tokens) -> None:
-    """Raise InvalidConfig for a server without authentication beyond loopback. On one machine, too, there are other users, and programs of
-    theirs."""
+    """Raise InvalidConfig for a server without authentication beyond loopback. On one machine, too,
+    there are other users, and programs of theirs.
+    """
     if not tokens:
         raise InvalidConfig(
-            f"a server on {host} would obey anyone: make a token with `agentraft serve --new-token NAME` and name its "
-            "file by --tokens-file, or run `agentraft serve` on 127.0.0.1, which makes one by itself"
+            f"a server on {host} would obey anyone: make a token with `agentraft serve "
+            "--new-token NAME` and name its file by --tokens-file, or run `agentraft serve` on "
+            "127.0.0.1, which makes one by itself"
         )
 
 
 def reject_settings(settings: ServeSettings, server: str, *names: str) -> None:
-    """Raise InvalidConfig if one of these settings differs from its default, because `server` manages the connections."""
+    """Raise InvalidConfig if one of these settings differs from its default, because `server`
+    manages the connections.
+    """
     for name in names:
         if (value := getattr(settings, name)) != ServeSettings.model_fields[name].default:
-            raise InvalidConfig(f"{name} must be left unset with {server}, got {value!r}. Configure it in that server instead.")
+            raise InvalidConfig(
+                f"{name} must be left unset with {server}, got {value!r}. Configure it in that "
+                "server instead."
+            )
 
 
 def with_token(settings: ServeSettings) -> tuple[ServeSettings, str]:
-    """The settings of a server that is about to start, and the token that was made for it: "" where they name tokens.
+    """The settings of a server that is about to start, and the token that was made for it: "" where
+    they name tokens.
 
     Only a server on loopback gets one, and it answers only to its own names. Raises InvalidConfig.
     """

@@ -1,6 +1,8 @@
-"""Logs as one JSON object a line, with the ids of its run and step. Attach `JsonFormatter` to any handler.
+"""Logs as one JSON object a line, with the ids of its run and step. Attach `JsonFormatter` to any
+handler.
 
-Our own log calls name their run in `extra`; what a step's own code logs is labelled by the step that is running.
+Our own log calls name their run in `extra`; what a step's own code logs is labelled by the step
+that is running.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ running_step: ContextVar[_StepInfo | None] = ContextVar("agentraft_running_step"
 
 
 class JsonFormatter(logging.Formatter):
-    """Makes a line of a record: time, level, logger, message, and where known run_id, step, attempt, actor, trace_id, span_id, error.
+    """Makes a line of a record: time, level, logger, message, and where known run_id, step,
+    attempt, actor, trace_id, span_id, error.
 
     `fields` are added to every line. Texts of outputs and hints are never part of our own lines.
 
@@ -50,7 +53,9 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """The line of `record`, without its end."""
         line: dict[str, Any] = {
-            "time": dt.datetime.fromtimestamp(record.created, dt.UTC).isoformat(timespec="milliseconds"),
+            "time": dt.datetime.fromtimestamp(record.created, dt.UTC).isoformat(
+                timespec="milliseconds"
+            ),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
@@ -59,7 +64,9 @@ class JsonFormatter(logging.Formatter):
         step = running_step.get()
         if step is not None:
             line |= {"run_id": step.run_id, "step": step.step_name, "attempt": step.attempt}
-        line |= {name: value for name in FIELDS if (value := getattr(record, name, None)) is not None}
+        line |= {
+            name: value for name in FIELDS if (value := getattr(record, name, None)) is not None
+        }
         line |= _span_ids()
         if record.exc_info:
             line["error"] = self.formatException(record.exc_info)
@@ -73,4 +80,8 @@ def _span_ids() -> dict[str, str]:
     if trace is None:
         return {}
     context = trace.get_current_span().get_span_context()
-    return {"trace_id": f"{context.trace_id:032x}", "span_id": f"{context.span_id:016x}"} if context.is_valid else {}
+    return (
+        {"trace_id": f"{context.trace_id:032x}", "span_id": f"{context.span_id:016x}"}
+        if context.is_valid
+        else {}
+    )

@@ -1,4 +1,6 @@
-"""The spans of runs. Without OpenTelemetry in the process `tracing` is None, and nothing of it is loaded."""
+"""The spans of runs. Without OpenTelemetry in the process `tracing` is None, and nothing of it is
+loaded.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ _TEXT_CHARS_MAX = 600  # a tracestate may have 512 characters
 
 
 def current_trace() -> str:
-    """The context of the span that the caller is in, as text; "" without one, or without OpenTelemetry."""
+    """The context of the span that the caller is in, as text; "" without one, or without
+    OpenTelemetry.
+    """
     trace = sys.modules.get("opentelemetry.trace")  # who has not imported it has no spans
     return "" if trace is None else trace_text(trace.get_current_span().get_span_context())
 
@@ -45,7 +49,11 @@ def trace_text(context: SpanContext) -> str:
     if not context.is_valid:
         return ""
     text = f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
-    return f"{text},{context.trace_state.to_header()}"[:_TEXT_CHARS_MAX] if context.trace_state else text
+    return (
+        f"{text},{context.trace_state.to_header()}"[:_TEXT_CHARS_MAX]
+        if context.trace_state
+        else text
+    )
 
 
 def span_context_of(text: str) -> SpanContext | None:
@@ -57,13 +65,19 @@ def span_context_of(text: str) -> SpanContext | None:
 
     trace_id, span_id, flags, state = found.groups()
     context = SpanContext(
-        int(trace_id, 16), int(span_id, 16), True, TraceFlags(int(flags, 16)), TraceState.from_header([state]) if state else None
+        int(trace_id, 16),
+        int(span_id, 16),
+        True,
+        TraceFlags(int(flags, 16)),
+        TraceState.from_header([state]) if state else None,
     )
     return context if context.is_valid else None
 
 
 def context_of(text: str) -> Context:
-    """A context whose current span is the one that a text says; an empty one where it says none. Needs OpenTelemetry."""
+    """A context whose current span is the one that a text says; an empty one where it says none.
+    Needs OpenTelemetry.
+    """
     from opentelemetry.context import Context  # noqa: PLC0415
     from opentelemetry.trace import NonRecordingSpan, set_span_in_context  # noqa: PLC0415
 
@@ -71,12 +85,14 @@ def context_of(text: str) -> Context:
     return Context() if found is None else set_span_in_context(NonRecordingSpan(found), Context())
 
 
-_REMEMBERED_STEPS_MAX = 1_000  # of a run: its last steps, whose spans the next ones of the same steps are linked to
+# Of a run: its last steps, whose spans the next ones of the same steps are linked to.
+_REMEMBERED_STEPS_MAX = 1_000
 
 
 class RunTrace:
-    """The spans of one epoch of one run. A span that the sampler drops creates none, but its context is passed on, so that no new trace
-    begins."""
+    """The spans of one epoch of one run. A span that the sampler drops creates none, but its
+    context is passed on, so that no new trace begins.
+    """
 
     def __init__(self, api: Any, tracer: Tracer, plan: Plan, run_id: str, root: str) -> None:
         self._api = api
@@ -90,11 +106,12 @@ class RunTrace:
         self._steps: dict[int, Span] = {}
         self._attempts: dict[int, Span] = {}
         self._verdicts: dict[int, Span] = {}  # by the number of the call
-        self._before: dict[int, SpanContext] = {}  # of steps whose span has ended: what the next one of the same step is linked to
+        # Of steps whose span has ended: what the next one of the same step is linked to.
+        self._before: dict[int, SpanContext] = {}
         self._last: SpanContext | None = None  # the stretch before
         self._epoch = 0
 
-    # --- for the host --------------------------------------------------------------------------------------------------------
+    # --- for the host ---
 
     @property
     def context(self) -> str:
@@ -103,7 +120,9 @@ class RunTrace:
         return self._text
 
     def follow(self, epoch: int, earlier: str) -> None:
-        """The run was claimed: `epoch` is that of the claim, `earlier` the span of the epoch before, "" for none."""
+        """The run was claimed: `epoch` is that of the claim, `earlier` the span of the epoch
+        before, "" for none.
+        """
         self._epoch = epoch
         span = self._begun()
         span.set_attribute(names.EPOCH, epoch)
@@ -113,11 +132,19 @@ class RunTrace:
 
     def dispatched(self, command: RunStep) -> str:
         """A step is about to run: the context of its attempt's span."""
-        return trace_text(self._attempt(command).get_span_context()) if self._begun().is_recording() else self.context
+        return (
+            trace_text(self._attempt(command).get_span_context())
+            if self._begun().is_recording()
+            else self.context
+        )
 
     def asked(self, command: Verify) -> str:
         """A verdict is about to be asked for: the context of its span."""
-        return trace_text(self._verdict(command).get_span_context()) if self._begun().is_recording() else self.context
+        return (
+            trace_text(self._verdict(command).get_span_context())
+            if self._begun().is_recording()
+            else self.context
+        )
 
     def judged(self, event: VerdictReturned) -> None:
         """A verdict has come."""
@@ -131,7 +158,9 @@ class RunTrace:
         said: dict[str, Any] = {
             names.VERDICT_KIND: kind,
             names.EVALUATION: result.verifier,
-            names.EVALUATION_LABEL: result.error_type.value if result.kind is VerdictKind.REJECT else kind,
+            names.EVALUATION_LABEL: result.error_type.value
+            if result.kind is VerdictKind.REJECT
+            else kind,
             names.EVALUATION_SCORE: result.confidence,
         }
         known = names.provider_and_model(result.verifier)
@@ -150,10 +179,16 @@ class RunTrace:
 
     async def within(self, command: RunStep | Verify, work: Awaitable[T]) -> T:
         """Do the work of a command here, with its span as the current one."""
-        span = self._verdicts.get(command.call.number) if isinstance(command, Verify) else self._attempts.get(command.step)
+        span = (
+            self._verdicts.get(command.call.number)
+            if isinstance(command, Verify)
+            else self._attempts.get(command.step)
+        )
         from opentelemetry import context  # noqa: PLC0415 - it is loaded: tracing is on
 
-        token = context.attach(self._within if span is None else self._api.set_span_in_context(span, self._root))
+        token = context.attach(
+            self._within if span is None else self._api.set_span_in_context(span, self._root)
+        )
         try:
             return await work
         finally:
@@ -167,7 +202,8 @@ class RunTrace:
             match record:
                 case StepCommitted(certificate=certificate):
                     self._settle(certificate.step, "committed", record.cost)
-                    self._step(certificate.step, certificate.lineage)  # there is none of a step that a person approved after a wait
+                    # There is none of a step that a person approved after a wait.
+                    self._step(certificate.step, certificate.lineage)
                     self._close_step(certificate.step, "committed")
                 case AttemptRejected(certificate=certificate):
                     self._settle(certificate.step, "rejected", record.cost, certificate.error_type)
@@ -178,9 +214,13 @@ class RunTrace:
                 case RolledBack():
                     self._rolled_back(record)
                 case SuspectCleared():
-                    self._begun().add_event(names.CLEARED, self._about(record.suspect, record.accuser))
+                    self._begun().add_event(
+                        names.CLEARED, self._about(record.suspect, record.accuser)
+                    )
                 case RunParked() if record is records[-1]:
-                    self._begun().set_attribute(names.WAITING_FOR, [wait.kind for wait in record.waits])
+                    self._begun().set_attribute(
+                        names.WAITING_FOR, [wait.kind for wait in record.waits]
+                    )
                     self._rest(names.WAITING)
                 case RunFinished():
                     self._finished(record)
@@ -192,7 +232,7 @@ class RunTrace:
         if self._stretch is not None:
             self._rest(names.ABANDONED)
 
-    # --- spans ---------------------------------------------------------------------------------------------------------------
+    # --- spans ---
 
     def _begun(self) -> Span:
         """The current span of the run, which begins when there is something to report."""
@@ -226,15 +266,22 @@ class RunTrace:
         began_ns: int | None = None,
     ) -> Span:
         self._begun()
-        context = self._within if parent is None else self._api.set_span_in_context(parent, self._root)
+        context = (
+            self._within if parent is None else self._api.set_span_in_context(parent, self._root)
+        )
         kind = self._plan.step(step).name  # not `name`, which counts the repeats of a block
         attributes[names.STEP_NAME] = self._plan.name(step)
-        return self._tracer.start_span(name.format(step=kind), context, attributes=attributes, links=links, start_time=began_ns)
+        return self._tracer.start_span(
+            name.format(step=kind), context, attributes=attributes, links=links, start_time=began_ns
+        )
 
     def _step(self, step: int, lineage: int | None = None) -> Span:
         span = self._steps.get(step)
         if span is None:
-            attributes: dict[str, Any] = {names.STEP_INDEX: step, names.CRITICALITY: self._plan.step(step).criticality}
+            attributes: dict[str, Any] = {
+                names.STEP_INDEX: step,
+                names.CRITICALITY: self._plan.step(step).criticality,
+            }
             if lineage is not None:
                 attributes[names.LINEAGE] = lineage
             links = links_to(self._api, self._before.pop(step, None), names.CONTINUES)
@@ -251,19 +298,27 @@ class RunTrace:
                 names.ATTEMPT_NUMBER: command.attempt,
                 names.HINTED: command.hint is not None,
             }
-            span = self._start(names.ATTEMPT, command.step, self._step(command.step, command.lineage), attributes)
+            span = self._start(
+                names.ATTEMPT, command.step, self._step(command.step, command.lineage), attributes
+            )
             self._attempts[command.step] = span
         return span
 
     def _verdict(self, command: Verify) -> Span:
-        span = self._verdicts.get(command.call.number)  # one is there where a verifier was lost and another one is asked
+        # One is there where a verifier was lost and another one is asked.
+        span = self._verdicts.get(command.call.number)
         if span is None:
             step = command.step
             parent = None if command.output is None else self._attempts.get(step)
-            attributes: dict[str, Any] = {names.STEP_INDEX: step, names.ATTEMPT_NUMBER: command.attempt}
+            attributes: dict[str, Any] = {
+                names.STEP_INDEX: step,
+                names.ATTEMPT_NUMBER: command.attempt,
+            }
             if command.output is None:
                 attributes[names.SUSPECT] = True
-            span = self._verdicts[command.call.number] = self._start(names.VERDICT, step, parent, attributes)
+            span = self._verdicts[command.call.number] = self._start(
+                names.VERDICT, step, parent, attributes
+            )
         return span
 
     def _settle(self, step: int, result: str, cost: Cost, error: str = "") -> None:
@@ -299,8 +354,15 @@ class RunTrace:
     def _rolled_back(self, record: RolledBack) -> None:
         removed = {step for step, _ in record.removed}
         named = [self._plan.name(step) for step in sorted(removed)]
-        self._begun().add_event(names.ROLLED_BACK, self._about(record.suspect, record.accuser) | {names.STEPS_REMOVED: named})
-        for step in [step for step in self._steps if step in removed or removed.intersection(self._plan.parents(step))]:
+        self._begun().add_event(
+            names.ROLLED_BACK,
+            self._about(record.suspect, record.accuser) | {names.STEPS_REMOVED: named},
+        )
+        for step in [
+            step
+            for step in self._steps
+            if step in removed or removed.intersection(self._plan.parents(step))
+        ]:
             self._drop_step(step, names.REMOVED)
 
     def _about(self, suspect: int, accuser: int) -> dict[str, Any]:
@@ -354,7 +416,8 @@ def _bill(cost: Cost) -> dict[str, float]:
 
 T = TypeVar("T")
 
-_QUIET: dict[str, Any] = {"record_exception": False, "set_status_on_exception": False}  # an exception's text is the user's
+# An exception's text is the user's.
+_QUIET: dict[str, Any] = {"record_exception": False, "set_status_on_exception": False}
 
 
 def tracing() -> Tracing | None:
@@ -363,11 +426,17 @@ def tracing() -> Tracing | None:
     if trace is None:
         return None
     provider = trace.get_tracer_provider()
-    return None if isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)) else Tracing(trace, provider)
+    return (
+        None
+        if isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider))
+        else Tracing(trace, provider)
+    )
 
 
 def traced(plan: Plan, run_id: str, root: str) -> RunTrace | None:
-    """The spans of a run that was just claimed, if tracing is on; `root` = the trace that it was admitted with."""
+    """The spans of a run that was just claimed, if tracing is on; `root` = the trace that it was
+    admitted with.
+    """
     spans = tracing()
     return None if spans is None else spans.run(plan, run_id, root)
 
@@ -379,29 +448,49 @@ class Tracing:
         self._api = api
         self._tracer: Tracer = provider.get_tracer(names.INSTRUMENTATION)
 
-    def admission(self, plan: Plan, run_id: str, caller: str, *, forked_from: str | None = None) -> AdmissionSpan:
-        """Begin the span that admits a run: a child of the caller's span. `forked_from` = the trace of the run that it is forked from."""
+    def admission(
+        self, plan: Plan, run_id: str, caller: str, *, forked_from: str | None = None
+    ) -> AdmissionSpan:
+        """Begin the span that admits a run: a child of the caller's span. `forked_from` = the trace
+        of the run that it is forked from.
+        """
         name = names.SUBMIT if forked_from is None else names.FORK
         attributes = {names.RUN_ID: run_id, names.AGENT: plan.spec.name}
         links = links_to(self._api, span_context_of(forked_from or ""), names.FORKED)
-        span = self._tracer.start_span(name.format(pipeline=plan.spec.name), context_of(caller), attributes=attributes, links=links)
+        span = self._tracer.start_span(
+            name.format(pipeline=plan.spec.name),
+            context_of(caller),
+            attributes=attributes,
+            links=links,
+        )
         return AdmissionSpan(span)
 
     def run(self, plan: Plan, run_id: str, root: str) -> RunTrace:
         """Start the spans of one epoch of a run. `root` = the trace that it was admitted with."""
         return RunTrace(self._api, self._tracer, plan, run_id, root)
 
-    async def within(self, name: str, parent: str, attributes: dict[str, Any], work: Awaitable[T], flaw: Callable[[T], str]) -> T:
-        """Run `work` in its own span, which is the current one there: spans that it creates become its children.
+    async def within(
+        self,
+        name: str,
+        parent: str,
+        attributes: dict[str, Any],
+        work: Awaitable[T],
+        flaw: Callable[[T], str],
+    ) -> T:
+        """Run `work` in its own span, which is the current one there: spans that it creates become
+        its children.
 
-        `flaw` says what was wrong with the result, "" for nothing. Where the parent was not sampled its context is all there is.
+        `flaw` says what was wrong with the result, "" for nothing. Where the parent was not sampled
+        its context is all there is.
         """
         context, kind, quiet = context_of(parent), self._api.SpanKind.CONSUMER, _QUIET
         current = self._api.get_current_span(context)
         if not current.get_span_context().trace_flags.sampled:
             with self._api.use_span(current, **quiet):
                 return await work
-        with self._tracer.start_as_current_span(name, context, kind=kind, attributes=attributes, **quiet) as span:
+        with self._tracer.start_as_current_span(
+            name, context, kind=kind, attributes=attributes, **quiet
+        ) as span:
             done = await work
             wrong = flaw(done)
             if wrong:
@@ -421,5 +510,7 @@ class AdmissionSpan:
         return trace_text(self._span.get_span_context())
 
     def end(self) -> None:
-        """The run was stored by this call. One that was there before makes no span: it has a trace already."""
+        """The run was stored by this call. One that was there before makes no span: it has a trace
+        already.
+        """
         self._span.end()

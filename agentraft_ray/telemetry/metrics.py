@@ -41,13 +41,31 @@ __all__ = [
 
 Kind = Literal["counter", "gauge", "histogram"]
 
-_SECONDS: Final = (0.001, 0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 900.0)
-"""Buckets for what takes from a millisecond (rules) over seconds (models) to a quarter of an hour (agents)."""
+_SECONDS: Final = (
+    0.001,
+    0.005,
+    0.025,
+    0.1,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+    30.0,
+    60.0,
+    120.0,
+    300.0,
+    900.0,
+)
+"""Buckets for what takes from a millisecond (rules) over seconds (models) to a quarter of an hour
+(agents).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One metric. `figure` = the name of the figure (`stats`) that it shows of the actors of `roles`, where it is one of those.
+    """One metric. `figure` = the name of the figure (`stats`) that it shows of the actors of
+    `roles`, where it is one of those.
 
     `about` is the text for people. `buckets` are upper bounds, for histograms alone.
     """
@@ -74,14 +92,44 @@ def _figure(kind: Kind, name: str, roles: str, figure: str, about: str) -> Metri
 
 
 # Counted from records when they are appended, in the process that appends them.
-RUNS_STARTED = _counter("runs_started", "runs that started here: new runs, and runs that were taken over", "pipeline")
-RUNS_FINISHED = _counter("runs_finished", "runs that ended, by outcome: succeeded, failed, cancelled", "pipeline", "outcome")
-RUNS_PARKED = _counter("runs_parked", "times that a run began to wait, by what for: approval, breaker, verifier ...", "pipeline", "reason")
-STEPS_COMMITTED = _counter("steps_committed", "outputs that were verified and committed", "pipeline", "step")
-ATTEMPTS_REJECTED = _counter("attempts_rejected", "outputs that were judged bad, by error class", "pipeline", "step", "error_class")
-ATTEMPTS_FAILED = _counter("attempts_failed", "attempts without an output, by cause: raised, timed_out ...", "pipeline", "step", "cause")
-ROLLBACKS = _counter("rollbacks", "committed steps that were rolled back, with their dependents", "pipeline")
-SUSPECTS_CLEARED = _counter("suspects_cleared", "accused steps that were confirmed when they were judged again", "pipeline")
+RUNS_STARTED = _counter(
+    "runs_started", "runs that started here: new runs, and runs that were taken over", "pipeline"
+)
+RUNS_FINISHED = _counter(
+    "runs_finished",
+    "runs that ended, by outcome: succeeded, failed, cancelled",
+    "pipeline",
+    "outcome",
+)
+RUNS_PARKED = _counter(
+    "runs_parked",
+    "times that a run began to wait, by what for: approval, breaker, verifier ...",
+    "pipeline",
+    "reason",
+)
+STEPS_COMMITTED = _counter(
+    "steps_committed", "outputs that were verified and committed", "pipeline", "step"
+)
+ATTEMPTS_REJECTED = _counter(
+    "attempts_rejected",
+    "outputs that were judged bad, by error class",
+    "pipeline",
+    "step",
+    "error_class",
+)
+ATTEMPTS_FAILED = _counter(
+    "attempts_failed",
+    "attempts without an output, by cause: raised, timed_out ...",
+    "pipeline",
+    "step",
+    "cause",
+)
+ROLLBACKS = _counter(
+    "rollbacks", "committed steps that were rolled back, with their dependents", "pipeline"
+)
+SUSPECTS_CLEARED = _counter(
+    "suspects_cleared", "accused steps that were confirmed when they were judged again", "pipeline"
+)
 ACTIONS_BLOCKED = _counter(
     "actions_blocked",
     "calls that a guard or a human stopped, by outcome: block, error, refused, shadow",
@@ -95,37 +143,110 @@ TOKENS = _counter("tokens", "model tokens used", "pipeline")
 USD = _counter("usd", "US dollars spent, where prices are known", "pipeline")
 
 # Where it happens.
-VERDICTS = _counter("verdicts", "verdicts, by kind: pass, reject, abstain, fault", "pipeline", "step", "verdict")
-RUN_SECONDS = _seconds("run", "from a run's admission to its end, waiting included", "pipeline", "outcome")
+VERDICTS = _counter(
+    "verdicts", "verdicts, by kind: pass, reject, abstain, fault", "pipeline", "step", "verdict"
+)
+RUN_SECONDS = _seconds(
+    "run", "from a run's admission to its end, waiting included", "pipeline", "outcome"
+)
 STEP_SECONDS = _seconds("step", "time in a step function", "pipeline", "step")
-VERDICT_SECONDS = _seconds("verdict", "time that a verifier took; on a cluster without rules that take none", "pipeline", "step")
+VERDICT_SECONDS = _seconds(
+    "verdict",
+    "time that a verifier took; on a cluster without rules that take none",
+    "pipeline",
+    "step",
+)
 RESTARTS = _counter("actor_restarts", "restarts of actors, by role", "role")
 
 # What the actors of a cluster say about themselves.
 FIGURES: Final = (
     _figure("gauge", "runs_live", "coordinator", "runs", "runs that a coordinator holds"),
-    _figure("gauge", "runs_waiting", "coordinator", "waiting", "of them, runs that wait for something outside"),
+    _figure(
+        "gauge",
+        "runs_waiting",
+        "coordinator",
+        "waiting",
+        "of them, runs that wait for something outside",
+    ),
     _figure("gauge", "runs_arriving", "coordinator", "arriving", "runs that are being recovered"),
     _figure("gauge", "runs_stuck", "coordinator", "stuck", "runs whose pipeline is unknown"),
     _figure(
-        "gauge", "requests_open", "coordinator", "open_requests", "steps and verdicts that wait for workers and verifiers, or run there"
+        "gauge",
+        "requests_open",
+        "coordinator",
+        "open_requests",
+        "steps and verdicts that wait for workers and verifiers, or run there",
     ),
-    _figure("gauge", "appends_waiting", "coordinator", "waiting_appends", "runs whose next append waits to be sent"),
+    _figure(
+        "gauge",
+        "appends_waiting",
+        "coordinator",
+        "waiting_appends",
+        "runs whose next append waits to be sent",
+    ),
     _figure("gauge", "worker_queued", "worker", "queued", "steps that wait in a worker"),
     _figure("gauge", "worker_running", "worker", "running", "steps that run in a worker"),
-    _figure("gauge", "worker_overdue_threads", "worker", "overdue_threads", "threads that hang in abandoned steps"),
+    _figure(
+        "gauge",
+        "worker_overdue_threads",
+        "worker",
+        "overdue_threads",
+        "threads that hang in abandoned steps",
+    ),
     _figure("gauge", "verifier_queued", "verifier", "queued", "verdicts that wait in a verifier"),
     _figure("gauge", "verifier_running", "verifier", "running", "verdicts in progress"),
-    _figure("counter", "store_appends", "coordinator", "items", "appends that coordinators sent to logs"),
-    _figure("counter", "store_batches", "coordinator store", "batches", "scripts that carried appends and admissions to the server"),
-    _figure("counter", "store_refused", "coordinator store", "refused", "appends, admissions and calls that were refused"),
-    _figure("counter", "store_sent_bytes", "coordinator store", "sent_bytes", "bytes sent to the server"),
-    _figure("counter", "store_server_seconds", "coordinator store", "server_s", "total time that the server took for batches"),
-    _figure("gauge", "breaker_scopes_open", "breaker", "scopes_open", "breakers that are open or half-open"),
-    _figure("counter", "breaker_outcomes", "breaker", "outcomes", "outcomes that breakers counted: few successes while all is well"),
-    _figure("counter", "breaker_store_failures", "breaker", "store_failures", "failed writes of the breakers' snapshot"),
+    _figure(
+        "counter", "store_appends", "coordinator", "items", "appends that coordinators sent to logs"
+    ),
+    _figure(
+        "counter",
+        "store_batches",
+        "coordinator store",
+        "batches",
+        "scripts that carried appends and admissions to the server",
+    ),
+    _figure(
+        "counter",
+        "store_refused",
+        "coordinator store",
+        "refused",
+        "appends, admissions and calls that were refused",
+    ),
+    _figure(
+        "counter", "store_sent_bytes", "coordinator store", "sent_bytes", "bytes sent to the server"
+    ),
+    _figure(
+        "counter",
+        "store_server_seconds",
+        "coordinator store",
+        "server_s",
+        "total time that the server took for batches",
+    ),
+    _figure(
+        "gauge",
+        "breaker_scopes_open",
+        "breaker",
+        "scopes_open",
+        "breakers that are open or half-open",
+    ),
+    _figure(
+        "counter",
+        "breaker_outcomes",
+        "breaker",
+        "outcomes",
+        "outcomes that breakers counted: few successes while all is well",
+    ),
+    _figure(
+        "counter",
+        "breaker_store_failures",
+        "breaker",
+        "store_failures",
+        "failed writes of the breakers' snapshot",
+    ),
     *(
-        _figure("gauge", f"{role}_lag_seconds", role, "lag_s", f"how late the event loop of a {role} is")
+        _figure(
+            "gauge", f"{role}_lag_seconds", role, "lag_s", f"how late the event loop of a {role} is"
+        )
         for role in ("coordinator", "worker", "verifier", "store")
     ),
 )
@@ -157,7 +278,11 @@ def exported_names(metric: Metric, prefix: str = "ray_") -> tuple[str, ...]:
     name = prefix + metric.name
     if metric.kind == "counter":
         return (f"{name}_total",)
-    return (f"{name}_bucket", f"{name}_sum", f"{name}_count") if metric.kind == "histogram" else (name,)
+    return (
+        (f"{name}_bucket", f"{name}_sum", f"{name}_count")
+        if metric.kind == "histogram"
+        else (name,)
+    )
 
 
 SERIES_MAX: Final = 2_000  # of one process; what would be more is counted under OTHER
@@ -178,7 +303,9 @@ class Series:
 
 
 class Distribution:
-    """One histogram with its labels: counts per bucket, one more for what is beyond them, and the sum."""
+    """One histogram with its labels: counts per bucket, one more for what is beyond them, and the
+    sum.
+    """
 
     __slots__ = ("counts", "labels", "metric", "total")
 
@@ -194,18 +321,23 @@ class Distribution:
         self.total += value
 
     def samples(self) -> Iterator[tuple[str, dict[str, str], float]]:
-        """(name, labels, value) of its series in Prometheus: the cumulative buckets, the sum and the count."""
+        """(name, labels, value) of its series in Prometheus: the cumulative buckets, the sum and
+        the count.
+        """
         buckets, total, count = exported_names(self.metric, "")
         labels = dict(zip(self.metric.labels, self.labels, strict=True))
         below = list(accumulate(self.counts))
-        for bound, number in zip((*(f"{bound:g}" for bound in self.metric.buckets), "+Inf"), below, strict=True):
+        for bound, number in zip(
+            (*(f"{bound:g}" for bound in self.metric.buckets), "+Inf"), below, strict=True
+        ):
             yield buckets, labels | {"le": bound}, number
         yield total, labels, self.total
         yield count, labels, below[-1]
 
 
 class Meter:
-    """Counters, gauges and histograms of one process, for its event loop; other threads may read. Labels in the table's order.
+    """Counters, gauges and histograms of one process, for its event loop; other threads may read.
+    Labels in the table's order.
 
     Code that counts often gets the series once, and keeps it.
     """
@@ -231,7 +363,9 @@ class Meter:
         self.series(metric, *labels).value = value
 
     def text(self, labels: Mapping[str, str] | None = None) -> str:
-        """All of it in Prometheus' text format, names without a prefix; `labels` are added to every series."""
+        """All of it in Prometheus' text format, names without a prefix; `labels` are added to every
+        series.
+        """
         lines: list[str] = []
         for metric in METRICS:
             series = list(self._lines(metric, dict(labels or {})))
@@ -257,18 +391,25 @@ class Meter:
     def _lines(self, metric: Metric, fixed: dict[str, str]) -> Iterator[str]:
         for (name, _), distribution in sorted(self._distributions.items()):
             if name == metric.name:
-                yield from (f"{sample}{_labels(fixed | tags)} {value:.17g}" for sample, tags, value in distribution.samples())
+                yield from (
+                    f"{sample}{_labels(fixed | tags)} {value:.17g}"
+                    for sample, tags, value in distribution.samples()
+                )
         exported = exported_names(metric, "")[0]
         for (name, labels), series in sorted(self._series.items()):
             if name == metric.name:
-                yield f"{exported}{_labels({**fixed, **dict(zip(metric.labels, labels, strict=True))})} {series.value:.17g}"
+                yield (
+                    f"{exported}{_labels({**fixed, **dict(zip(metric.labels, labels, strict=True))})} "
+                    f"{series.value:.17g}"
+                )
 
 
 _meter: Meter | None = None
 
 
 def collect(meter: Meter | None = None) -> Meter:
-    """Collect metrics in this process from now on; what collects them. Coordinators made before collect nothing.
+    """Collect metrics in this process from now on; what collects them. Coordinators made before
+    collect nothing.
 
     >>> meter = collect()
     >>> from agentraft_ray import Pipeline, Step, Task, wrap
@@ -282,7 +423,9 @@ def collect(meter: Meter | None = None) -> Meter:
     if _meter is None:
         _meter = meter or Meter()
     elif meter is not None and meter is not _meter:
-        raise InvalidConfig("this process collects metrics already; use what collect() returned first")
+        raise InvalidConfig(
+            "this process collects metrics already; use what collect() returned first"
+        )
     return _meter
 
 
@@ -298,7 +441,11 @@ def stop_collecting() -> None:
 
 
 def _labels(labels: Mapping[str, str]) -> str:
-    return "{" + ",".join(f'{name}="{_escaped(value)}"' for name, value in labels.items()) + "}" if labels else ""
+    return (
+        "{" + ",".join(f'{name}="{_escaped(value)}"' for name, value in labels.items()) + "}"
+        if labels
+        else ""
+    )
 
 
 def _escaped(value: str) -> str:
@@ -330,7 +477,9 @@ class PipelineCounter:
             step = record.certificate.step % self._width
             series = self._committed[step]
             if series is None:
-                series = self._committed[step] = self._meter.series(STEPS_COMMITTED, *self._labels[step])
+                series = self._committed[step] = self._meter.series(
+                    STEPS_COMMITTED, *self._labels[step]
+                )
             series.value += 1
             if record.cost.tokens or record.cost.usd:
                 self._bill(record.cost)
@@ -342,12 +491,21 @@ class PipelineCounter:
                 meter.add(ATTEMPTS_REJECTED, 1, *labels, record.certificate.error_type)
                 self._bill(record.cost)
             case AttemptFailed():
-                meter.add(ATTEMPTS_FAILED, 1, *self._labels[record.step % self._width], record.cause)
+                meter.add(
+                    ATTEMPTS_FAILED, 1, *self._labels[record.step % self._width], record.cause
+                )
                 self._bill(record.cost)
             case CallRecorded(check=GuardCheck(is_new_block=True) as check):
                 first = check.objections[0]
                 outcome = "shadow" if check.is_shadow else first.outcome
-                meter.add(ACTIONS_BLOCKED, 1, *self._labels[record.step % self._width], check.tool, first.rule, outcome)
+                meter.add(
+                    ACTIONS_BLOCKED,
+                    1,
+                    *self._labels[record.step % self._width],
+                    check.tool,
+                    first.rule,
+                    outcome,
+                )
             case RolledBack():
                 meter.add(ROLLBACKS, 1, pipeline)
                 self._bill(record.cost)
@@ -361,7 +519,9 @@ class PipelineCounter:
                     meter.add(RUNS_PARKED, 1, pipeline, kind)
             case RunFinished():
                 meter.add(RUNS_FINISHED, 1, pipeline, record.outcome)
-                meter.distribution(RUN_SECONDS, pipeline, record.outcome).observe(max(0.0, record.at - state.admitted_at))
+                meter.distribution(RUN_SECONDS, pipeline, record.outcome).observe(
+                    max(0.0, record.at - state.admitted_at)
+                )
                 self._bill(record.late)
             case _:
                 pass
@@ -375,7 +535,9 @@ class PipelineCounter:
         step %= self._width
         found = self._step_seconds[step]
         if found is None:
-            found = self._step_seconds[step] = self._meter.distribution(STEP_SECONDS, *self._labels[step])
+            found = self._step_seconds[step] = self._meter.distribution(
+                STEP_SECONDS, *self._labels[step]
+            )
         found.observe(seconds)
 
     def judged(self, step: int, result: VerificationResult | None) -> None:
@@ -386,7 +548,9 @@ class PipelineCounter:
         if result.passed:
             series = self._passed[step]
             if series is None:
-                series = self._passed[step] = self._meter.series(VERDICTS, *self._labels[step], result.kind.value)
+                series = self._passed[step] = self._meter.series(
+                    VERDICTS, *self._labels[step], result.kind.value
+                )
             series.value += 1
         else:
             self._meter.add(VERDICTS, 1, *self._labels[step], result.kind.value)
@@ -396,7 +560,9 @@ class PipelineCounter:
         step %= self._width
         found = self._verdict_seconds[step]
         if found is None:
-            found = self._verdict_seconds[step] = self._meter.distribution(VERDICT_SECONDS, *self._labels[step])
+            found = self._verdict_seconds[step] = self._meter.distribution(
+                VERDICT_SECONDS, *self._labels[step]
+            )
         found.observe(seconds)
 
     def _bill(self, cost: Cost) -> None:

@@ -1,9 +1,12 @@
-"""The names of spans and their attributes: ours, and those of OpenTelemetry's GenAI conventions; nothing else.
+"""The names of spans and their attributes: ours, and those of OpenTelemetry's GenAI conventions;
+nothing else.
 
-The GenAI conventions are in development and move (in 2026 they left OpenTelemetry's own repository, and the constants of its Python
-package are deprecated), so the names that we use are written down here, and only here: those of semantic-conventions-genai 0.1.0.
+The GenAI conventions are in development and move (in 2026 they left OpenTelemetry's own repository,
+and the constants of its Python package are deprecated), so the names that we use are written down
+here, and only here: those of semantic-conventions-genai 0.1.0.
 
-No span carries what a user wrote or a model made: no goal, input, output, hint, reasoning or evidence.
+No span carries what a user wrote or a model made: no goal, input, output, hint, reasoning or
+evidence.
 """
 
 from __future__ import annotations
@@ -19,20 +22,27 @@ INSTRUMENTATION: Final = "agentraft_ray"
 # --- spans. What follows the blank is a name from the pipeline, so that span names are few.
 
 SUBMIT: Final = "submit {pipeline}"
-"""A run is admitted, durably. The parent of all that follows in its trace; a child of the caller's span, where there is one."""
+"""A run is admitted, durably. The parent of all that follows in its trace; a child of the caller's
+span, where there is one.
+"""
 FORK: Final = "fork {pipeline}"
 """The same for a fork; linked to the trace that it was forked from."""
 RUN: Final = "invoke_workflow {pipeline}"
-"""A run from its claim, or from when it resumes, until it has ended, waits for something outside, or is released.
-Linked to the stretch before."""
+"""A run from its claim, or from when it resumes, until it has ended, waits for something outside,
+or is released. Linked to the stretch before.
+"""
 STEP: Final = "step {step}"
-"""A step within a stretch, over all of its attempts. Linked to the span of the same step before, after a rollback or a wait."""
+"""A step within a stretch, over all of its attempts. Linked to the span of the same step before,
+after a rollback or a wait.
+"""
 ATTEMPT: Final = "invoke_agent {step}"
 """One attempt at a step: from its dispatch until its outcome is in the log."""
 EXECUTE: Final = "execute {step}"
 """The step function itself, in the process of a worker."""
 CALL: Final = "call {step}"
-"""What a step called through its context, from the log: it does not repeat what a crash left behind."""
+"""What a step called through its context, from the log: it does not repeat what a crash left
+behind.
+"""
 VERDICT: Final = "evaluate {step}"
 """One verdict about an output."""
 JUDGE: Final = "judge {step}"
@@ -52,7 +62,12 @@ EVALUATION_SCORE: Final = "gen_ai.evaluation.score.value"
 ERROR_TYPE: Final = "error.type"  # of the general conventions
 
 _MODEL = re.compile(r"(?:.*:)?llm-([a-z-]+):(.+)")
-_PROVIDERS = {"anthropic": "anthropic", "bedrock": "aws.bedrock", "gemini": "gcp.gemini", "openai": "openai"}
+_PROVIDERS = {
+    "anthropic": "anthropic",
+    "bedrock": "aws.bedrock",
+    "gemini": "gcp.gemini",
+    "openai": "openai",
+}
 
 # --- ours
 
@@ -79,7 +94,9 @@ COST_TOKENS: Final = "agentraft.cost.tokens"
 COST_USD: Final = "agentraft.cost.usd"
 COST_SECONDS: Final = "agentraft.cost.seconds"
 LINK: Final = "agentraft.link"
-"""Why a span is linked: continues (an earlier stretch, or an earlier span of the same step), forked."""
+"""Why a span is linked: continues (an earlier stretch, or an earlier span of the same step),
+forked.
+"""
 CONTINUES, FORKED = "continues", "forked"
 
 # --- events of spans

@@ -1,13 +1,22 @@
-"""Test tools: replay tests for your pipelines, and conformance suites for stores, verifiers and agent adapters."""
+"""Test tools: replay tests for your pipelines, and conformance suites for stores, verifiers and
+agent adapters.
+"""
 
 from typing import TYPE_CHECKING
 
 from agentraft_ray._exports import exports
 
 if TYPE_CHECKING:
-    from agentraft_ray.testing.replay import ReplayedRun, SideEffects, check_replay, interrupt_at_call
+    from agentraft_ray.testing.replay import (
+        ReplayedRun,
+        SideEffects,
+        check_replay,
+        interrupt_at_call,
+    )
 
 __all__ = ["ReplayedRun", "SideEffects", "check_replay", "interrupt_at_call"]
 
 if not TYPE_CHECKING:
-    __getattr__, __dir__ = exports(__name__, {"replay": "ReplayedRun SideEffects check_replay interrupt_at_call"})
+    __getattr__, __dir__ = exports(
+        __name__, {"replay": "ReplayedRun SideEffects check_replay interrupt_at_call"}
+    )

@@ -21,10 +21,18 @@ Reviewer = Callable[[str], str]
 """A function that returns a human's answer to the text of a question."""
 
 
-async def run_answering(coordinator: Coordinator, logs: RunLogs, task: Task, answer: Reviewer | None) -> RunResult:
-    """Run a task and answer its questions and those of its child runs, until it finishes or waits for something else."""
+async def run_answering(
+    coordinator: Coordinator, logs: RunLogs, task: Task, answer: Reviewer | None
+) -> RunResult:
+    """Run a task and answer its questions and those of its child runs, until it finishes or waits
+    for something else.
+    """
     result = await coordinator.run(task)
-    while answer is not None and result.is_parked and (questions := await _open_questions(logs, task.id)):
+    while (
+        answer is not None
+        and result.is_parked
+        and (questions := await _open_questions(logs, task.id))
+    ):
         for run_id, question_id, text in questions:
             await coordinator.answer(run_id, answer(text), question=question_id)
         result = await coordinator.resume(task.id)
@@ -35,7 +43,11 @@ async def _open_questions(logs: RunLogs, run_id: str) -> list[tuple[str, str, st
     state = await logs.fold(run_id)
     if state.finished is not None:
         return []
-    found = [(run_id, key.hex(), question.text) for asked in state.questions.values() for key, question in asked.items()]
+    found = [
+        (run_id, key.hex(), question.text)
+        for asked in state.questions.values()
+        for key, question in asked.items()
+    ]
     for child in state.children:
         found += await _open_questions(logs, child)
     return found
@@ -44,11 +56,13 @@ async def _open_questions(logs: RunLogs, run_id: str) -> list[tuple[str, str, st
 class CrashingHost:
     """A stand-in for a process that runs one task, can crash at any moment, and is then restarted.
 
-    A crash copies the store, rejects further writes to the original and cancels the run. A new coordinator continues from the copy, so
-    neither objects in memory nor a graceful shutdown can help it.
+    A crash copies the store, rejects further writes to the original and cancels the run. A new
+    coordinator continues from the copy, so neither objects in memory nor a graceful shutdown can
+    help it.
 
     Attributes:
-        before_append: Called before each write to a log. It may call `crash`, which loses the write.
+        before_append: Called before each write to a log. It may call `crash`, which loses the
+            write.
         after_append: Called after each write. It may call `crash`, which loses the acknowledgement.
     """
 
@@ -83,9 +97,11 @@ class CrashingHost:
 
     async def _run_once(self, store: _Store, task: Task, answer: Reviewer | None) -> RunResult:
         async with self._make_coordinator(store) as coordinator:
-            if not isinstance(store.own_cipher, NoCipher):  # `wrap` sets the cipher of the store that it is given
+            # `wrap` sets the cipher of the store that it is given.
+            if not isinstance(store.own_cipher, NoCipher):
                 raise InvalidConfig(
-                    "the coordinator must use the given store, unencrypted. Call wrap(..., store=store) without encryption_key."
+                    "the coordinator must use the given store, unencrypted. Call wrap(..., "
+                    "store=store) without encryption_key."
                 )
             return await run_answering(coordinator, RunLogs(store, NoCipher()), task, answer)
 

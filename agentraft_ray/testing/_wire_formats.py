@@ -1,4 +1,6 @@
-"""The wire formats of the providers' requests and answers. Written after the providers' published interfaces; values only."""
+"""The wire formats of the providers' requests and answers. Written after the providers' published
+interfaces; values only.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ __all__ = ["FORMATS", "Asked", "Reply", "WireFormat"]
 
 @dataclass(frozen=True)
 class Asked:
-    """One request. `mechanism` = how it asks for the form of a verdict: schema, strict_tool, tool, json or prompt."""
+    """One request. `mechanism` = how it asks for the form of a verdict: schema, strict_tool, tool,
+    json or prompt.
+    """
 
     provider: str
     model: str
@@ -28,17 +32,20 @@ class Asked:
 
 @dataclass(frozen=True)
 class Reply:
-    """What to answer. `verdict` comes as the request asks for it (as text or as a tool's arguments), `text` always as text.
+    """What to answer. `verdict` comes as the request asks for it (as text or as a tool's
+    arguments), `text` always as text.
 
-    `stop` is the provider's own word, "" for its usual one. With another `status` than 200 it is an error with `code` and `message`.
-    `body` replaces all of it. `cut_after`: the connection breaks after so many bytes of the body.
+    `stop` is the provider's own word, "" for its usual one. With another `status` than 200 it is an
+    error with `code` and `message`. `body` replaces all of it. `cut_after`: the connection breaks
+    after so many bytes of the body.
     """
 
     verdict: dict[str, Any] | None = None
     text: str = ""
     stop: str = ""
     calls: tuple[Any, ...] = ()  # the arguments of further tool calls
-    tools: tuple[tuple[str, dict[str, Any]], ...] = ()  # what an agent is to call: name and arguments; in OpenAI's format alone
+    # What an agent is to call: name and arguments; in OpenAI's format alone.
+    tools: tuple[tuple[str, dict[str, Any]], ...] = ()
     refusal: str = ""
     tokens: tuple[int, int] = (120, 30)
     tokens_cached: int = 0
@@ -52,11 +59,14 @@ class Reply:
     body: bytes | None = None
     delay_s: float = 0.0
     cut_after: int | None = None
-    scores: dict[str, float] = field(default_factory=lambda: {"GROUNDING": 0.9})  # of Bedrock's ApplyGuardrail; each threshold is 0.7
+    # Of Bedrock's ApplyGuardrail; each threshold is 0.7.
+    scores: dict[str, float] = field(default_factory=lambda: {"GROUNDING": 0.9})
 
 
 class WireFormat(NamedTuple):
-    """One provider. `path` matches its requests; `success` and `failure` make the body of an answer, and more headers."""
+    """One provider. `path` matches its requests; `success` and `failure` make the body of an
+    answer, and more headers.
+    """
 
     path: str
     asked: Callable[[re.Match[str], dict[str, str], dict[str, Any]], Asked]
@@ -81,24 +91,41 @@ def _texts(reply: Reply, asked: Asked) -> tuple[str, list[Any]]:
     return text, calls
 
 
-# --- OpenAI ----------------------------------------------------------------------------------------------------------------------
+# --- OpenAI ---
 
 
 def _openai_asked(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
     by_role = {message["role"]: message.get("content") for message in body["messages"]}
     form = body.get("response_format", {}).get("type", "")
     mechanism = {"json_schema": "schema", "json_object": "json"}.get(form, "prompt")
-    return Asked("openai", body["model"], by_role.get("system", ""), by_role["user"], mechanism, body, headers)
+    return Asked(
+        "openai",
+        body["model"],
+        by_role.get("system", ""),
+        by_role["user"],
+        mechanism,
+        body,
+        headers,
+    )
 
 
 def _openai_success(reply: Reply, asked: Asked) -> dict[str, Any]:
     text, _ = _texts(reply, asked)
     tokens_in, tokens_out = reply.tokens
-    message: dict[str, Any] = {"role": "assistant", "content": None if reply.refusal else text, "refusal": reply.refusal or None}
+    message: dict[str, Any] = {
+        "role": "assistant",
+        "content": None if reply.refusal else text,
+        "refusal": reply.refusal or None,
+    }
     if reply.tools:
         place = len(asked.body["messages"])  # the ids of calls are unique in their conversation
-        functions = [{"name": name, "arguments": json.dumps(arguments)} for name, arguments in reply.tools]
-        message["tool_calls"] = [{"id": f"call_{place}_{n}", "type": "function", "function": one} for n, one in enumerate(functions)]
+        functions = [
+            {"name": name, "arguments": json.dumps(arguments)} for name, arguments in reply.tools
+        ]
+        message["tool_calls"] = [
+            {"id": f"call_{place}_{n}", "type": "function", "function": one}
+            for n, one in enumerate(functions)
+        ]
     stop = reply.stop or ("tool_calls" if reply.tools else "stop")
     return {
         "id": "chatcmpl-1",
@@ -110,17 +137,27 @@ def _openai_success(reply: Reply, asked: Asked) -> dict[str, Any]:
             "prompt_tokens": tokens_in,
             "completion_tokens": tokens_out,
             "total_tokens": tokens_in + tokens_out,
-            "prompt_tokens_details": {"cached_tokens": reply.tokens_cached, "cache_write_tokens": reply.tokens_cache_write},
+            "prompt_tokens_details": {
+                "cached_tokens": reply.tokens_cached,
+                "cache_write_tokens": reply.tokens_cache_write,
+            },
             "completion_tokens_details": {"reasoning_tokens": reply.tokens_reasoning},
         },
     }
 
 
 def _openai_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
-    return {"x-request-id": "req_1"}, {"error": {"message": reply.message, "type": "error", "param": None, "code": reply.code or None}}
+    return {"x-request-id": "req_1"}, {
+        "error": {
+            "message": reply.message,
+            "type": "error",
+            "param": None,
+            "code": reply.code or None,
+        }
+    }
 
 
-# --- Anthropic -------------------------------------------------------------------------------------------------------------------
+# --- Anthropic ---
 
 
 def _anthropic_asked(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
@@ -129,13 +166,26 @@ def _anthropic_asked(_: re.Match[str], headers: dict[str, str], body: dict[str, 
         mechanism = "schema"
     elif body.get("tools"):
         mechanism = "strict_tool" if body["tools"][0].get("strict") else "tool"
-    return Asked("anthropic", body["model"], body.get("system", ""), body["messages"][0]["content"], mechanism, body, headers)
+    return Asked(
+        "anthropic",
+        body["model"],
+        body.get("system", ""),
+        body["messages"][0]["content"],
+        mechanism,
+        body,
+        headers,
+    )
 
 
 def _anthropic_success(reply: Reply, asked: Asked) -> dict[str, Any]:
     text, calls = _texts(reply, asked)
-    content: list[dict[str, Any]] = [{"type": "text", "text": text, "citations": None}] if text else []
-    content += [{"type": "tool_use", "id": f"toolu_{n}", "name": "verdict", "input": call} for n, call in enumerate(calls)]
+    content: list[dict[str, Any]] = (
+        [{"type": "text", "text": text, "citations": None}] if text else []
+    )
+    content += [
+        {"type": "tool_use", "id": f"toolu_{n}", "name": "verdict", "input": call}
+        for n, call in enumerate(calls)
+    ]
     stop = reply.stop or ("refusal" if reply.refusal else "tool_use" if calls else "end_turn")
     return {
         "id": "msg_1",
@@ -145,7 +195,9 @@ def _anthropic_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "content": content,
         "stop_reason": stop,
         "stop_sequence": None,
-        "stop_details": {"type": "refusal", "category": None, "explanation": reply.refusal} if reply.refusal else None,
+        "stop_details": {"type": "refusal", "category": None, "explanation": reply.refusal}
+        if reply.refusal
+        else None,
         "usage": {
             "input_tokens": reply.tokens[0] - reply.tokens_cached - reply.tokens_cache_write,
             "output_tokens": reply.tokens[1],
@@ -157,15 +209,25 @@ def _anthropic_success(reply: Reply, asked: Asked) -> dict[str, Any]:
 
 
 def _anthropic_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
-    kinds = {400: "invalid_request_error", 401: "authentication_error", 402: "billing_error", 403: "permission_error"}
-    kinds |= {404: "not_found_error", 413: "request_too_large", 429: "rate_limit_error", 529: "overloaded_error"}
+    kinds = {
+        400: "invalid_request_error",
+        401: "authentication_error",
+        402: "billing_error",
+        403: "permission_error",
+    }
+    kinds |= {
+        404: "not_found_error",
+        413: "request_too_large",
+        429: "rate_limit_error",
+        529: "overloaded_error",
+    }
     error: dict[str, Any] = {"type": kinds.get(reply.status, "api_error"), "message": reply.message}
     if reply.code:
         error["details"] = {"error_code": reply.code}
     return {"request-id": "req_1"}, {"type": "error", "error": error, "request_id": "req_1"}
 
 
-# --- Bedrock ---------------------------------------------------------------------------------------------------------------------
+# --- Bedrock ---
 
 
 def _bedrock_asked(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
@@ -173,15 +235,28 @@ def _bedrock_asked(found: re.Match[str], headers: dict[str, str], body: dict[str
     if "textFormat" in body.get("outputConfig", {}):
         mechanism = "schema"
     elif body.get("toolConfig"):
-        mechanism = "strict_tool" if body["toolConfig"]["tools"][0]["toolSpec"].get("strict") else "tool"
+        mechanism = (
+            "strict_tool" if body["toolConfig"]["tools"][0]["toolSpec"].get("strict") else "tool"
+        )
     system = "".join(block["text"] for block in body.get("system", ()))
-    return Asked("bedrock", unquote(found[1]), system, body["messages"][0]["content"][0].get("text", ""), mechanism, body, headers)
+    return Asked(
+        "bedrock",
+        unquote(found[1]),
+        system,
+        body["messages"][0]["content"][0].get("text", ""),
+        mechanism,
+        body,
+        headers,
+    )
 
 
 def _bedrock_success(reply: Reply, asked: Asked) -> dict[str, Any]:
     text, calls = _texts(reply, asked)
     content: list[dict[str, Any]] = [{"text": text}] if text else []
-    content += [{"toolUse": {"toolUseId": f"tooluse_{n}", "name": "verdict", "input": call}} for n, call in enumerate(calls)]
+    content += [
+        {"toolUse": {"toolUseId": f"tooluse_{n}", "name": "verdict", "input": call}}
+        for n, call in enumerate(calls)
+    ]
     tokens_in, tokens_out = reply.tokens
     return {
         "output": {"message": {"role": "assistant", "content": content}},
@@ -199,43 +274,97 @@ def _bedrock_success(reply: Reply, asked: Asked) -> dict[str, Any]:
 
 def _guardrail_asked(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
     """The grounding source becomes `system`, and the content to guard becomes `user`."""
-    texts = {qualifier: block["text"]["text"] for block in body["content"] for qualifier in block["text"].get("qualifiers", ())}
+    texts = {
+        qualifier: block["text"]["text"]
+        for block in body["content"]
+        for qualifier in block["text"].get("qualifiers", ())
+    }
     guardrail = f"{unquote(found[1])}:{found[2]}"
-    return Asked("bedrock", guardrail, texts.get("grounding_source", ""), texts.get("guard_content", ""), "guardrail", body, headers)
+    return Asked(
+        "bedrock",
+        guardrail,
+        texts.get("grounding_source", ""),
+        texts.get("guard_content", ""),
+        "guardrail",
+        body,
+        headers,
+    )
 
 
 def _guardrail_success(reply: Reply, asked: Asked) -> dict[str, Any]:
     filters = [
-        {"type": kind, "threshold": 0.7, "score": score, "action": "BLOCKED" if score < 0.7 else "NONE", "detected": score < 0.7}
+        {
+            "type": kind,
+            "threshold": 0.7,
+            "score": score,
+            "action": "BLOCKED" if score < 0.7 else "NONE",
+            "detected": score < 0.7,
+        }
         for kind, score in reply.scores.items()
     ]
     is_blocked = any(one["detected"] for one in filters)
     total = sum(len(block["text"]["text"]) for block in asked.body["content"])
-    unused = ("topicPolicy", "contentPolicy", "wordPolicy", "sensitiveInformationPolicy", "sensitiveInformationPolicyFree")
+    unused = (
+        "topicPolicy",
+        "contentPolicy",
+        "wordPolicy",
+        "sensitiveInformationPolicy",
+        "sensitiveInformationPolicyFree",
+    )
     return {
         "action": "GUARDRAIL_INTERVENED" if is_blocked else "NONE",
         "outputs": [{"text": "Blocked."}] if is_blocked else [],
         "assessments": [{"contextualGroundingPolicy": {"filters": filters}} if filters else {}],
-        "usage": {f"{name}Units": 0 for name in unused} | {"contextualGroundingPolicyUnits": math.ceil(total / 1000) if filters else 0},
+        "usage": {f"{name}Units": 0 for name in unused}
+        | {"contextualGroundingPolicyUnits": math.ceil(total / 1000) if filters else 0},
         "guardrailCoverage": {"textCharacters": {"guarded": len(asked.user), "total": total}},
     }
 
 
 def _bedrock_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
-    kinds = {400: "ValidationException", 403: "AccessDeniedException", 404: "ResourceNotFoundException", 408: "ModelTimeoutException"}
-    kinds |= {424: "ModelErrorException", 429: "ThrottlingException", 500: "InternalServerException", 503: "ServiceUnavailableException"}
+    kinds = {
+        400: "ValidationException",
+        403: "AccessDeniedException",
+        404: "ResourceNotFoundException",
+        408: "ModelTimeoutException",
+    }
+    kinds |= {
+        424: "ModelErrorException",
+        429: "ThrottlingException",
+        500: "InternalServerException",
+        503: "ServiceUnavailableException",
+    }
     kind = reply.code or kinds.get(reply.status, "InternalServerException")
-    return {"x-amzn-ErrorType": f"{kind}:http://internal.amazon.com/coral/", "x-amzn-RequestId": "1"}, {"message": reply.message}
+    return {
+        "x-amzn-ErrorType": f"{kind}:http://internal.amazon.com/coral/",
+        "x-amzn-RequestId": "1",
+    }, {"message": reply.message}
 
 
-# --- Gemini ----------------------------------------------------------------------------------------------------------------------
+# --- Gemini ---
 
 
 def _gemini_asked(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
     settings = body.get("generationConfig", {})
-    mechanism = "schema" if settings.get("responseJsonSchema") else "json" if settings.get("responseMimeType") else "prompt"
-    system = "".join(part.get("text", "") for part in body.get("systemInstruction", {}).get("parts", ()))
-    return Asked("gemini", found[1], system, body["contents"][0]["parts"][0]["text"], mechanism, body, headers)
+    mechanism = (
+        "schema"
+        if settings.get("responseJsonSchema")
+        else "json"
+        if settings.get("responseMimeType")
+        else "prompt"
+    )
+    system = "".join(
+        part.get("text", "") for part in body.get("systemInstruction", {}).get("parts", ())
+    )
+    return Asked(
+        "gemini",
+        found[1],
+        system,
+        body["contents"][0]["parts"][0]["text"],
+        mechanism,
+        body,
+        headers,
+    )
 
 
 def _gemini_success(reply: Reply, asked: Asked) -> dict[str, Any]:
@@ -249,22 +378,58 @@ def _gemini_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "totalTokenCount": tokens_in + tokens_out,
     }
     if reply.refusal:  # the prompt itself is blocked: there is no candidate
-        return {"promptFeedback": {"blockReason": reply.refusal}, "usageMetadata": usage, "modelVersion": asked.model}
-    candidate = {"content": {"role": "model", "parts": [{"text": text}]}, "finishReason": reply.stop or "STOP", "index": 0}
-    return {"candidates": [candidate], "usageMetadata": usage, "modelVersion": asked.model, "responseId": "1"}
+        return {
+            "promptFeedback": {"blockReason": reply.refusal},
+            "usageMetadata": usage,
+            "modelVersion": asked.model,
+        }
+    candidate = {
+        "content": {"role": "model", "parts": [{"text": text}]},
+        "finishReason": reply.stop or "STOP",
+        "index": 0,
+    }
+    return {
+        "candidates": [candidate],
+        "usageMetadata": usage,
+        "modelVersion": asked.model,
+        "responseId": "1",
+    }
 
 
 def _gemini_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
-    words = {400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 403: "PERMISSION_DENIED", 404: "NOT_FOUND", 429: "RESOURCE_EXHAUSTED"}
+    words = {
+        400: "INVALID_ARGUMENT",
+        401: "UNAUTHENTICATED",
+        403: "PERMISSION_DENIED",
+        404: "NOT_FOUND",
+        429: "RESOURCE_EXHAUSTED",
+    }
     words |= {500: "INTERNAL", 503: "UNAVAILABLE", 504: "DEADLINE_EXCEEDED"}
-    error = {"code": reply.status, "message": reply.message, "status": words.get(reply.status, "UNKNOWN"), "details": list(reply.details)}
+    error = {
+        "code": reply.status,
+        "message": reply.message,
+        "status": words.get(reply.status, "UNKNOWN"),
+        "details": list(reply.details),
+    }
     return {}, {"error": error}
 
 
 FORMATS = (
     WireFormat(r"/v1/chat/completions", _openai_asked, _openai_success, _openai_failure),
     WireFormat(r"/v1/messages", _anthropic_asked, _anthropic_success, _anthropic_failure),
-    WireFormat(r"/model/([^/]+)/converse(?:-stream)?", _bedrock_asked, _bedrock_success, _bedrock_failure),
-    WireFormat(r"/guardrail/([^/]+)/version/([^/]+)/apply", _guardrail_asked, _guardrail_success, _bedrock_failure),
-    WireFormat(r"/v1(?:beta)?/models/([^/:]+):generateContent", _gemini_asked, _gemini_success, _gemini_failure),
+    WireFormat(
+        r"/model/([^/]+)/converse(?:-stream)?", _bedrock_asked, _bedrock_success, _bedrock_failure
+    ),
+    WireFormat(
+        r"/guardrail/([^/]+)/version/([^/]+)/apply",
+        _guardrail_asked,
+        _guardrail_success,
+        _bedrock_failure,
+    ),
+    WireFormat(
+        r"/v1(?:beta)?/models/([^/:]+):generateContent",
+        _gemini_asked,
+        _gemini_success,
+        _gemini_failure,
+    ),
 )

@@ -1,9 +1,11 @@
-"""A local server that speaks the wire formats of all providers, scripted: for tests of models' and networks' behaviour.
+"""A local server that speaks the wire formats of all providers, scripted: for tests of models' and
+networks' behaviour.
 
     async with ModelServer(lambda asked: Reply(verdict={"verdict": "PASS", ...})) as server:
         LLMVerifier.openai(model="any", api_key="key", base_url=server.base_url("openai"))
 
-`python -m agentraft_ray.testing.model_server` serves one that passes everything, and prints its address.
+`python -m agentraft_ray.testing.model_server` serves one that passes everything, and prints its
+address.
 """
 
 from __future__ import annotations
@@ -23,15 +25,23 @@ from agentraft_ray.testing._wire_formats import FORMATS, Asked, Reply
 
 __all__ = ["PASS", "Asked", "ModelServer", "Reply"]
 
-PASS = {"verdict": "PASS", "confidence": 0.9, "hint": None, "reasoning": "it does what was asked", "blame": None}
+PASS = {
+    "verdict": "PASS",
+    "confidence": 0.9,
+    "hint": None,
+    "reasoning": "it does what was asked",
+    "blame": None,
+}
 Script = Callable[[Asked], "Reply | Awaitable[Reply]"]
 
 
 @dataclass
 class ModelServer:
-    """Listens on the loopback interface while entered. `script` answers every request; `asked` holds the requests so far.
+    """Listens on the loopback interface while entered. `script` answers every request; `asked`
+    holds the requests so far.
 
-    `open_connections` = how many there are now. `address` says where it listens. With `tls` it speaks HTTPS.
+    `open_connections` = how many there are now. `address` says where it listens. With `tls` it
+    speaks HTTPS.
     """
 
     script: Script = lambda asked: Reply(verdict=PASS)
@@ -48,7 +58,9 @@ class ModelServer:
         return self.address + ("/v1" if provider == "openai" else "")
 
     async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0, limit=2**26, ssl=self.tls)
+        self._server = await asyncio.start_server(
+            self._serve, "127.0.0.1", 0, limit=2**26, ssl=self.tls
+        )
         scheme = "https" if self.tls else "http"
         self.address = f"{scheme}://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
         return self
@@ -71,7 +83,9 @@ class ModelServer:
                 pass
         except (ConnectionError, asyncio.IncompleteReadError):
             pass  # the client has gone
-        except asyncio.CancelledError:  # the server ends; with TLS, `close` would wait 30 s for a client that keeps its connection
+        except asyncio.CancelledError:
+            # The server ends; with TLS, `close` would wait 30 s for a client that keeps its
+            # connection.
             writer.transport.abort()
         finally:
             self._tasks.discard(task)
@@ -84,7 +98,11 @@ class ModelServer:
         """Answer one request; whether the connection stays."""
         head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
         first, *lines = head.split("\r\n")
-        headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines) if name}
+        headers = {
+            name.lower(): value.strip()
+            for name, _, value in (line.partition(":") for line in lines)
+            if name
+        }
         body = await reader.readexactly(int(headers.get("content-length", "0")))
         path = first.split(" ")[1].partition("?")[0]
         for wire in FORMATS:
@@ -106,22 +124,36 @@ class ModelServer:
         return reply.cut_after is None
 
 
-async def _send(writer: asyncio.StreamWriter, status: int, headers: dict[str, str], body: bytes, cut_after: int | None = None) -> None:
+async def _send(
+    writer: asyncio.StreamWriter,
+    status: int,
+    headers: dict[str, str],
+    body: bytes,
+    cut_after: int | None = None,
+) -> None:
     phrase = HTTPStatus(status).phrase if status in HTTPStatus._value2member_map_ else "Overloaded"
-    lines = [f"HTTP/1.1 {status} {phrase}", "content-type: application/json", f"content-length: {len(body)}"]
+    lines = [
+        f"HTTP/1.1 {status} {phrase}",
+        "content-type: application/json",
+        f"content-length: {len(body)}",
+    ]
     lines += [f"{name}: {value}" for name, value in headers.items()]
     writer.write(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1") + body[:cut_after])
     await writer.drain()
 
 
 async def _main(delay_s: float) -> None:
-    async with ModelServer(lambda asked: Reply(verdict=PASS, delay_s=delay_s), keep_asked=False) as server:
+    async with ModelServer(
+        lambda asked: Reply(verdict=PASS, delay_s=delay_s), keep_asked=False
+    ) as server:
         print(server.address, flush=True)
         await asyncio.Event().wait()
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Serve a model that passes everything, over the wire formats of all providers.")
+    parser = argparse.ArgumentParser(
+        description="Serve a model that passes everything, over the wire formats of all providers."
+    )
     parser.add_argument("--delay", type=float, default=0.0, help="seconds before every answer")
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_main(parser.parse_args().delay))

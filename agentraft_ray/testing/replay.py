@@ -1,4 +1,6 @@
-"""Tests for your own pipelines: interrupt a run at a call, resume it, and compare it with an uninterrupted run."""
+"""Tests for your own pipelines: interrupt a run at a call, resume it, and compare it with an
+uninterrupted run.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,8 @@ class ReplayedRun:
 
     Attributes:
         result: The final result.
-        calls: The names of the calls whose outcomes were recorded, in order. A replayed call is not recorded again.
+        calls: The names of the calls whose outcomes were recorded, in order. A replayed call is not
+            recorded again.
     """
 
     result: RunResult
@@ -35,8 +38,9 @@ class ReplayedRun:
 class SideEffects(list[Any]):
     """A list for the `side_effects` of `check_replay` that knows which call appended each entry.
 
-    Use it if calls run in parallel. A plain call that is in flight at a crash runs again, and with an ordinary list the check would report
-    that as a difference. With this list, only the entries of such a call may repeat.
+    Use it if calls run in parallel. A plain call that is in flight at a crash runs again, and with
+    an ordinary list the check would report that as a difference. With this list, only the entries
+    of such a call may repeat.
     """
 
     _watcher: _Watcher | None = None
@@ -44,8 +48,17 @@ class SideEffects(list[Any]):
     def append(self, action: Any) -> None:
         """Add an action."""
         watcher, scope, ctx = self._watcher, current_scope.get(), running_step.get()
-        is_plain_call = scope is not None and scope.cost is not None and not any(outer.is_effect for outer in scope.lineage())
-        if watcher is not None and scope is not None and is_plain_call and isinstance(ctx, StepContext):
+        is_plain_call = (
+            scope is not None
+            and scope.cost is not None
+            and not any(outer.is_effect for outer in scope.lineage())
+        )
+        if (
+            watcher is not None
+            and scope is not None
+            and is_plain_call
+            and isinstance(ctx, StepContext)
+        ):
             if _has_ended(ctx):  # its thread has outlived the crash, perhaps into the next run
                 return
             watcher.note_action(ctx.run_id, scope.path, action)
@@ -60,20 +73,30 @@ def _has_ended(ctx: StepContext) -> bool:
 
 
 async def interrupt_at_call(
-    make_coordinator: MakeCoordinator, task: Task, call: int, *, lose_result: bool = False, answer: Reviewer | None = None
+    make_coordinator: MakeCoordinator,
+    task: Task,
+    call: int,
+    *,
+    lose_result: bool = False,
+    answer: Reviewer | None = None,
 ) -> ReplayedRun:
-    """Run a task, simulate a crash of the process at one call, and resume the run with a new coordinator.
+    """Run a task, simulate a crash of the process at one call, and resume the run with a new
+    coordinator.
 
-    Calls are numbered from 1 in the order in which they finish, across all steps and child runs. Each `ctx.call`, `ctx.once`, `ctx.ask` and
-    `ctx.run` counts, and so does each model call, tool call and approval of an agent.
+    Calls are numbered from 1 in the order in which they finish, across all steps and child runs.
+    Each `ctx.call`, `ctx.once`, `ctx.ask` and `ctx.run` counts, and so does each model call, tool
+    call and approval of an agent.
 
     Args:
-        make_coordinator: Takes a store and returns `wrap(pipeline, store=store, ...)`, without encryption. It is called again after the
-            crash. Build the pipeline and its agents in it, so that the crash loses their state.
+        make_coordinator: Takes a store and returns `wrap(pipeline, store=store, ...)`, without
+            encryption. It is called again after the crash. Build the pipeline and its agents in it,
+            so that the crash loses their state.
         task: The task to run.
-        call: The number of the call. The crash comes after its outcome is recorded and before the step sees it.
+        call: The number of the call. The crash comes after its outcome is recorded and before the
+            step sees it.
         lose_result: Crash after the call has run but before its outcome is recorded.
-        answer: Returns the answer to the text of a question. Without it, a run that asks a question is returned as waiting.
+        answer: Returns the answer to the text of a question. Without it, a run that asks a question
+            is returned as waiting.
 
     Raises:
         ValueError: The run makes fewer calls than `call`.
@@ -83,50 +106,74 @@ async def interrupt_at_call(
     watcher = _Watcher(make_coordinator, call, lose_result=lose_result)
     run = await watcher.run(task, answer, [])
     if not watcher.has_crashed:
-        raise ValueError(f"call must be at most {len(run.calls)}, the number of calls that the run made, got {call}")
+        raise ValueError(
+            f"call must be at most {len(run.calls)}, the number of calls that the run made, got "
+            f"{call}"
+        )
     return run
 
 
 async def check_replay(
-    make_coordinator: MakeCoordinator, task: Task, *, answer: Reviewer | None = None, side_effects: list[Any] | None = None
+    make_coordinator: MakeCoordinator,
+    task: Task,
+    *,
+    answer: Reviewer | None = None,
+    side_effects: list[Any] | None = None,
 ) -> ReplayedRun:
-    """Check that a crash after any call changes nothing: run a task once without interruption, then once for each of its calls.
+    """Check that a crash after any call changes nothing: run a task once without interruption, then
+    once for each of its calls.
 
-    Each interrupted run must have the same status, output, tokens, recorded calls and side effects as the first run. Models and services
-    must therefore respond in the same way in every run. If an effect is running when a call finishes, the crash waits for that effect,
-    because only a human could tell whether it happened.
+    Each interrupted run must have the same status, output, tokens, recorded calls and side effects
+    as the first run. Models and services must therefore respond in the same way in every run. If an
+    effect is running when a call finishes, the crash waits for that effect, because only a human
+    could tell whether it happened.
 
     Args:
         make_coordinator: See `interrupt_at_call`.
         task: The task to run.
         answer: Returns the answer to the text of a question.
-        side_effects: A list to which your fake services append each action that must not be repeated or lost. It is cleared before each
-            run. Entries are compared by `repr`, in any order. Pass `SideEffects` if calls that append to it run in parallel.
+        side_effects: A list to which your fake services append each action that must not be
+            repeated or lost. It is cleared before each run. Entries are compared by `repr`, in any
+            order. Pass `SideEffects` if calls that append to it run in parallel.
 
     Returns:
         The uninterrupted run.
 
     Raises:
-        AssertionError: An interrupted run differs, or the uninterrupted run does not succeed or makes no calls.
+        AssertionError: An interrupted run differs, or the uninterrupted run does not succeed or
+            makes no calls.
     """
     actions = [] if side_effects is None else side_effects
     expected = await _Watcher(make_coordinator, None).run(task, answer, actions)
     if not expected.result.success:
         raise AssertionError(f"the uninterrupted run must succeed, got {_status(expected.result)}")
     if not expected.calls:
-        raise AssertionError("the run must make at least one call, got none. Use ctx.call, ctx.once or an agent adapter in a step.")
+        raise AssertionError(
+            "the run must make at least one call, got none. Use ctx.call, ctx.once or an agent "
+            "adapter in a step."
+        )
     expected_actions = list(actions)
     for number, name in enumerate(expected.calls, 1):
         watcher = _Watcher(make_coordinator, number, spares_effects=True)
         run = await watcher.run(task, answer, actions)
-        differences = _differences(run, expected) + _surplus("side effects", actions, expected_actions, watcher.unrecorded_actions())
+        differences = _differences(run, expected) + _surplus(
+            "side effects", actions, expected_actions, watcher.unrecorded_actions()
+        )
         if differences:
-            raise AssertionError("\n  ".join([f"the run differs after a crash at call {number} ({name}):", *differences]))
+            raise AssertionError(
+                "\n  ".join(
+                    [f"the run differs after a crash at call {number} ({name}):", *differences]
+                )
+            )
     return expected
 
 
 def _status(result: RunResult) -> str:
-    return result.status if result.success else f"{result.status} ({result.error or ', '.join(result.waiting_for)})"
+    return (
+        result.status
+        if result.success
+        else f"{result.status} ({result.error or ', '.join(result.waiting_for)})"
+    )
 
 
 def _differences(run: ReplayedRun, expected: ReplayedRun) -> list[str]:
@@ -135,12 +182,20 @@ def _differences(run: ReplayedRun, expected: ReplayedRun) -> list[str]:
         "output": (run.result.output, expected.result.output),
         "tokens": (run.result.cost.tokens, expected.result.cost.tokens),
     }
-    found = [f"{name}: expected {wanted!r}, got {actual!r}" for name, (actual, wanted) in pairs.items() if actual != wanted]
+    found = [
+        f"{name}: expected {wanted!r}, got {actual!r}"
+        for name, (actual, wanted) in pairs.items()
+        if actual != wanted
+    ]
     return found + _surplus("calls", list(run.calls), list(expected.calls))
 
 
-def _surplus(name: str, actual: list[Any], expected: list[Any], may_repeat: Sequence[Any] = ()) -> list[str]:
-    got, wanted, allowed = (Counter(map(repr, entries)) for entries in (actual, expected, may_repeat))
+def _surplus(
+    name: str, actual: list[Any], expected: list[Any], may_repeat: Sequence[Any] = ()
+) -> list[str]:
+    got, wanted, allowed = (
+        Counter(map(repr, entries)) for entries in (actual, expected, may_repeat)
+    )
     differences = (("extra", got - wanted - allowed), ("missing", wanted - got))
     return [f"{word} {name}: {', '.join(rest.elements())}" for word, rest in differences if rest]
 
@@ -149,7 +204,12 @@ class _Watcher:
     """Follows the writes of one run, and crashes its host at the chosen call."""
 
     def __init__(
-        self, make_coordinator: MakeCoordinator, call: int | None, *, lose_result: bool = False, spares_effects: bool = False
+        self,
+        make_coordinator: MakeCoordinator,
+        call: int | None,
+        *,
+        lose_result: bool = False,
+        spares_effects: bool = False,
     ) -> None:
         self.has_crashed = False
         self._call = call
@@ -158,12 +218,16 @@ class _Watcher:
         self._running_effects: set[tuple[str, bytes]] = set()
         self._make_coordinator = make_coordinator
         self._has_restarted = False
-        self._records: list[tuple[str, bytes]] = []  # the run and path of each record before the crash
-        self._actions: list[tuple[int, str, bytes, Any]] = []  # with the number of records at that time, and the call's run and path
+        # The run and path of each record before the crash.
+        self._records: list[tuple[str, bytes]] = []
+        # With the number of records at that time, and the call's run and path.
+        self._actions: list[tuple[int, str, bytes, Any]] = []
         self._host = CrashingHost(self._start)
         self._host.after_append = self._written
         if lose_result:
-            self._host.before_append = lambda entry: self._crash_if_due(len(self._calls) + len(_finished(_journal_records(entry))))
+            self._host.before_append = lambda entry: self._crash_if_due(
+                len(self._calls) + len(_finished(_journal_records(entry)))
+            )
 
     async def run(self, task: Task, answer: Reviewer | None, actions: list[Any]) -> ReplayedRun:
         actions.clear()
@@ -182,11 +246,15 @@ class _Watcher:
             self._actions.append((len(self._records), run_id, path, action))
 
     def unrecorded_actions(self) -> list[Any]:
-        """Return the actions of the calls that recorded neither their outcome nor an inner call between that action and the crash."""
+        """Return the actions of the calls that recorded neither their outcome nor an inner call
+        between that action and the crash.
+        """
         return [
             action
             for count, run_id, path, action in self._actions
-            if not any(run == run_id and later.startswith(path) for run, later in self._records[count:])
+            if not any(
+                run == run_id and later.startswith(path) for run, later in self._records[count:]
+            )
         ]
 
     def _start(self, store: InMemoryCheckpointStore) -> Coordinator:
@@ -212,9 +280,17 @@ class _Watcher:
 
 
 def _journal_records(entry: AppendEntry) -> list[CallRecorded]:
-    return [record for record in map(decode_record, entry.records) if isinstance(record, CallRecorded)]
+    return [
+        record for record in map(decode_record, entry.records) if isinstance(record, CallRecorded)
+    ]
 
 
 def _finished(records: list[CallRecorded]) -> list[str]:
-    """Return the names of the finished calls, except the reads of guards, which are not delivered and run again in each check."""
-    return [record.name for record in records if record.stage == "ended" and (record.is_delivered or record.kind != "call")]
+    """Return the names of the finished calls, except the reads of guards, which are not delivered
+    and run again in each check.
+    """
+    return [
+        record.name
+        for record in records
+        if record.stage == "ended" and (record.is_delivered or record.kind != "call")
+    ]

@@ -1,11 +1,12 @@
-"""The conformance suite for run stores. It needs a test runner for asynchronous test methods, nothing else.
+"""The conformance suite for run stores. It needs a test runner for asynchronous test methods,
+nothing else.
 
     class TestMyStore(StoreConformance):
         async def make_store(self) -> RunStore:
             return MyStore("my://server")
 
-Run ids are new in every test, so the store need not be empty. What only a certain server can show (crashes, fail-over, foreign
-types at a key) is beyond it.
+Run ids are new in every test, so the store need not be empty. What only a certain server can show
+(crashes, fail-over, foreign types at a key) is beyond it.
 """
 
 from __future__ import annotations
@@ -37,7 +38,13 @@ from agentraft_ray.checkpoint.base import (
     RunStore,
     prune,
 )
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
+from agentraft_ray.errors import (
+    AgentRaftError,
+    InvalidConfig,
+    OwnershipLost,
+    PayloadTooLarge,
+    StoreError,
+)
 
 __all__ = ["LogWriter", "StoreConformance", "admitted", "new_run_id"]
 
@@ -50,9 +57,13 @@ def new_run_id() -> str:
 
 
 class LogWriter:
-    """One owner's view of a log: builds entries at where it believes the log to end, and moves on when one was appended."""
+    """One owner's view of a log: builds entries at where it believes the log to end, and moves on
+    when one was appended.
+    """
 
-    def __init__(self, store: RunStore, run_id: str, token: OwnerToken, index: int = 0, head: bytes = GENESIS) -> None:
+    def __init__(
+        self, store: RunStore, run_id: str, token: OwnerToken, index: int = 0, head: bytes = GENESIS
+    ) -> None:
         self.store = store
         self.run_id = run_id
         self.token = token
@@ -66,14 +77,23 @@ class LogWriter:
         new_head = self.head
         for record in records:
             new_head = chain(new_head, record)
-        words: dict[str, Any] = {"index": self.index, "head": self.head, "new_head": new_head, **more}
-        return AppendEntry(self.run_id, self.token, b"append-%d" % self._appends, records=records, **words)
+        words: dict[str, Any] = {
+            "index": self.index,
+            "head": self.head,
+            "new_head": new_head,
+            **more,
+        }
+        return AppendEntry(
+            self.run_id, self.token, b"append-%d" % self._appends, records=records, **words
+        )
 
     async def send(self, entry: AppendEntry) -> Answer:
         """Append `entry`; advance if it is in the log."""
         answer = await self.store.append(entry)
         if answer.kind is AnswerKind.APPENDED:
-            assert answer == Answer(AnswerKind.APPENDED, self.token, entry.index + len(entry.records), entry.new_head), answer
+            assert answer == Answer(
+                AnswerKind.APPENDED, self.token, entry.index + len(entry.records), entry.new_head
+            ), answer
             self.index, self.head = answer.index, answer.head
         return answer
 
@@ -121,7 +141,9 @@ async def refusal(call: Awaitable[object], kind: type[AgentRaftError]) -> AgentR
     raise AssertionError(f"no {kind.__name__} was raised")
 
 
-async def _paged(store: RunStore, part: RunPart, size: int, before: RunPlace | None = None) -> list[str]:
+async def _paged(
+    store: RunStore, part: RunPart, size: int, before: RunPlace | None = None
+) -> list[str]:
     """The ids of all runs of one part behind `before`, read in pages of `size`."""
     found: list[str] = []
     while page := await store.list_runs(part, size, before):
@@ -143,14 +165,18 @@ async def until(condition: Callable[[], Any], what: str) -> None:
 
 
 class StoreConformance:
-    """Subclass it and say how to make a store; every method that starts with ``test_`` is one promise of the port."""
+    """Subclass it and say how to make a store; every method that starts with ``test_`` is one
+    promise of the port.
+    """
 
     async def make_store(self) -> RunStore:
         """A store to test; it is opened and closed here."""
         raise NotImplementedError
 
     async def foreign_keys(self, store: RunStore) -> list[str]:
-        """What the store wrote under names that it does not admit to; a store with a key registry scans its server here."""
+        """What the store wrote under names that it does not admit to; a store with a key registry
+        scans its server here.
+        """
         return []
 
     @asynccontextmanager
@@ -163,7 +189,7 @@ class StoreConformance:
         finally:
             await store.close()
 
-    # --- admission -----------------------------------------------------------------------------------------------------------
+    # --- admission ---
 
     async def test_admission_happens_once_and_repeating_it_shows_the_first(self) -> None:
         async with self.opened() as store:
@@ -171,8 +197,12 @@ class StoreConformance:
             assert await store.meta(run_id) is None
             first = await store.admit(run_id, b"a" * 32, b"first", head, [(b"blob", b"data")])
             assert first == (True, RunMeta(NO_OWNER, 1, head, "open", b"a" * 32, "", False, 9))
-            again = await store.admit(run_id, b"b" * 32, b"second", chain(GENESIS, b"second"), [(b"other", b"data")])
-            assert again == (False, first.meta), "another digest must find the first run unchanged, for the caller to compare"
+            again = await store.admit(
+                run_id, b"b" * 32, b"second", chain(GENESIS, b"second"), [(b"other", b"data")]
+            )
+            assert again == (False, first.meta), (
+                "another digest must find the first run unchanged, for the caller to compare"
+            )
             assert await store.read(run_id) == [b"first"]
             assert await store.blob(run_id, b"blob") == b"data"
             assert await store.blob(run_id, b"other") is None
@@ -181,7 +211,9 @@ class StoreConformance:
         async with self.opened() as store:
             run_id = new_run_id()
             records = [b"from %d" % number for number in range(10)]
-            answers = await asyncio.gather(*(store.admit(run_id, digest(one), one, chain(GENESIS, one)) for one in records))
+            answers = await asyncio.gather(
+                *(store.admit(run_id, digest(one), one, chain(GENESIS, one)) for one in records)
+            )
             assert sum(answer.created for answer in answers) == 1
             assert len({answer.meta for answer in answers}) == 1
             assert len(await store.read(run_id)) == 1
@@ -191,7 +223,16 @@ class StoreConformance:
             assert await store.admit_many([]) == []
             old = await admitted(store)
             ids = [new_run_id() for _ in range(4)]
-            new_runs = [NewRun(run_id, digest(b"task"), b"first", chain(GENESIS, b"first"), ((b"blob", b"data"),)) for run_id in ids]
+            new_runs = [
+                NewRun(
+                    run_id,
+                    digest(b"task"),
+                    b"first",
+                    chain(GENESIS, b"first"),
+                    ((b"blob", b"data"),),
+                )
+                for run_id in ids
+            ]
             again = NewRun(old.run_id, digest(b"other"), b"again", digest(b"again"))
             answers = await store.admit_many([*new_runs[:2], again, *new_runs[2:], new_runs[0]])
             found = [answer.created for answer in answers if not isinstance(answer, StoreError)]
@@ -202,23 +243,45 @@ class StoreConformance:
                 assert await store.blob(run_id, b"blob") == b"data"
             assert set(ids) <= set(await store.open_runs())
 
-    async def test_an_admission_sent_again_with_its_nonce_finds_that_it_created_the_run(self) -> None:
+    async def test_an_admission_sent_again_with_its_nonce_finds_that_it_created_the_run(
+        self,
+    ) -> None:
         async with self.opened() as store:
-            new = NewRun(new_run_id(), digest(b"task"), b"first", chain(GENESIS, b"first"), nonce=secrets.token_bytes(8))
+            new = NewRun(
+                new_run_id(),
+                digest(b"task"),
+                b"first",
+                chain(GENESIS, b"first"),
+                nonce=secrets.token_bytes(8),
+            )
             other = msgspec.structs.replace(new, nonce=secrets.token_bytes(8))
             first = await store.admit_many([new])
-            assert await store.admit_many([new, other]) == [*first, (False, await store.meta(new.run_id))]
+            assert await store.admit_many([new, other]) == [
+                *first,
+                (False, await store.meta(new.run_id)),
+            ]
 
-    async def test_a_claim_that_comes_with_an_admission_is_written_once_and_only_to_a_new_run(self) -> None:
+    async def test_a_claim_that_comes_with_an_admission_is_written_once_and_only_to_a_new_run(
+        self,
+    ) -> None:
         async with self.opened() as store:
             run_id, head = new_run_id(), chain(GENESIS, b"first")
             await store.admit(taken := new_run_id(), digest(b"other"), b"first", head)
-            pens = [LogWriter(store, one, OwnerToken(1, "owner"), 1, head) for one in (run_id, taken)]
+            pens = [
+                LogWriter(store, one, OwnerToken(1, "owner"), 1, head) for one in (run_id, taken)
+            ]
             claims = [pen.entry(b"claim", claim=NO_OWNER) for pen in pens]
-            answers = await store.admit_many([NewRun(one.run_id, digest(b"task"), b"first", head, claim=one) for one in claims])
-            assert answers == [Admission(True, await present(store, run_id)), Admission(False, await present(store, taken))]
+            answers = await store.admit_many(
+                [NewRun(one.run_id, digest(b"task"), b"first", head, claim=one) for one in claims]
+            )
+            assert answers == [
+                Admission(True, await present(store, run_id)),
+                Admission(False, await present(store, taken)),
+            ]
             assert await store.read(taken) == [b"first"]
-            assert (await pens[0].send(claims[0])).kind is AnswerKind.APPENDED, "whether or not the store has written it already"
+            assert (await pens[0].send(claims[0])).kind is AnswerKind.APPENDED, (
+                "whether or not the store has written it already"
+            )
             assert (await pens[0].write(b"more")).kind is AnswerKind.APPENDED
             assert await store.read(run_id) == [b"first", b"claim", b"more"]
 
@@ -234,7 +297,7 @@ class StoreConformance:
             assert found == [await store.meta(run_id) for run_id in [*ids, ids[0]]]
             assert found[7] is None
 
-    # --- appending -----------------------------------------------------------------------------------------------------------
+    # --- appending ---
 
     async def test_an_append_extends_the_log_and_moves_index_and_head(self) -> None:
         async with self.opened() as store:
@@ -242,22 +305,44 @@ class StoreConformance:
             await pen.write(b"one", b"two")
             await pen.write(b"three", status="parked")
             meta = await present(store, pen.run_id)
-            assert meta == RunMeta(pen.token, 5, pen.head, "parked", digest(b"task"), size_bytes=8 + 16 + 11)
-            assert await store.read(pen.run_id) == [b"admitted", b"claimed by first", b"one", b"two", b"three"]
+            assert meta == RunMeta(
+                pen.token, 5, pen.head, "parked", digest(b"task"), size_bytes=8 + 16 + 11
+            )
+            assert await store.read(pen.run_id) == [
+                b"admitted",
+                b"claimed by first",
+                b"one",
+                b"two",
+                b"three",
+            ]
             assert await store.read(pen.run_id, 2, 2) == [b"one", b"two"]
             assert await store.read(pen.run_id, 4) == [b"three"]
             assert await store.read(pen.run_id, 5) == []
             assert await store.read(pen.run_id, 0, 0) == []
             assert store.read_blocking(pen.run_id, 3) == b"two"
             assert store.read_blocking(pen.run_id, 5) is None
-            assert store.read_many_blocking(pen.run_id, 1, 3) == [b"claimed by first", b"one", b"two"]
+            assert store.read_many_blocking(pen.run_id, 1, 3) == [
+                b"claimed by first",
+                b"one",
+                b"two",
+            ]
             assert store.read_many_blocking(pen.run_id, 3, 9) == [b"two", b"three"]
-            assert store.read_many_blocking(pen.run_id, 5, 1) == store.read_many_blocking(pen.run_id, 0, 0) == []
+            assert (
+                store.read_many_blocking(pen.run_id, 5, 1)
+                == store.read_many_blocking(pen.run_id, 0, 0)
+                == []
+            )
 
     async def test_records_are_bytes_of_any_kind_and_any_number(self) -> None:
         async with self.opened() as store:
             pen = await admitted(store)
-            records = [bytes(range(256)), b"", b"\r\n$5\r\n", b"x" * 100_000, *(b"%d" % number for number in range(1_000))]
+            records = [
+                bytes(range(256)),
+                b"",
+                b"\r\n$5\r\n",
+                b"x" * 100_000,
+                *(b"%d" % number for number in range(1_000)),
+            ]
             await pen.write(*records)
             assert (await store.read(pen.run_id))[2:] == records
 
@@ -265,9 +350,16 @@ class StoreConformance:
         async with self.opened() as store:
             pen = await admitted(store)
             before = await state(store, pen.run_id)
-            for wrong in ({"index": pen.index - 1}, {"index": pen.index + 1}, {"head": digest(b"other")}):
+            for wrong in (
+                {"index": pen.index - 1},
+                {"index": pen.index + 1},
+                {"head": digest(b"other")},
+            ):
                 answer = await store.append(pen.entry(b"lost", **wrong))
-                assert answer == Answer(AnswerKind.MOVED, pen.token, pen.index, pen.head), (wrong, answer)
+                assert answer == Answer(AnswerKind.MOVED, pen.token, pen.index, pen.head), (
+                    wrong,
+                    answer,
+                )
                 assert await state(store, pen.run_id) == before
 
     async def test_a_run_that_was_never_admitted_is_missing(self) -> None:
@@ -277,7 +369,9 @@ class StoreConformance:
             assert await store.meta(pen.run_id) is None
             assert await store.read(pen.run_id) == []
 
-    async def test_the_same_append_sent_again_is_written_once_and_gets_its_first_answer(self) -> None:
+    async def test_the_same_append_sent_again_is_written_once_and_gets_its_first_answer(
+        self,
+    ) -> None:
         async with self.opened() as store:
             pen = await admitted(store)
             entry = pen.entry(b"one", taken=("x",))
@@ -326,13 +420,18 @@ class StoreConformance:
             entries = [pen.entry(b"one") for pen in pens]
             entries[1] = pens[1].entry(b"one", head=digest(b"other"))
             entries[2] = LogWriter(store, new_run_id(), OwnerToken(1, "first")).entry(b"lost")
-            new = [LogWriter(store, pen.run_id, OwnerToken(2, "new"), pen.index, pen.head) for pen in pens]
+            new = [
+                LogWriter(store, pen.run_id, OwnerToken(2, "new"), pen.index, pen.head)
+                for pen in pens
+            ]
             entries[3] = new[3].entry(b"claimed", claim=pens[3].token)
             entries[4] = new[4].entry(b"claimed", claim=pens[4].token)
             answers = await store.append_many(entries)
             kinds = [answer.kind.value for answer in answers if isinstance(answer, Answer)]
             assert kinds == ["appended", "moved", "missing", "leased", "appended", "appended"]
-            assert await store.append_many(entries[:1]) == answers[:1], "the same entry again finds itself in the log"
+            assert await store.append_many(entries[:1]) == answers[:1], (
+                "the same entry again finds itself in the log"
+            )
             assert [len(await store.read(pen.run_id)) for pen in pens] == [3, 2, 2, 2, 3, 3]
             await store.release_lease(owner)
 
@@ -340,10 +439,15 @@ class StoreConformance:
         async with self.opened() as store:
             head = chain(GENESIS, b"first")
             ids = [new_run_id() for _ in range(600)]
-            admissions = await store.admit_many([NewRun(run_id, digest(b"task"), b"first", head) for run_id in ids])
+            admissions = await store.admit_many(
+                [NewRun(run_id, digest(b"task"), b"first", head) for run_id in ids]
+            )
             assert all(not isinstance(one, StoreError) and one.created for one in admissions)
             pens = [LogWriter(store, run_id, OwnerToken(1, "first"), 1, head) for run_id in ids]
-            claims = [pen.entry(b"claimed", claim=NO_OWNER, index=1 + number % 2) for number, pen in enumerate(pens)]
+            claims = [
+                pen.entry(b"claimed", claim=NO_OWNER, index=1 + number % 2)
+                for number, pen in enumerate(pens)
+            ]
             answers = await store.append_many(claims)
             kinds = [answer.kind for answer in answers if isinstance(answer, Answer)]
             assert kinds == [AnswerKind.APPENDED, AnswerKind.MOVED] * 300
@@ -360,7 +464,13 @@ class StoreConformance:
                 entries.append(pen.entry(b"%d" % number, claim=claimed))
                 pen.index, pen.head = pen.index + 1, entries[-1].new_head
             answers = await store.append_many(entries)
-            assert [answer.index for answer in answers if isinstance(answer, Answer)] == [3, 4, 5, 6, 7]
+            assert [answer.index for answer in answers if isinstance(answer, Answer)] == [
+                3,
+                4,
+                5,
+                6,
+                7,
+            ]
             assert (await store.read(pen.run_id))[2:] == [b"%d" % number for number in range(5)]
 
     async def test_an_owner_has_one_append_to_a_run_in_flight(self) -> None:
@@ -369,7 +479,9 @@ class StoreConformance:
             first = pen.entry(b"one")
             second = pen.entry(b"two", index=pen.index + 1, head=first.new_head)
             await refusal(store.append_many([other.entry(b"one"), first, second]), InvalidConfig)
-            assert [len(await store.read(one.run_id)) for one in (pen, other)] == [2, 2], "nothing was written"
+            assert [len(await store.read(one.run_id)) for one in (pen, other)] == [2, 2], (
+                "nothing was written"
+            )
 
     async def test_many_runs_at_once_each_keep_their_own_log(self) -> None:
         async def write(pen: LogWriter, count: int) -> None:
@@ -380,9 +492,11 @@ class StoreConformance:
             pens = await asyncio.gather(*(admitted(store) for _ in range(100)))
             await asyncio.gather(*(write(pen, 1 + number % 7) for number, pen in enumerate(pens)))
             for number, pen in enumerate(pens):
-                assert (await store.read(pen.run_id))[2:] == [b"%d" % one for one in range(1 + number % 7)]
+                assert (await store.read(pen.run_id))[2:] == [
+                    b"%d" % one for one in range(1 + number % 7)
+                ]
 
-    # --- ownership -----------------------------------------------------------------------------------------------------------
+    # --- ownership ---
 
     async def test_an_owner_paused_at_any_call_is_fenced_once_another_claimed(self) -> None:
         last = 4
@@ -392,15 +506,21 @@ class StoreConformance:
                 for number in range(pause):
                     await stale.write(b"stale %d" % number)
                 new = LogWriter(store, stale.run_id, OwnerToken(0, "new"))
-                assert (await new.claim(await present(store, stale.run_id))).kind is AnswerKind.APPENDED
+                assert (
+                    await new.claim(await present(store, stale.run_id))
+                ).kind is AnswerKind.APPENDED
                 for number in range(pause, last):
                     before = await state(store, stale.run_id)
-                    answer = await stale.write(b"stale %d" % number, status="finished", outcome="wrong")
+                    answer = await stale.write(
+                        b"stale %d" % number, status="finished", outcome="wrong"
+                    )
                     assert answer == Answer(AnswerKind.FENCED, new.token, new.index, new.head)
                     assert await state(store, stale.run_id) == before
                     assert (await new.write(b"new %d" % number)).kind is AnswerKind.APPENDED
 
-    async def test_a_stale_owner_that_sends_its_last_append_again_gets_no_confirmation(self) -> None:
+    async def test_a_stale_owner_that_sends_its_last_append_again_gets_no_confirmation(
+        self,
+    ) -> None:
         async with self.opened() as store:
             stale = await admitted(store, "stale")
             entry = stale.entry(b"stale")
@@ -413,7 +533,11 @@ class StoreConformance:
     async def test_tokens_are_compared_whole(self) -> None:
         async with self.opened() as store:
             pen = await admitted(store, "first")
-            for token in (OwnerToken(pen.token.epoch, "other"), OwnerToken(pen.token.epoch + 1, "first"), NO_OWNER):
+            for token in (
+                OwnerToken(pen.token.epoch, "other"),
+                OwnerToken(pen.token.epoch + 1, "first"),
+                NO_OWNER,
+            ):
                 intruder = LogWriter(store, pen.run_id, token, pen.index, pen.head)
                 assert (await intruder.write(b"lost")).kind is AnswerKind.FENCED, token
             assert len(await store.read(pen.run_id)) == 2
@@ -422,9 +546,17 @@ class StoreConformance:
         async with self.opened() as store:
             pen = await admitted(store)
             seen = await present(store, pen.run_id)
-            rivals = [LogWriter(store, pen.run_id, OwnerToken(0, f"rival-{number}")) for number in range(4)]
+            rivals = [
+                LogWriter(store, pen.run_id, OwnerToken(0, f"rival-{number}"))
+                for number in range(4)
+            ]
             answers = await asyncio.gather(*(rival.claim(seen) for rival in rivals))
-            assert sorted(answer.kind.value for answer in answers) == ["appended", "fenced", "fenced", "fenced"]
+            assert sorted(answer.kind.value for answer in answers) == [
+                "appended",
+                "fenced",
+                "fenced",
+                "fenced",
+            ]
             assert len(await store.read(pen.run_id)) == 3
 
     async def test_a_claim_must_have_seen_the_end_of_the_log(self) -> None:
@@ -439,7 +571,9 @@ class StoreConformance:
     async def test_a_claim_sent_again_is_written_once(self) -> None:
         async with self.opened() as store:
             pen = await admitted(store, "first")
-            new = LogWriter(store, pen.run_id, OwnerToken(pen.token.epoch + 1, "new"), pen.index, pen.head)
+            new = LogWriter(
+                store, pen.run_id, OwnerToken(pen.token.epoch + 1, "new"), pen.index, pen.head
+            )
             entry = new.entry(b"claimed", claim=pen.token)
             first = await new.send(entry)
             await store.renew_lease("first", 60)
@@ -459,7 +593,9 @@ class StoreConformance:
             assert (await new.claim(before[0])).kind is AnswerKind.LEASED
             assert await state(store, pen.run_id) == before
             itself = LogWriter(store, pen.run_id, OwnerToken(0, owner))
-            assert (await itself.claim(before[0])).kind is AnswerKind.APPENDED, "the lease is its own"
+            assert (await itself.claim(before[0])).kind is AnswerKind.APPENDED, (
+                "the lease is its own"
+            )
             await store.release_lease(owner)
             assert (await new.claim(await present(store, pen.run_id))).kind is AnswerKind.APPENDED
 
@@ -492,7 +628,7 @@ class StoreConformance:
             await store.revoke_lease(other)
             assert not await store.lease_alive(other)
 
-    # --- the end of a run ----------------------------------------------------------------------------------------------------
+    # --- the end of a run ---
 
     async def test_a_run_ends_once_and_accepts_nothing_after(self) -> None:
         async with self.opened() as store:
@@ -520,7 +656,9 @@ class StoreConformance:
             new = LogWriter(store, pen.run_id, OwnerToken(meta.token.epoch + 1, "new"))
             new.index, new.head = meta.index - 1, meta.head
             words: dict[str, Any] = {"claim": meta.token, "status": "parked", "reopens": True}
-            assert (await new.write(b"early", **words)).kind is AnswerKind.MOVED, "by an owner that does not know that it has ended"
+            assert (await new.write(b"early", **words)).kind is AnswerKind.MOVED, (
+                "by an owner that does not know that it has ended"
+            )
             assert await store.meta(pen.run_id) == meta
             new.index = meta.index
             reopening = new.entry(b"reopened", **words)
@@ -547,7 +685,9 @@ class StoreConformance:
             await store.delete_run(pen.run_id)
             new = LogWriter(store, pen.run_id, OwnerToken(meta.token.epoch + 1, "new"))
             new.index, new.head = meta.index, meta.head
-            assert (await new.write(b"reopened", claim=meta.token, status="parked", reopens=True)).kind is AnswerKind.FINISHED
+            assert (
+                await new.write(b"reopened", claim=meta.token, status="parked", reopens=True)
+            ).kind is AnswerKind.FINISHED
             assert (await present(store, pen.run_id)).expired
 
     async def test_runs_are_listed_as_open_until_they_finish(self) -> None:
@@ -561,8 +701,12 @@ class StoreConformance:
             await pens[2].write(b"finished", status="finished")
             assert [one for one in await store.finished_runs() if one in ids] == [ids[0], ids[2]]
             assert not set(await store.finished_runs(3600)) & set(ids)
-            assert not (await store.admit(ids[0], digest(b"task"), b"again", digest(b"again"))).created
-            assert ids[0] not in await store.open_runs(), "a repeated admission does not open a finished run"
+            assert not (
+                await store.admit(ids[0], digest(b"task"), b"again", digest(b"again"))
+            ).created
+            assert ids[0] not in await store.open_runs(), (
+                "a repeated admission does not open a finished run"
+            )
 
     async def test_runs_are_listed_page_by_page_newest_first(self) -> None:
         async with self.opened() as store:
@@ -571,25 +715,38 @@ class StoreConformance:
             for number in (5, 2, 4):
                 await pens[number].write(b"finished", status="finished")
             await pens[6].write(b"parked", status="parked")
-            unfinished, finished = [ids[number] for number in (6, 3, 1, 0)], [ids[number] for number in (4, 2, 5)]
+            unfinished, finished = (
+                [ids[number] for number in (6, 3, 1, 0)],
+                [ids[number] for number in (4, 2, 5)],
+            )
             for size in (1, 2, 3, 100):
-                assert [one for one in await _paged(store, "unfinished", size) if one in ids] == unfinished
-                assert [one for one in await _paged(store, "finished", size) if one in ids] == finished
+                assert [
+                    one for one in await _paged(store, "unfinished", size) if one in ids
+                ] == unfinished
+                assert [
+                    one for one in await _paged(store, "finished", size) if one in ids
+                ] == finished
             first = await store.list_runs("unfinished", 1)
             assert await store.list_runs("unfinished", 0) == []
             await pens[6].write(b"finished", status="finished")
-            assert [one for one in await _paged(store, "unfinished", 2, first[0]) if one in ids] == unfinished[1:]
+            assert [
+                one for one in await _paged(store, "unfinished", 2, first[0]) if one in ids
+            ] == unfinished[1:]
 
     async def test_finished_runs_are_listed_and_counted_by_outcome(self) -> None:
         async with self.opened() as store:
             before = await store.count_finished()
             pens = [await admitted(store) for _ in range(5)]
-            for pen, outcome in zip(pens, ("succeeded", "failed", "cancelled", "failed", "failed"), strict=True):
+            for pen, outcome in zip(
+                pens, ("succeeded", "failed", "cancelled", "failed", "failed"), strict=True
+            ):
                 await pen.write(b"finished", status="finished", outcome=outcome)
             await pens[3].write(b"reopened", claim=pens[3].token, status="parked", reopens=True)
             await store.delete_run(pens[4].run_id)
             ids = [pen.run_id for pen in pens]
-            added = {part: count - before[part] for part, count in (await store.count_finished()).items()}
+            added = {
+                part: count - before[part] for part, count in (await store.count_finished()).items()
+            }
             assert added == {"finished": 3, "failed": 1, "cancelled": 1}
             assert [one for one in await _paged(store, "failed", 2) if one in ids] == [ids[1]]
             assert [one for one in await _paged(store, "cancelled", 2) if one in ids] == [ids[2]]
@@ -597,14 +754,18 @@ class StoreConformance:
     async def test_a_brief_is_empty_or_current(self) -> None:
         async with self.opened() as store:
             run_id, head = new_run_id(), chain(GENESIS, b"admitted")
-            await store.admit_many([NewRun(run_id, digest(b"task"), b"admitted", head, label=b"label")])
+            await store.admit_many(
+                [NewRun(run_id, digest(b"task"), b"admitted", head, label=b"label")]
+            )
             pen = LogWriter(store, run_id, OwnerToken(0, "first"))
             await pen.claim(await present(store, run_id))
             await pen.write(b"commit", committed=7)
             await pen.write(b"last")
             [brief] = await store.briefs([(run_id, await present(store, run_id))])
             assert brief in {RunBrief(), RunBrief(b"label", 7, b"last")}
-            assert [(place.run_id, label) for place, label in await store.list_labels("unfinished", 1)] == [(run_id, brief.label)]
+            assert [
+                (place.run_id, label) for place, label in await store.list_labels("unfinished", 1)
+            ] == [(run_id, brief.label)]
 
     async def test_a_deleted_run_leaves_a_tombstone_that_answers_for_it(self) -> None:
         async with self.opened() as store:
@@ -616,15 +777,23 @@ class StoreConformance:
                 assert await state(store, pen.run_id) == before
             else:
                 raise AssertionError("a run that has not finished was deleted")
-            last = pen.entry(b"finished", status="finished", outcome="done", blobs=((b"name", b"data"),))
+            last = pen.entry(
+                b"finished", status="finished", outcome="done", blobs=((b"name", b"data"),)
+            )
             first = await pen.send(last)
             size_bytes = (await present(store, pen.run_id)).size_bytes
             assert await store.delete_run(pen.run_id) == size_bytes == 8 + 16 + 8 + 4
-            stone = RunMeta(pen.token, 0, pen.head, "finished", digest(b"task"), "done", expired=True)
+            stone = RunMeta(
+                pen.token, 0, pen.head, "finished", digest(b"task"), "done", expired=True
+            )
             assert await state(store, pen.run_id) == (stone, [], [])
             assert await store.blob(pen.run_id, b"name") is None
-            assert await store.admit(pen.run_id, digest(b"task"), b"admitted", chain(GENESIS, b"admitted")) == (False, stone)
-            assert await store.append(last) == first, "its owner, who missed the answer, still learns that it finished"
+            assert await store.admit(
+                pen.run_id, digest(b"task"), b"admitted", chain(GENESIS, b"admitted")
+            ) == (False, stone)
+            assert await store.append(last) == first, (
+                "its owner, who missed the answer, still learns that it finished"
+            )
             assert (await store.append(pen.entry(b"more"))).kind is AnswerKind.FINISHED
             assert await store.delete_run(pen.run_id) == 0
             assert not await store.push_command(pen.run_id, Command("c", b""))
@@ -643,51 +812,73 @@ class StoreConformance:
             assert finished.run_id in planned.run_ids
             assert (await present(store, finished.run_id)).index == 3
             done = await prune(store)
-            assert (done.run_ids, done.freed_bytes, done.runs) == (planned.run_ids, planned.freed_bytes, planned.runs)
+            assert (done.run_ids, done.freed_bytes, done.runs) == (
+                planned.run_ids,
+                planned.freed_bytes,
+                planned.runs,
+            )
             assert (await present(store, finished.run_id)).expired
             for pen in (working, parked):
                 assert (await pen.write(b"goes on")).kind is AnswerKind.APPENDED
 
-    async def test_a_run_that_is_pruned_around_at_any_point_goes_on_as_if_nothing_had_been(self) -> None:
+    async def test_a_run_that_is_pruned_around_at_any_point_goes_on_as_if_nothing_had_been(
+        self,
+    ) -> None:
         last = 4
         for point in range(last + 1):
             async with self.opened() as store:
                 pen, other = await admitted(store, "first"), await admitted(store)
                 for number in range(point):
-                    await pen.write(b"%d" % number, blobs=((b"blob %d" % number, b"data %d" % number),))
+                    await pen.write(
+                        b"%d" % number, blobs=((b"blob %d" % number, b"data %d" % number),)
+                    )
                 await other.write(b"finished", status="finished")
                 before = await state(store, pen.run_id)
                 assert other.run_id in (await prune(store)).run_ids
                 assert await state(store, pen.run_id) == before
                 new = LogWriter(store, pen.run_id, OwnerToken(0, "new"))
-                assert (await new.claim(await present(store, pen.run_id))).kind is AnswerKind.APPENDED
+                assert (
+                    await new.claim(await present(store, pen.run_id))
+                ).kind is AnswerKind.APPENDED
                 for number in range(point, last):
-                    answer = await new.write(b"%d" % number, needs_blobs=tuple(b"blob %d" % one for one in range(point)))
+                    answer = await new.write(
+                        b"%d" % number, needs_blobs=tuple(b"blob %d" % one for one in range(point))
+                    )
                     assert answer.kind is AnswerKind.APPENDED
                 written = [record for record in await store.read(pen.run_id) if record.isdigit()]
                 assert written == [b"%d" % number for number in range(last)]
                 for number in range(point):
                     assert await store.blob(pen.run_id, b"blob %d" % number) == b"data %d" % number
 
-    # --- blobs and commands --------------------------------------------------------------------------------------------------
+    # --- blobs and commands ---
 
     async def test_blobs_come_with_their_record_and_needed_ones_must_be_there(self) -> None:
         async with self.opened() as store:
             pen = await admitted(store)
             name, data = digest(b"data"), bytes(range(256)) * 1_000
             before = await state(store, pen.run_id)
-            refused = await store.append(pen.entry(b"one", needs_blobs=(name,), blobs=((b"other", b"x"),)))
+            refused = await store.append(
+                pen.entry(b"one", needs_blobs=(name,), blobs=((b"other", b"x"),))
+            )
             assert refused == Answer(AnswerKind.NO_BLOB, pen.token, pen.index, pen.head)
             assert await state(store, pen.run_id) == before
             assert await store.blob(pen.run_id, b"other") is None
-            assert (await pen.write(b"one", blobs=((name, data),), needs_blobs=(name,))).kind is AnswerKind.APPENDED
+            assert (
+                await pen.write(b"one", blobs=((name, data),), needs_blobs=(name,))
+            ).kind is AnswerKind.APPENDED
             assert (await pen.write(b"two", blobs=((name, data),))).kind is AnswerKind.APPENDED
             assert (await pen.write(b"three", needs_blobs=(name,))).kind is AnswerKind.APPENDED
-            assert await store.blob(pen.run_id, name) == store.blob_blocking(pen.run_id, name) == data
+            assert (
+                await store.blob(pen.run_id, name) == store.blob_blocking(pen.run_id, name) == data
+            )
             assert store.blob_blocking(pen.run_id, b"absent") is None
-            assert (await present(store, pen.run_id)).size_bytes == 8 + 16 + 3 + 3 + 5 + len(data), "a blob is stored once"
+            assert (await present(store, pen.run_id)).size_bytes == 8 + 16 + 3 + 3 + 5 + len(
+                data
+            ), "a blob is stored once"
 
-    async def test_commands_wait_in_order_once_each_and_leave_with_the_append_that_takes_them(self) -> None:
+    async def test_commands_wait_in_order_once_each_and_leave_with_the_append_that_takes_them(
+        self,
+    ) -> None:
         async with self.opened() as store:
             pen = await admitted(store)
             sent = [Command(f"c{number}", b"body %d" % number) for number in (3, 1, 2)]
@@ -698,7 +889,9 @@ class StoreConformance:
             assert await store.inbox(pen.run_id) == sent, "a refused append takes nothing"
             await pen.write(b"took", taken=("c3", "c1", "unknown"))
             assert await store.inbox(pen.run_id) == sent[2:]
-            assert not await store.push_command(pen.run_id, sent[0]), "a command that was taken does not come back"
+            assert not await store.push_command(pen.run_id, sent[0]), (
+                "a command that was taken does not come back"
+            )
             later = Command("c4", b"")
             assert await store.push_command(pen.run_id, later)
             assert await store.inbox(pen.run_id) == [sent[2], later]
@@ -757,9 +950,15 @@ class StoreConformance:
             await store.put_document(names[1], bytes(range(256)))
             await store.put_document(names[0], b"second")
             assert [await store.document(name) for name in names] == [b"second", bytes(range(256))]
-            found = {name: data for name, data in (await store.documents()).items() if name.startswith(tag)}
+            found = {
+                name: data
+                for name, data in (await store.documents()).items()
+                if name.startswith(tag)
+            }
             assert found == {names[0]: b"second", names[1]: bytes(range(256))}
-            refused = await refusal(store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES + 1)), PayloadTooLarge)
+            refused = await refusal(
+                store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES + 1)), PayloadTooLarge
+            )
             assert refused.fields["limit_bytes"] == MAX_DOCUMENT_BYTES
             assert await store.document(names[0]) == b"second"
             await store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES))
@@ -773,32 +972,47 @@ class StoreConformance:
             assert await store.write_table(name, b"", b"one", values | {"a": b"first"})
             assert not await store.write_table(name, b"", b"two", {"a": b"lost"})
             assert await store.write_table(name, b"one", b"two", {"b": b""})
-            assert await store.write_table(name, b"one", b"two", {"b": b""})  # repeated after a lost reply
-            assert await store.read_table(name, ["a", "b", "c", *values]) == (b"two", [b"first", b"", None, *values.values()])
+            # Repeated after a lost reply.
+            assert await store.write_table(name, b"one", b"two", {"b": b""})
+            assert await store.read_table(name, ["a", "b", "c", *values]) == (
+                b"two",
+                [b"first", b"", None, *values.values()],
+            )
             await store.delete_table(name)
             assert await store.read_table(name, ["a"]) == (b"", [None])
 
     async def test_one_concurrent_table_write_wins(self) -> None:
         async with self.opened() as store:
             name, versions = new_run_id(), [b"%d" % number for number in range(8)]
-            written = await asyncio.gather(*(store.write_table(name, b"", version, {"by": version}) for version in versions))
-            [winner] = [version for version, is_written in zip(versions, written, strict=True) if is_written]
+            written = await asyncio.gather(
+                *(store.write_table(name, b"", version, {"by": version}) for version in versions)
+            )
+            [winner] = [
+                version for version, is_written in zip(versions, written, strict=True) if is_written
+            ]
             assert await store.read_table(name, ["by"]) == (winner, [winner])
 
-    # --- the rest ------------------------------------------------------------------------------------------------------------
+    # --- the rest ---
 
     async def test_checkpoints_saved_by_hand_stay_out_of_the_log(self) -> None:
         async with self.opened() as store:
             if not isinstance(store, CheckpointStore):
                 return
             task_id = new_run_id()
-            made = [Checkpoint(task_id, number, f"step-{number}", {"n": number}, 0) for number in range(3)]
+            made = [
+                Checkpoint(task_id, number, f"step-{number}", {"n": number}, 0)
+                for number in range(3)
+            ]
             for one in made:
                 await store.save(one)
             assert await store.history(task_id) == made
             assert await store.latest(task_id) == made[2]
             assert await store.at(task_id, 1) == made[1]
-            assert await store.outputs(task_id) == {"step-0": {"n": 0}, "step-1": {"n": 1}, "step-2": {"n": 2}}
+            assert await store.outputs(task_id) == {
+                "step-0": {"n": 0},
+                "step-1": {"n": 1},
+                "step-2": {"n": 2},
+            }
             await store.rollback_to(task_id, 0)
             assert await store.history(task_id) == made[:1]
             await store.rollback_to(task_id, -1)

@@ -66,8 +66,21 @@ def odd_outputs() -> Iterator[Any]:
         "{" * 5_000,
         "[1," * 5_000,
     )
-    yield from ('{"verdict": "PASS", "confidence": 1}', '{"a": NaN}', '{"a": 1, "a": 2}', "> quoted\n# Heading\n", b"\xff\xfe\x00")
-    yield from ({"a": {"b": [1, "two", None]}}, {1: "key is no text", (1, 2): "nor this"}, [[[]]], {"": ""}, ({"nested"}, 1), {1, 2})
+    yield from (
+        '{"verdict": "PASS", "confidence": 1}',
+        '{"a": NaN}',
+        '{"a": 1, "a": 2}',
+        "> quoted\n# Heading\n",
+        b"\xff\xfe\x00",
+    )
+    yield from (
+        {"a": {"b": [1, "two", None]}},
+        {1: "key is no text", (1, 2): "nor this"},
+        [[[]]],
+        {"": ""},
+        ({"nested"}, 1),
+        {1, 2},
+    )
     deep: Any = "bottom"
     for _ in range(_DEPTH):
         deep = [deep]
@@ -81,8 +94,8 @@ def odd_outputs() -> Iterator[Any]:
 class VerifierConformance:
     """Subclass it, say how the verifier is made, and run it with pytest.
 
-    `deterministic`: the same request gets the same verdict. `strict`: an empty output never passes. Override `request_for` where
-    the verifier needs particular tasks or steps.
+    `deterministic`: the same request gets the same verdict. `strict`: an empty output never passes.
+    Override `request_for` where the verifier needs particular tasks or steps.
     """
 
     deterministic: ClassVar[bool] = True
@@ -94,9 +107,13 @@ class VerifierConformance:
 
     def request_for(self, output: Any) -> VerifyInput:
         """A request about `output`."""
-        step = Step("draft", print, goal="Write one sentence about Paris.", criticality=Criticality.HIGH)
+        step = Step(
+            "draft", print, goal="Write one sentence about Paris.", criticality=Criticality.HIGH
+        )
         history = [("extract", {"city": "Paris", "people": 2_100_000})]
-        return VerifyInput(Task("Describe a city", {"city": "Paris"}, id="conformance"), step, output, history)
+        return VerifyInput(
+            Task("Describe a city", {"city": "Paris"}, id="conformance"), step, output, history
+        )
 
     def ask(self, output: Any) -> VerificationResult:
         """The verdict of a new verifier about `output`."""
@@ -106,21 +123,38 @@ class VerifierConformance:
         for output in odd_outputs():
             verdict = self.ask(output)
             label = _label(output)
-            assert isinstance(verdict, VerificationResult), f"{label}: {type(verdict).__name__} is no VerificationResult"
-            assert 0.0 <= verdict.confidence <= 1.0, f"{label}: a confidence of {verdict.confidence}"
-            assert verdict.passed == (verdict.kind is VerdictKind.PASS), f"{label}: passed={verdict.passed}, kind={verdict.kind}"
-            assert not (verdict.passed and verdict.error_type is not ErrorType.NONE), f"{label}: passes with {verdict.error_type}"
+            assert isinstance(verdict, VerificationResult), (
+                f"{label}: {type(verdict).__name__} is no VerificationResult"
+            )
+            assert 0.0 <= verdict.confidence <= 1.0, (
+                f"{label}: a confidence of {verdict.confidence}"
+            )
+            assert verdict.passed == (verdict.kind is VerdictKind.PASS), (
+                f"{label}: passed={verdict.passed}, kind={verdict.kind}"
+            )
+            assert not (verdict.passed and verdict.error_type is not ErrorType.NONE), (
+                f"{label}: passes with {verdict.error_type}"
+            )
             if verdict.kind is VerdictKind.REJECT:
-                assert verdict.error_type is not ErrorType.NONE, f"{label}: a rejection without a class"
+                assert verdict.error_type is not ErrorType.NONE, (
+                    f"{label}: a rejection without a class"
+                )
                 assert verdict.hint, f"{label}: a rejection without a hint"
 
     def test_twice_the_text_takes_at_most_two_and_a_half_times_as_long(self) -> None:
         for pattern in PATTERNS:
-            assert self._is_linear(pattern), f"{pattern!r}, repeated, takes more than {_GROWTH_MAX} times as long at twice the length"
+            assert self._is_linear(pattern), (
+                f"{pattern!r}, repeated, takes more than {_GROWTH_MAX} times as long at twice the "
+                "length"
+            )
 
     def test_the_largest_outputs_hold_up_nobody(self) -> None:
         text = "a 1 " * (_LARGEST_CHARS // 4)
-        for output, read in ((text, None), ({"city": text}, None), ("Paris has 5 people.", {"page": text})):
+        for output, read in (
+            (text, None),
+            ({"city": text}, None),
+            ("Paris has 5 people.", {"page": text}),
+        ):
             held_s = asyncio.run(self._held_s(output, read))
             what = f"{type(output).__name__} as output" if read is None else "source"
             assert held_s < _HELD_MAX_S, f"a long {what} kept others waiting for {held_s:.1f} s"
@@ -143,7 +177,9 @@ class VerifierConformance:
         return longest
 
     def _is_linear(self, pattern: str) -> bool:
-        """Return whether the time grows linearly in one of three tries, at the first length that takes long enough to measure."""
+        """Return whether the time grows linearly in one of three tries, at the first length that
+        takes long enough to measure.
+        """
 
         def seconds(length: int) -> float:
             started = time.process_time()
@@ -152,7 +188,14 @@ class VerifierConformance:
 
         def is_linear() -> bool:
             times = (seconds(length) for length in _PATTERN_LENGTHS)
-            return next((long_s <= _GROWTH_MAX * short_s for short_s, long_s in pairwise(times) if long_s > _SECONDS_MIN), True)
+            return next(
+                (
+                    long_s <= _GROWTH_MAX * short_s
+                    for short_s, long_s in pairwise(times)
+                    if long_s > _SECONDS_MIN
+                ),
+                True,
+            )
 
         return any(is_linear() for _ in range(3))
 
@@ -162,7 +205,9 @@ class VerifierConformance:
             assert verdict.verifier, f"{output!r}: no verdict"
             assert verdict.cost.tokens >= 0, f"{output!r}: {verdict.cost}"
             assert verdict.cost.seconds >= 0.0, f"{output!r}: {verdict.cost}"
-            assert verdict.cost.usd is None or verdict.cost.usd >= 0.0, f"{output!r}: {verdict.cost}"
+            assert verdict.cost.usd is None or verdict.cost.usd >= 0.0, (
+                f"{output!r}: {verdict.cost}"
+            )
 
     def test_an_empty_output_never_passes(self) -> None:
         if self.strict:
@@ -172,36 +217,54 @@ class VerifierConformance:
     def test_the_same_request_gets_the_same_verdict(self) -> None:
         if not self.deterministic:
             return
-        verifier, outputs = self.verifier(), ["Paris has 2,100,000 people.", {"city": "Paris"}, "Rome has 3 people.", ""]
+        verifier, outputs = (
+            self.verifier(),
+            ["Paris has 2,100,000 people.", {"city": "Paris"}, "Rome has 3 people.", ""],
+        )
         for output in outputs:
-            first, again = (asyncio.run(verifier.verify(self.request_for(output))) for _ in range(2))
+            first, again = (
+                asyncio.run(verifier.verify(self.request_for(output))) for _ in range(2)
+            )
             assert _judgement(first) == _judgement(again), f"{output!r}: {first} and then {again}"
-            assert _judgement(first) == _judgement(self.ask(output)), f"{output!r}: another instance judges differently"
+            assert _judgement(first) == _judgement(self.ask(output)), (
+                f"{output!r}: another instance judges differently"
+            )
 
     def test_verdicts_at_the_same_time_do_not_mix(self) -> None:
         if not self.deterministic:
             return
-        verifier, outputs = self.verifier(), ["Paris has 2,100,000 people.", {"city": "Paris"}, "Rome has 3 people.", ""] * 5
+        verifier, outputs = (
+            self.verifier(),
+            ["Paris has 2,100,000 people.", {"city": "Paris"}, "Rome has 3 people.", ""] * 5,
+        )
 
         async def together() -> list[VerificationResult]:
-            return await asyncio.gather(*(verifier.verify(self.request_for(output)) for output in outputs))
+            return await asyncio.gather(
+                *(verifier.verify(self.request_for(output)) for output in outputs)
+            )
 
         alone = [_judgement(self.ask(output)) for output in outputs]
         assert [_judgement(verdict) for verdict in asyncio.run(together())] == alone
 
     def test_the_request_is_left_as_it_was(self) -> None:
-        request = self.request_for({"city": "Paris", "facts": ["2,100,000 people", {"river": "Seine"}]})
+        request = self.request_for(
+            {"city": "Paris", "facts": ["2,100,000 people", {"river": "Seine"}]}
+        )
         kept = copy.deepcopy((request.output, request.task, request.history, request.attempt))
         asyncio.run(self.verifier().verify(request))
         assert (request.output, request.task, request.history, request.attempt) == kept
 
     def test_two_of_a_kind_have_the_same_identity(self) -> None:
         first, second = self.verifier(), self.verifier()
-        assert first.identity == second.identity, "the identity is part of the fingerprint: it must not change by itself"
+        assert first.identity == second.identity, (
+            "the identity is part of the fingerprint: it must not change by itself"
+        )
         assert first.name == second.name
         assert first.identity, "an identity must say something"
         assert "\n" not in first.identity, "an identity is one line"
-        assert "0x" not in first.identity, f"{first.identity}: an address in memory changes with every process"
+        assert "0x" not in first.identity, (
+            f"{first.identity}: an address in memory changes with every process"
+        )
 
     def test_it_says_whether_a_model_is_behind_it(self) -> None:
         answers = [self.verifier().uses_model(criticality) for criticality in Criticality]
@@ -210,7 +273,14 @@ class VerifierConformance:
 
 def _judgement(verdict: VerificationResult) -> tuple[Any, ...]:
     """What must repeat; not what it cost."""
-    return verdict.kind, verdict.error_type, verdict.confidence, verdict.hint, verdict.evidence, verdict.blame
+    return (
+        verdict.kind,
+        verdict.error_type,
+        verdict.confidence,
+        verdict.hint,
+        verdict.evidence,
+        verdict.blame,
+    )
 
 
 def _label(output: Any) -> str:

@@ -1,4 +1,6 @@
-"""Verifiers: each judges one output and answers with a `VerificationResult`. No I/O but a model's call, and calibrations as files."""
+"""Verifiers: each judges one output and answers with a `VerificationResult`. No I/O but a model's
+call, and calibrations as files.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,13 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier._prompt import PROMPT_VERSION
     from agentraft_ray.verifier._quoting import offending_values
     from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput
-    from agentraft_ray.verifier.calibration import CalibratedVerifier, Calibration, LabelledCase, Proportion, read_cases
+    from agentraft_ray.verifier.calibration import (
+        CalibratedVerifier,
+        Calibration,
+        LabelledCase,
+        Proportion,
+        read_cases,
+    )
     from agentraft_ray.verifier.callable import CallableVerifier
     from agentraft_ray.verifier.completeness import CompletenessVerifier
     from agentraft_ray.verifier.completion import CompletionVerifier

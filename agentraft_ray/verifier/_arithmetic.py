@@ -1,8 +1,9 @@
 """Checks the numbers that an output computes from grounded numbers.
 
-A calculation that is written out is evaluated. For any other number, the calculation has to be guessed, and with enough operands some
-calculation gives any number. A guess therefore counts only if it is specific: the same kind of calculation must fail to explain almost all
-of the neighbouring values.
+A calculation that is written out is evaluated. For any other number, the calculation has to be
+guessed, and with enough operands some calculation gives any number. A guess therefore counts only
+if it is specific: the same kind of calculation must fail to explain almost all of the neighbouring
+values.
 """
 
 from __future__ import annotations
@@ -16,11 +17,25 @@ from itertools import accumulate, combinations, groupby, islice, pairwise, permu
 from operator import sub
 from typing import NamedTuple
 
-from agentraft_ray.verifier._expressions import Calculation, Node, Operation, calculations, evaluate, operands_of, parts_of
+from agentraft_ray.verifier._expressions import (
+    Calculation,
+    Node,
+    Operation,
+    calculations,
+    evaluate,
+    operands_of,
+    parts_of,
+)
 from agentraft_ray.verifier._index import Row
 from agentraft_ray.verifier._mentions import ANY_UNIT, Mention
 from agentraft_ray.verifier._sources import Sources, last_digit, rounded_from
-from agentraft_ray.verifier._support import Support, is_decrease, is_rule_of_thumb, stems_of, subject_of
+from agentraft_ray.verifier._support import (
+    Support,
+    is_decrease,
+    is_rule_of_thumb,
+    stems_of,
+    subject_of,
+)
 from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, POINTS, conversions
 
 __all__ = ["Arithmetic", "Claim"]
@@ -37,19 +52,25 @@ _MAX_ROWS = 80  # of which any two may be combined
 _MAX_COLUMNS = 3
 _MAX_TABLE_GUESSES = 12
 _MAX_COUNT = 366
-_MIN_ROUNDED_STEPS = 10  # too many results round to a number with a single digit, so that must be exact
+# Too many results round to a number with a single digit, so that must be exact.
+_MIN_ROUNDED_STEPS = 10
 _NEIGHBOURS = 20  # on each side
-_MAX_SHOWN_COINCIDENCE, _MAX_GIVEN_COINCIDENCE = 0.25, 0.1  # the share of the neighbours that may be explained too
+# The share of the neighbours that may be explained too.
+_MAX_SHOWN_COINCIDENCE, _MAX_GIVEN_COINCIDENCE = 0.25, 0.1
 _QUOTIENT_ERROR = Decimal("0.0001")  # models divide correctly to about four digits
 _ONE = Decimal(1)
 _SHARES = frozenset((PERCENT, POINTS))
 _RESCALING = frozenset(map(Decimal, (1_000, 1_000_000, 1_000_000_000)))
-_FACTORS = _RESCALING | frozenset(map(Decimal, (12, 24, 52, 60, 100, 360, 365, 365.25)))  # which need no source
+# Which need no source.
+_FACTORS = _RESCALING | frozenset(map(Decimal, (12, 24, 52, 60, 100, 360, 365, 365.25)))
 _OPERATOR_BEFORE = re.compile(
-    r"(?:[^\s*] \*|[\d)%]\*|[\u00d7/÷·]|\bx|\btimes|\b(?:multipl|divid)\w+[^.\n\d]{0,60} by) ?[({\[]?\Z", re.IGNORECASE
+    r"(?:[^\s*] \*|[\d)%]\*|[\u00d7/÷·]|\bx|\btimes|\b(?:multipl|divid)\w+[^.\n\d]{0,60} by) "
+    r"?[({\[]?\Z",
+    re.IGNORECASE,
 )
 _DIVISION_BEFORE = re.compile(r"(?:[/÷]|\u2215\{|divid\w+[^.\n\d]{0,40} by) ?\Z")
-_OPERATOR_AFTER = re.compile(r" [*/](?!\*)|[*/](?=[\d($])| ?(?:[\u00d7÷·]|x )")  # not Markdown, and not the rate of "100/day"
+# Not Markdown, and not the rate of "100/day".
+_OPERATOR_AFTER = re.compile(r" [*/](?!\*)|[*/](?=[\d($])| ?(?:[\u00d7÷·]|x )")
 _CHOICES: list[Callable[[frozenset[Decimal]], Decimal]] = [
     max,
     lambda values: max(values, key=lambda value: (abs(value), -value)),
@@ -65,7 +86,8 @@ class Claim:
 
     Attributes:
         is_label: The number labels a part of the output, and is not an operand.
-        is_miscalculated: The output gives it as the result of a calculation that has another result.
+        is_miscalculated: The output gives it as the result of a calculation that has another
+            result.
         unrounded: The value of which the written number is a rounded form, if it was computed.
     """
 
@@ -77,7 +99,9 @@ class Claim:
 
 
 class _Amount(NamedTuple):
-    """One reading of a claim: its absolute value, its units, and the value of its last written digit."""
+    """One reading of a claim: its absolute value, its units, and the value of its last written
+    digit.
+    """
 
     value: Decimal
     units: frozenset[str]
@@ -97,55 +121,95 @@ class Arithmetic:
         self._claims = claims
         self._positions = {claim: position for position, claim in enumerate(claims)}
         self._sources = sources
-        self._scales = {*scales, *(claim.mention.size for claim in claims if claim.support and claim.mention.size > 1)}
+        self._scales = {
+            *scales,
+            *(claim.mention.size for claim in claims if claim.support and claim.mention.size > 1),
+        }
         self._derived: dict[tuple[Decimal, frozenset[str]], None] = {}  # an ordered set
         self._guesses = 0
 
     def check_written(self, text: str, claims: Sequence[Claim]) -> None:
-        """Evaluate the calculations that one text of the output writes out. `claims` are the values of that text."""
+        """Evaluate the calculations that one text of the output writes out. `claims` are the values
+        of that text.
+        """
         at = {claim.mention.start: claim for claim in claims if not claim.mention.in_words}
-        has_equation, has_average = "=" in text, len(claims) > 1 and _AVERAGE.search(text) is not None
+        has_equation, has_average = (
+            "=" in text,
+            len(claims) > 1 and _AVERAGE.search(text) is not None,
+        )
         for claim in claims:
-            if claim.support is not Support.FULL and _is_constant(claim.mention, has_equation=has_equation, has_average=has_average):
+            if claim.support is not Support.FULL and _is_constant(
+                claim.mention, has_equation=has_equation, has_average=has_average
+            ):
                 claim.support, claim.is_label = Support.FULL, True
         if len(at) > 1:
-            for calculation in calculations(text, (claim.mention for claim in at.values()))[:_MAX_CALCULATIONS]:
+            for calculation in calculations(text, (claim.mention for claim in at.values()))[
+                :_MAX_CALCULATIONS
+            ]:
                 self._check(calculation, at)
 
     def check_others(self) -> None:
-        """Support the claims that repeat a computed value, or for which a specific calculation can be guessed."""
+        """Support the claims that repeat a computed value, or for which a specific calculation can
+        be guessed.
+        """
         self._explain_all()
         shows_work = sum(_is_operand(claim) for claim in self._claims) > 1
-        pending = [claim for claim in self._claims if not claim.support and not claim.is_miscalculated and _may_be_result(claim.mention)]
+        pending = [
+            claim
+            for claim in self._claims
+            if not claim.support and not claim.is_miscalculated and _may_be_result(claim.mention)
+        ]
         for claim in pending if len(pending) <= _MAX_TABLE_GUESSES else ():
             limit = 0 if shows_work else _MAX_SHOWN_COINCIDENCE
-            if self._may_follow_from_table(claim, limit) or (not shows_work and self._may_follow_from_few(claim)):
-                claim.support = Support.DOUBTFUL  # a match with operands that the output does not show is no proof
+            if self._may_follow_from_table(claim, limit) or (
+                not shows_work and self._may_follow_from_few(claim)
+            ):
+                # A match with operands that the output does not show is no proof.
+                claim.support = Support.DOUBTFUL
         if any(claim.support for claim in pending):
             self._explain_all()
 
     def _may_follow_from_table(self, claim: Claim, max_coincidence: float) -> bool:
-        """Return whether two cells give a number. The rows that its sentence names are tried first, because that is more specific."""
+        """Return whether two cells give a number. The rows that its sentence names are tried first,
+        because that is more specific.
+        """
         rows = [row for index in self._sources.indexes for row in index.rows]
         subject = subject_of(claim.mention)
         named = [row for row in rows if subject & stems_of(row.label)]
         scales = self._sources.scales or {_ONE, claim.mention.size}
         return any(
-            0 < len(some) <= _MAX_ROWS and _is_among(amount, _table_results(amount, some, rows, scales), max_coincidence)
+            0 < len(some) <= _MAX_ROWS
+            and _is_among(amount, _table_results(amount, some, rows, scales), max_coincidence)
             for some, amount in product((named, rows), self._amounts(claim, has_sizes=True))
         )
 
     def _may_follow_from_few(self, claim: Claim) -> bool:
-        """Return whether the sources have only a few numbers, and one calculation on them gives the claim."""
-        numbers = (one for index in self._sources.indexes for one in index.mentions if one.written and not one.is_year)
+        """Return whether the sources have only a few numbers, and one calculation on them gives the
+        claim.
+        """
+        numbers = (
+            one
+            for index in self._sources.indexes
+            for one in index.mentions
+            if one.written and not one.is_year
+        )
         few = list(islice(numbers, _MAX_TERMS + 1))
-        given = [amount for position, one in enumerate(few) for amount in _amounts(one, position, has_sizes=True)]
+        given = [
+            amount
+            for position, one in enumerate(few)
+            for amount in _amounts(one, position, has_sizes=True)
+        ]
         return len(few) <= _MAX_TERMS and any(
-            _is_among(one, _results(one, given, is_average=False), _MAX_GIVEN_COINCIDENCE) for one in self._amounts(claim, has_sizes=True)
+            _is_among(one, _results(one, given, is_average=False), _MAX_GIVEN_COINCIDENCE)
+            for one in self._amounts(claim, has_sizes=True)
         )
 
     def _explain_all(self) -> None:
-        pending = [claim for claim in self._claims if claim.support is not Support.FULL and not claim.is_miscalculated]
+        pending = [
+            claim
+            for claim in self._claims
+            if claim.support is not Support.FULL and not claim.is_miscalculated
+        ]
         while 0 < len(pending) <= _MAX_UNSUPPORTED:
             left = [claim for claim in pending if not self._explain(claim)]
             pending = left if len(left) < len(pending) else []
@@ -153,8 +217,11 @@ class Arithmetic:
     def _check(self, calculation: Calculation, at: dict[int, Claim]) -> None:
         expression = calculation.expression
         numbers = operands_of(expression)
-        for start, parts in groupby(numbers, lambda number: number.start):  # "365/12" is one claim and two operands
-            at[start].support = min(self._operand_support(number, at[start], expression) for number in parts)
+        # "365/12" is one claim and two operands.
+        for start, parts in groupby(numbers, lambda number: number.start):
+            at[start].support = min(
+                self._operand_support(number, at[start], expression) for number in parts
+            )
         is_grounded = all(at[number.start].support for number in numbers)
         units = frozenset[str]().union(*(result.units - ANY_UNIT for result in calculation.results))
         for result in calculation.results:
@@ -169,10 +236,14 @@ class Arithmetic:
                 claim.support, claim.is_miscalculated = Support.NONE, True
         if is_grounded:
             for part, reading in product(_steps(expression), _readings(expression, at)):
-                self._derived[abs(evaluate(part, reading)), units if part is expression else frozenset()] = None
+                self._derived[
+                    abs(evaluate(part, reading)), units if part is expression else frozenset()
+                ] = None
 
     def _operand_support(self, number: Mention, claim: Claim, expression: Operation) -> Support:
-        """Return the support for an operand, which may drop the sign or the size word that it has elsewhere."""
+        """Return the support for an operand, which may drop the sign or the size word that it has
+        elsewhere.
+        """
         if claim.is_miscalculated:
             return claim.support
         if claim.support is Support.FULL:
@@ -180,33 +251,69 @@ class Arithmetic:
             return claim.support
         written = {abs(value) for value in number.written}
         earlier = (other for other in self._claims[: self._positions[claim]] if other.support)
-        is_shown = number.size == 1 and any(written & set(map(abs, other.mention.written)) for other in earlier)
+        is_shown = number.size == 1 and any(
+            written & set(map(abs, other.mention.written)) for other in earlier
+        )
         if is_shown or _is_structural(number, expression) or self._sources.has_unsized(number):
             return Support.FULL
-        if self._explain(claim) if number is claim.mention else self._repeats(Claim(number, Support.NONE)):
+        if (
+            self._explain(claim)
+            if number is claim.mention
+            else self._repeats(Claim(number, Support.NONE))
+        ):
             return Support.FULL
-        return max(claim.support, self._sources.support(number._replace(written=frozenset((*written, *(-value for value in written))))))
+        return max(
+            claim.support,
+            self._sources.support(
+                number._replace(written=frozenset((*written, *(-value for value in written))))
+            ),
+        )
 
-    def _result_support(self, expression: Operation, result: Mention, at: dict[int, Claim]) -> tuple[Support, Decimal | None]:
+    def _result_support(
+        self, expression: Operation, result: Mention, at: dict[int, Claim]
+    ) -> tuple[Support, Decimal | None]:
         """Return how well the expression gives the result, and the result before rounding."""
         best: tuple[Support, Decimal | None] = (Support.NONE, None)
         operators = {part.operator for part in parts_of(expression) if isinstance(part, Operation)}
-        is_rounded = any(at[number.start].unrounded not in (None, *map(abs, number.written)) for number in operands_of(expression))
+        is_rounded = any(
+            at[number.start].unrounded not in (None, *map(abs, number.written))
+            for number in operands_of(expression)
+        )
         is_exact = operators <= {"+", "-", "*"} and not is_rounded
-        for (value, support), written in product(self._values_as(result, expression, at), result.written):
+        for (value, support), written in product(
+            self._values_as(result, expression, at), result.written
+        ):
             if _rounds_to(abs(value), abs(written), result, is_exact=is_exact):
                 has_sign = (value < 0) == (written < 0) or (value < 0 and is_decrease(result))
-                best = max(best, (support if has_sign else Support.DOUBTFUL, abs(value)), key=lambda pair: pair[0])
+                best = max(
+                    best,
+                    (support if has_sign else Support.DOUBTFUL, abs(value)),
+                    key=lambda pair: pair[0],
+                )
         return best
 
-    def _values_as(self, result: Mention, expression: Operation, at: dict[int, Claim]) -> Iterator[tuple[Decimal, Support]]:
+    def _values_as(
+        self, result: Mention, expression: Operation, at: dict[int, Claim]
+    ) -> Iterator[tuple[Decimal, Support]]:
         """Yield the values that the digits of the result may have, given its unit and size word."""
         numbers = operands_of(expression)
         sizes = {number.size for number in numbers} - {_ONE}
         units = {unit for number in numbers for unit in number.units - ANY_UNIT}
-        factors = {_ONE, *(factor for unit in units for other, factor in conversions(unit) if other in result.units)}
-        is_quotient = any(isinstance(part, Operation) and part.operator in "/^" for part in parts_of(expression))
-        if result.units & _SHARES or (is_quotient and not result.units - ANY_UNIT and result.size == 1):
+        factors = {
+            _ONE,
+            *(
+                factor
+                for unit in units
+                for other, factor in conversions(unit)
+                if other in result.units
+            ),
+        }
+        is_quotient = any(
+            isinstance(part, Operation) and part.operator in "/^" for part in parts_of(expression)
+        )
+        if result.units & _SHARES or (
+            is_quotient and not result.units - ANY_UNIT and result.size == 1
+        ):
             factors.add(Decimal(100))
         is_rescaled = any(number.written & _RESCALING for number in numbers)
         for reading, factor in product(_readings(expression, at), factors):
@@ -229,21 +336,40 @@ class Arithmetic:
                 self._derived[value, frozenset()] = None
 
     def _repeats(self, claim: Claim) -> bool:
-        """Return whether a claim is a computed value, perhaps rounded or in another scale, and record that value."""
+        """Return whether a claim is a computed value, perhaps rounded or in another scale, and
+        record that value.
+        """
         number = claim.mention
         own = number.units - ANY_UNIT
-        factors = [1 / number.size, *(scale / number.size for scale in self._scales if number.size > 1)]
+        factors = [
+            1 / number.size,
+            *(scale / number.size for scale in self._scales if number.size > 1),
+        ]
         factors += [Decimal(100)] if own & _SHARES else []
-        for (value, units), factor, written in product(islice(reversed(self._derived), _MAX_DERIVED), factors, map(abs, number.written)):
-            may_round = written >= _MIN_ROUNDED_STEPS * last_digit(written) or number.is_rough or written < 1
-            is_same = value * factor == written or (may_round and _rounds_to(value * factor, written, number, is_exact=True))
-            if is_same and (not units or not own or units & own or (units & _SHARES and own & _SHARES)):
+        for (value, units), factor, written in product(
+            islice(reversed(self._derived), _MAX_DERIVED), factors, map(abs, number.written)
+        ):
+            may_round = (
+                written >= _MIN_ROUNDED_STEPS * last_digit(written)
+                or number.is_rough
+                or written < 1
+            )
+            is_same = value * factor == written or (
+                may_round and _rounds_to(value * factor, written, number, is_exact=True)
+            )
+            if is_same and (
+                not units or not own or units & own or (units & _SHARES and own & _SHARES)
+            ):
                 claim.unrounded = claim.unrounded or value * factor
                 return True
         return False
 
     def _explain(self, claim: Claim) -> bool:
-        if claim.support is not Support.FULL and claim.mention.written and not claim.mention.is_year:
+        if (
+            claim.support is not Support.FULL
+            and claim.mention.written
+            and not claim.mention.is_year
+        ):
             if self._repeats(claim):
                 claim.support = Support.FULL
             elif self._guess(claim):
@@ -253,15 +379,35 @@ class Arithmetic:
 
     def _guess(self, claim: Claim) -> bool:
         self._guesses += 1
-        is_doubted = claim.support is Support.DOUBTFUL and not is_rule_of_thumb(claim.mention)  # a guess must not hide a wrong unit
-        if self._guesses > _MAX_GUESSES or is_doubted or (claim.mention.code and not claim.mention.units):
+        # A guess must not hide a wrong unit.
+        is_doubted = claim.support is Support.DOUBTFUL and not is_rule_of_thumb(claim.mention)
+        if (
+            self._guesses > _MAX_GUESSES
+            or is_doubted
+            or (claim.mention.code and not claim.mention.units)
+        ):
             return False
-        known = [other for other in self._claims if other.support and not other.is_label and not other.mention.is_year]
-        sizes = {one.mention.size for one in (claim, *known) if one.mention.units.isdisjoint(_SHARES)}
+        known = [
+            other
+            for other in self._claims
+            if other.support and not other.is_label and not other.mention.is_year
+        ]
+        sizes = {
+            one.mention.size for one in (claim, *known) if one.mention.units.isdisjoint(_SHARES)
+        }
         is_average = _AVERAGE.search(claim.mention.before + claim.mention.after) is not None
-        for has_sizes in (True, False) if len(sizes) == 2 and 1 in sizes and max(sizes) in self._sources.scales else (True,):
-            shown = [amount for other in known for amount in self._amounts(other, has_sizes=has_sizes)]
-            if any(_is_computed(one, shown, self._sources, is_average=is_average) for one in self._amounts(claim, has_sizes=has_sizes)):
+        for has_sizes in (
+            (True, False)
+            if len(sizes) == 2 and 1 in sizes and max(sizes) in self._sources.scales
+            else (True,)
+        ):
+            shown = [
+                amount for other in known for amount in self._amounts(other, has_sizes=has_sizes)
+            ]
+            if any(
+                _is_computed(one, shown, self._sources, is_average=is_average)
+                for one in self._amounts(claim, has_sizes=has_sizes)
+            ):
                 return True
         return False
 
@@ -271,8 +417,18 @@ class Arithmetic:
 
 def _amounts(number: Mention, position: int, *, has_sizes: bool) -> Iterator[_Amount]:
     size = number.size if has_sizes else _ONE
-    for written in {abs(value) for value in number.written if value.is_finite() and value and not number.text.count("/")}:
-        yield _Amount(written * size, number.units - ANY_UNIT, last_digit(written) * size, position, number.is_rough)
+    for written in {
+        abs(value)
+        for value in number.written
+        if value.is_finite() and value and not number.text.count("/")
+    }:
+        yield _Amount(
+            written * size,
+            number.units - ANY_UNIT,
+            last_digit(written) * size,
+            position,
+            number.is_rough,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,52 +450,91 @@ class _Reading:
     def __call__(self, number: Mention) -> Decimal:
         value = self.choose(number.written)
         value = self.unrounded.get(number.start, value).copy_sign(value)
-        return value * (number.size if self.has_sizes else 1) / (100 if self.is_fraction and PERCENT in number.units else 1)
+        return (
+            value
+            * (number.size if self.has_sizes else 1)
+            / (100 if self.is_fraction and PERCENT in number.units else 1)
+        )
 
 
 def _readings(expression: Operation, at: dict[int, Claim]) -> list[_Reading]:
     numbers = operands_of(expression)
-    unrounded = {number.start: value for number in numbers if (value := at[number.start].unrounded) and "/" not in number.text}
+    unrounded = {
+        number.start: value
+        for number in numbers
+        if (value := at[number.start].unrounded) and "/" not in number.text
+    }
     sizes = [True, False][: 1 + any(number.size > 1 for number in numbers)]
     fractions = [True, False][: 1 + any(PERCENT in number.units for number in numbers)]
     choices = _CHOICES[: None if any(len(number.written) > 1 for number in numbers) else 1]
-    return [_Reading(*options) for options in product(sizes, fractions, choices, [{}, unrounded][: 1 + bool(unrounded)])]
+    return [
+        _Reading(*options)
+        for options in product(sizes, fractions, choices, [{}, unrounded][: 1 + bool(unrounded)])
+    ]
 
 
 def _steps(expression: Operation) -> Iterator[Node]:
-    """Yield the subexpressions whose values a later line may show, including the ``b / c`` of ``a * b / c``."""
+    """Yield the subexpressions whose values a later line may show, including the
+    ``b / c`` of ``a * b / c``.
+    """
     for part in parts_of(expression):
         if isinstance(part, Operation):
             yield part
-            if isinstance(part.left, Operation) and part.left.operator + part.operator in ("*/", "**", "++", "+-"):
+            if isinstance(part.left, Operation) and part.left.operator + part.operator in (
+                "*/",
+                "**",
+                "++",
+                "+-",
+            ):
                 yield Operation(part.operator, part.left.right, part.right)
 
 
 def _rounds_to(value: Decimal, written: Decimal, number: Mention, *, is_exact: bool) -> bool:
-    """Return whether `value` may be written as `written`. A quotient may also be truncated, or wrong after its fourth digit."""
+    """Return whether `value` may be written as `written`. A quotient may also be truncated, or
+    wrong after its fourth digit.
+    """
     step = last_digit(written)
     low, high = rounded_from(number, written)
     if low <= value <= high or abs(value - written) <= step / 2:
         return True
-    return not is_exact and (0 < value - written < step <= written / 10 or abs(value - written) <= value * _QUOTIENT_ERROR)
+    return not is_exact and (
+        0 < value - written < step <= written / 10
+        or abs(value - written) <= value * _QUOTIENT_ERROR
+    )
 
 
 def _is_constant(number: Mention, *, has_equation: bool, has_average: bool) -> bool:
-    """Return whether a number is a well-known factor of a formula, such as the 100 of a percentage or the 2 of an average."""
-    if number.size > 1 or not all(unit in (PERCENT, *ANY_UNIT) or unit.startswith("duration") for unit in number.units):
+    """Return whether a number is a well-known factor of a formula, such as the 100 of a percentage
+    or the 2 of an average.
+    """
+    if number.size > 1 or not all(
+        unit in (PERCENT, *ANY_UNIT) or unit.startswith("duration") for unit in number.units
+    ):
         return False
     if number.written & _FACTORS:
         is_days = 365 in number.written and has_equation
-        return bool(is_days or _OPERATOR_BEFORE.search(number.before) or _OPERATOR_AFTER.match(number.after))
-    return bool(number.text in ("2", "3", "4", "5") and _DIVISION_BEFORE.search(number.before) and has_average)
+        return bool(
+            is_days or _OPERATOR_BEFORE.search(number.before) or _OPERATOR_AFTER.match(number.after)
+        )
+    return bool(
+        number.text in ("2", "3", "4", "5")
+        and _DIVISION_BEFORE.search(number.before)
+        and has_average
+    )
 
 
 def _is_structural(number: Mention, expression: Operation) -> bool:
-    """Return whether a number follows from the form of its expression: the count of an average, or a small exponent."""
+    """Return whether a number follows from the form of its expression: the count of an average, or
+    a small exponent.
+    """
     if "/" in number.text and number.written & _FACTORS:
         return True
     for part in parts_of(expression):
-        if isinstance(part, Operation) and part.left is not None and number in operands_of(part.right):
+        if (
+            isinstance(part, Operation)
+            and part.left is not None
+            and number in operands_of(part.right)
+        ):
             if part.operator == "^" and max(number.written) <= _MAX_TERMS:
                 return True
             if (
@@ -352,44 +547,72 @@ def _is_structural(number: Mention, expression: Operation) -> bool:
 
 
 def _has_unit_of(result: Mention, expression: Operation) -> bool:
-    """Return whether the result is not in another currency than all operands, or in another unit than all terms of a sum."""
+    """Return whether the result is not in another currency than all operands, or in another unit
+    than all terms of a sum.
+    """
     own = result.units - ANY_UNIT
     units = {unit for number in operands_of(expression) for unit in number.units - ANY_UNIT}
-    is_sum = all(part.operator in "+-" for part in parts_of(expression) if isinstance(part, Operation))
-    return not (is_sum and own and units) or bool(own & {*units, POINTS, *(other for unit in units for other, _ in conversions(unit))})
+    is_sum = all(
+        part.operator in "+-" for part in parts_of(expression) if isinstance(part, Operation)
+    )
+    return not (is_sum and own and units) or bool(
+        own & {*units, POINTS, *(other for unit in units for other, _ in conversions(unit))}
+    )
 
 
-def _is_computed(claim: _Amount, known: list[_Amount], sources: Sources, *, is_average: bool) -> bool:
+def _is_computed(
+    claim: _Amount, known: list[_Amount], sources: Sources, *, is_average: bool
+) -> bool:
     nearest = sorted(known, key=lambda one: abs(one.position - claim.position))
-    is_precise = claim.value >= 100 * claim.step or claim.step < 1  # a small integer is easily explained by chance
-    likely = nearest if is_precise else [one for one in nearest if one.units and one.units.isdisjoint(_SHARES) and claim.units & _SHARES]
-    for some in dict.fromkeys((*(tuple(likely[:count]) for count in _NEAREST), tuple(nearest[:_MAX_SHOWN]))):
+    # A small integer is easily explained by chance.
+    is_precise = claim.value >= 100 * claim.step or claim.step < 1
+    likely = (
+        nearest
+        if is_precise
+        else [
+            one
+            for one in nearest
+            if one.units and one.units.isdisjoint(_SHARES) and claim.units & _SHARES
+        ]
+    )
+    for some in dict.fromkeys(
+        (*(tuple(likely[:count]) for count in _NEAREST), tuple(nearest[:_MAX_SHOWN]))
+    ):
         shown = sorted(some, key=lambda one: one.position)
         if _is_among(claim, _results(claim, shown, is_average=is_average), _MAX_SHOWN_COINCIDENCE):
             return True
     if _is_among(claim, _changes(claim, nearest[: _NEAREST[0]], sources), _MAX_GIVEN_COINCIDENCE):
         return True
-    is_quantity = claim.units.isdisjoint(_SHARES) and (claim.units or claim.step < 1)  # a bare integer may be an id or a year
+    # A bare integer may be an id or a year.
+    is_quantity = claim.units.isdisjoint(_SHARES) and (claim.units or claim.step < 1)
     if not is_quantity or len(given := sources.quantities(claim.units)) > _MAX_GIVEN:
         return False
-    step = _ONE.scaleb(int(claim.value.normalize().as_tuple().exponent))  # round operands give round results by chance
+    # Round operands give round results by chance.
+    step = _ONE.scaleb(int(claim.value.normalize().as_tuple().exponent))
     alike = {one.value for one in nearest[:_MAX_SHOWN] if _is_alike(one.units, claim.units)}
     explanations: list[Callable[[Decimal], bool]] = [
         lambda value: any(value in index.totals for index in sources.indexes),
         lambda value: _is_pair(value, alike, given),
         lambda value: _is_pair(value, given, given),
     ]
-    return any(_is_specific(claim.value, step, explains, _MAX_GIVEN_COINCIDENCE) for explains in explanations)
+    return any(
+        _is_specific(claim.value, step, explains, _MAX_GIVEN_COINCIDENCE)
+        for explains in explanations
+    )
 
 
 def _is_among(claim: _Amount, results: Iterator[Decimal], max_coincidence: float) -> bool:
     if claim.value >= _MIN_ROUNDED_STEPS * claim.step or (claim.is_rough and claim.units & _SHARES):
-        results = ((value / claim.step).to_integral_value(ROUND_HALF_UP) * claim.step for value in results)
+        results = (
+            (value / claim.step).to_integral_value(ROUND_HALF_UP) * claim.step for value in results
+        )
     return _is_specific(claim.value, claim.step, set(results).__contains__, max_coincidence)
 
 
 def _changes(claim: _Amount, shown: list[_Amount], sources: Sources) -> Iterator[Decimal]:
-    """Yield the changes between a shown amount and the numbers next to it in a source, such as last year's in a table."""
+    """Yield the changes between a shown amount and the numbers next to it in a source, such as last
+    year's in a table.
+    """
     for one, index in product(shown, sources.indexes):
         for scale in (_ONE, *index.scales):
             for other in index.neighbours.get(one.value / scale, ()):
@@ -402,24 +625,37 @@ def _changes(claim: _Amount, shown: list[_Amount], sources: Sources) -> Iterator
 
 def _is_operand(claim: Claim) -> bool:
     number = claim.mention
-    return bool(claim.support and not claim.is_label and _may_be_result(number) and number.units.isdisjoint(_SHARES))
+    return bool(
+        claim.support
+        and not claim.is_label
+        and _may_be_result(number)
+        and number.units.isdisjoint(_SHARES)
+    )
 
 
 def _may_be_result(number: Mention) -> bool:
-    """Return whether a number is a share, an amount of money or a ratio, and not a count, a year or an id."""
+    """Return whether a number is a share, an amount of money or a ratio, and not a count, a year or
+    an id.
+    """
     units = number.units - ANY_UNIT
     if units or number.size > 1:
         return bool(number.written) and units <= {PERCENT, *CURRENCIES}
-    return any(last_digit(value) < 1 for value in number.written) or (bool(number.written) and "," in number.text)
+    return any(last_digit(value) < 1 for value in number.written) or (
+        bool(number.written) and "," in number.text
+    )
 
 
-def _table_results(claim: _Amount, some: list[Row], rows: list[Row], scales: Set[Decimal]) -> Iterator[Decimal]:
+def _table_results(
+    claim: _Amount, some: list[Row], rows: list[Row], scales: Set[Decimal]
+) -> Iterator[Decimal]:
     """Yield the changes within some rows of a table, and the results of two cells in one column."""
     changes = [pair for row in some for pair in pairwise(row.cells[:_MAX_COLUMNS])]
     totals = nlargest(2, rows, key=lambda row: row.cells[0])  # such as revenue and total assets
     pairs = product(some, totals[:1] if some is rows else [*some, *totals])
     if PERCENT in claim.units:
-        yield from (100 * abs(one - other) / base for one, other in changes for base in (one, other))
+        yield from (
+            100 * abs(one - other) / base for one, other in changes for base in (one, other)
+        )
         yield from (100 * one / other for one, other in _columns(pairs))
     elif not claim.units and claim.value < _MAX_COUNT:
         yield from (one / other for one, other in _columns(pairs))
@@ -430,19 +666,36 @@ def _table_results(claim: _Amount, some: list[Row], rows: list[Row], scales: Set
 
 
 def _columns(pairs: Iterable[tuple[Row, Row]]) -> Iterator[tuple[Decimal, Decimal]]:
-    return (cells for one, other in pairs if one is not other for cells in zip(one.cells[:_MAX_COLUMNS], other.cells, strict=False))
+    return (
+        cells
+        for one, other in pairs
+        if one is not other
+        for cells in zip(one.cells[:_MAX_COLUMNS], other.cells, strict=False)
+    )
 
 
 def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Iterator[Decimal]:
-    """Yield the results, in the unit of `claim`, of one calculation on the amounts that the output shows."""
-    terms = [one.value for one in shown if one.units & claim.units or (POINTS in claim.units and PERCENT in one.units)]
+    """Yield the results, in the unit of `claim`, of one calculation on the amounts that the output
+    shows.
+    """
+    terms = [
+        one.value
+        for one in shown
+        if one.units & claim.units or (POINTS in claim.units and PERCENT in one.units)
+    ]
     if "concentr-basis-point" in claim.units:
         terms += [100 * one.value for one in shown if PERCENT in one.units]
-    if not terms and (not claim.units or not claim.units.isdisjoint(CURRENCIES)):  # "600 + 450 = $1,050"
+    # "600 + 450 = $1,050".
+    if not terms and (not claim.units or not claim.units.isdisjoint(CURRENCIES)):
         terms = [one.value for one in shown if _is_alike(one.units, claim.units)]
     yield from _sums(terms)
     if is_average:
-        yield from (total / count for start in range(len(terms)) for count, total in enumerate(accumulate(terms[start:]), 1) if count > 1)
+        yield from (
+            total / count
+            for start in range(len(terms))
+            for count, total in enumerate(accumulate(terms[start:]), 1)
+            if count > 1
+        )
     if PERCENT in claim.units or not claim.units:
         scale = 100 if claim.units else 1
         for one, other in permutations(shown, 2):
@@ -458,21 +711,39 @@ def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Itera
     for factor in shown:
         for term in set(terms):
             if PERCENT in factor.units:
-                yield from (term * share / 100 for share in (factor.value, 100 + factor.value, 100 - factor.value))
+                yield from (
+                    term * share / 100
+                    for share in (factor.value, 100 + factor.value, 100 - factor.value)
+                )
             elif _is_factor(factor, claim):
                 yield from (term * factor.value, term / factor.value)
 
 
 def _sums(terms: list[Decimal]) -> Iterator[Decimal]:
-    yield from (result for one, other in combinations(terms, 2) for result in (one + other, abs(one - other)))
-    yield from (total for start in range(len(terms)) for total in list(accumulate(terms[start:]))[2:])
+    yield from (
+        result
+        for one, other in combinations(terms, 2)
+        for result in (one + other, abs(one - other))
+    )
+    yield from (
+        total for start in range(len(terms)) for total in list(accumulate(terms[start:]))[2:]
+    )
     if len(terms) <= _MAX_TERMS:
-        yield from (rest for start in range(len(terms)) for rest in list(accumulate(terms[start:], sub))[2:] if rest > 0)
+        yield from (
+            rest
+            for start in range(len(terms))
+            for rest in list(accumulate(terms[start:], sub))[2:]
+            if rest > 0
+        )
         yield from (sum(three, Decimal(0)) for three in combinations(terms, 3))
 
 
 def _is_factor(factor: _Amount, claim: _Amount) -> bool:
-    return not factor.units & claim.units and factor.units.isdisjoint(CURRENCIES) and factor.value <= _MAX_COUNT
+    return (
+        not factor.units & claim.units
+        and factor.units.isdisjoint(CURRENCIES)
+        and factor.value <= _MAX_COUNT
+    )
 
 
 def _is_alike(units: frozenset[str], others: frozenset[str]) -> bool:
@@ -480,12 +751,23 @@ def _is_alike(units: frozenset[str], others: frozenset[str]) -> bool:
 
 
 def _is_pair(value: Decimal, some: Set[Decimal], others: Set[Decimal]) -> bool:
-    return any(other != one and other in others for one in some for other in (one + value, abs(one - value)))
+    return any(
+        other != one and other in others
+        for one in some
+        for other in (one + value, abs(one - value))
+    )
 
 
-def _is_specific(value: Decimal, step: Decimal, explains: Callable[[Decimal], bool], max_coincidence: float) -> bool:
+def _is_specific(
+    value: Decimal, step: Decimal, explains: Callable[[Decimal], bool], max_coincidence: float
+) -> bool:
     if not explains(value):
         return False
-    reach = min(_NEIGHBOURS, max(2, int(value / step) // 2))  # small numbers are explained more easily than larger ones
-    neighbours = [other for distance in range(-reach, reach + 1) if distance and (other := value + distance * step) > 0]
+    # Small numbers are explained more easily than larger ones.
+    reach = min(_NEIGHBOURS, max(2, int(value / step) // 2))
+    neighbours = [
+        other
+        for distance in range(-reach, reach + 1)
+        if distance and (other := value + distance * step) > 0
+    ]
     return sum(map(explains, neighbours)) <= max_coincidence * len(neighbours)

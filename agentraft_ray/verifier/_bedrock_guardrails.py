@@ -1,4 +1,6 @@
-"""`BedrockGuardrailsVerifier`: the contextual grounding check of Amazon Bedrock Guardrails as a verifier."""
+"""`BedrockGuardrailsVerifier`: the contextual grounding check of Amazon Bedrock Guardrails as a
+verifier.
+"""
 
 from __future__ import annotations
 
@@ -29,16 +31,33 @@ from agentraft_ray._providers.guardrails import (
 )
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import Limits, ProviderLimits
-from agentraft_ray.taxonomy import FREE, Advice, Cost, ErrorType, FaultKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import (
+    FREE,
+    Advice,
+    Cost,
+    ErrorType,
+    FaultKind,
+    VerificationResult,
+    VerifierFault,
+)
 from agentraft_ray.verifier._content import windows
 from agentraft_ray.verifier._prompt import compact
 from agentraft_ray.verifier._quoting import quoted
-from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, is_empty, listed, nonblocking, settable
+from agentraft_ray.verifier.base import (
+    Spending,
+    Verifier,
+    VerifyInput,
+    is_empty,
+    listed,
+    nonblocking,
+    settable,
+)
 from agentraft_ray.verifier.grounding import given_to
 
 __all__ = ["BedrockGuardrailsVerifier"]
 
-# US dollars per 1,000 text units in us-east-1, December 2026. Automated reasoning is also billed per policy, so it has no default.
+# US dollars per 1,000 text units in us-east-1, December 2026. Automated reasoning is also billed
+# per policy, so it has no default.
 _LIST_PRICES = {
     GROUNDING_UNITS: 0.10,
     "contentPolicyUnits": 0.15,
@@ -47,7 +66,9 @@ _LIST_PRICES = {
     "topicPolicyUnits": 0.15,
     "wordPolicyUnits": 0.0,
 }
-_GUARDRAIL_ID = re.compile(r"[a-z0-9]+|arn:aws(?:-[^:]+)?:bedrock:(?P<region>[a-z0-9-]{1,20}):\d{12}:guardrail/[a-z0-9]+")
+_GUARDRAIL_ID = re.compile(
+    r"[a-z0-9]+|arn:aws(?:-[^:]+)?:bedrock:(?P<region>[a-z0-9-]{1,20}):\d{12}:guardrail/[a-z0-9]+"
+)
 _VERSION = re.compile(r"[1-9]\d{0,7}|DRAFT")
 _WINDOW_OVERLAP_CHARS = 300
 _MAX_WINDOWS = 16
@@ -55,27 +76,33 @@ _TIME_SHARE = 0.98  # of the verdict's deadline, so that a fault can name its ca
 
 
 class BedrockGuardrailsVerifier(Verifier):
-    """A verifier that scores an output against its sources with the contextual grounding check of Amazon Bedrock Guardrails.
+    """A verifier that scores an output against its sources with the contextual grounding check of
+    Amazon Bedrock Guardrails.
 
-    A low grounding score is a HALLUCINATION. If the guardrail has a relevance filter, a low relevance score is a GOAL_DRIFT. The
-    confidence of a pass is the grounding score, and that of a HALLUCINATION is one minus the score, so the verifier can be calibrated.
-    An output over 5,000 characters is scored in up to 16 overlapping parts, and the lowest score counts.
+    A low grounding score is a HALLUCINATION. If the guardrail has a relevance filter, a low
+    relevance score is a GOAL_DRIFT. The confidence of a pass is the grounding score, and that of a
+    HALLUCINATION is one minus the score, so the verifier can be calibrated. An output over 5,000
+    characters is scored in up to 16 overlapping parts, and the lowest score counts.
 
-    The verifier abstains if the sources exceed 100,000 characters or the query 1,000, if Bedrock checked only part of the text, or if
-    another policy of the guardrail intervened. A guardrail without a grounding filter causes a fault.
+    The verifier abstains if the sources exceed 100,000 characters or the query 1,000, if Bedrock
+    checked only part of the text, or if another policy of the guardrail intervened. A guardrail
+    without a grounding filter causes a fault.
 
     Args:
         guardrail_id: The guardrail's ID or ARN.
         version: The guardrail's version number, or "DRAFT".
         region: The AWS region. Defaults to that of the ARN, and then to boto3's configuration.
-        pass_threshold: The lowest grounding score that passes. Defaults to the threshold configured in the guardrail.
-        sources: A function that returns the sources of a request. Defaults to those of `GroundingVerifier`: goals, inputs, earlier
-            outputs and tool results.
-        query: A function that returns the question which the output answers. Defaults to the goals of the task and the step.
+        pass_threshold: The lowest grounding score that passes. Defaults to the threshold configured
+            in the guardrail.
+        sources: A function that returns the sources of a request. Defaults to those of
+            `GroundingVerifier`: goals, inputs, earlier outputs and tool results.
+        query: A function that returns the question which the output answers. Defaults to the goals
+            of the task and the step.
         api_key: A Bedrock API key. Defaults to boto3's credentials.
         base_url: The URL of a private endpoint.
         limits: Concurrency, timeouts and breaker settings.
-        prices: US dollars per 1,000 text units, by the field name in the response's ``usage``. These override the list prices.
+        prices: US dollars per 1,000 text units, by the field name in the response's ``usage``.
+            These override the list prices.
 
     Raises:
         InvalidConfig: An argument is invalid.
@@ -97,21 +124,36 @@ class BedrockGuardrailsVerifier(Verifier):
     ) -> None:
         parsed = _GUARDRAIL_ID.fullmatch(guardrail_id) if isinstance(guardrail_id, str) else None
         if parsed is None:
-            raise InvalidConfig(f"guardrail_id must be the ID or ARN of a guardrail, got {guardrail_id!r}. Its name is not accepted.")
+            raise InvalidConfig(
+                f"guardrail_id must be the ID or ARN of a guardrail, got {guardrail_id!r}. Its "
+                "name is not accepted."
+            )
         if not _VERSION.fullmatch(str(version)):
             raise InvalidConfig(f"version must be a positive integer or 'DRAFT', got {version!r}.")
         if pass_threshold is not None and not 0.0 <= pass_threshold <= 1.0:
             raise InvalidConfig(f"pass_threshold must be from 0 to 1, got {pass_threshold!r}.")
         for name, function in (("sources", sources), ("query", query)):
-            if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
-                raise InvalidConfig(f"{name} must be a synchronous function of the request, got {type(function).__name__}.")
+            if function is not None and (
+                not callable(function) or inspect.iscoroutinefunction(function)
+            ):
+                raise InvalidConfig(
+                    f"{name} must be a synchronous function of the request, got "
+                    f"{type(function).__name__}."
+                )
         self._guardrail = guardrail_id, str(version)
         self._threshold = pass_threshold
         self._sources = sources
         self._query = query
         self._prices = _LIST_PRICES | _checked_prices(prices or {})
         endpoint = f"guardrail/{guardrail_id.rpartition('/')[2]}"
-        self._config = ProviderConfig("bedrock", endpoint, api_key, region or parsed["region"], base_url, limits=limits or ProviderLimits())
+        self._config = ProviderConfig(
+            "bedrock",
+            endpoint,
+            api_key,
+            region or parsed["region"],
+            base_url,
+            limits=limits or ProviderLimits(),
+        )
 
     @settable
     def name(self) -> str:
@@ -119,8 +161,14 @@ class BedrockGuardrailsVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        sources, query = (getattr(one, "__qualname__", type(one).__name__) if one else None for one in (self._sources, self._query))
-        return f"{self.name}(version={self._guardrail[1]}, pass_threshold={self._threshold}, sources={sources}, query={query})"
+        sources, query = (
+            getattr(one, "__qualname__", type(one).__name__) if one else None
+            for one in (self._sources, self._query)
+        )
+        return (
+            f"{self.name}(version={self._guardrail[1]}, pass_threshold={self._threshold}, "
+            f"sources={sources}, query={query})"
+        )
 
     def missing(self) -> tuple[str, ...]:
         problem = PROVIDERS["bedrock"].missing(os.environ)
@@ -129,45 +177,78 @@ class BedrockGuardrailsVerifier(Verifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
-            return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE,
+                reasoning="the output is empty",
+                verifier=self.name,
+                is_fact=True,
+            )
         if is_empty(request.output):
-            return VerificationResult.ok(reasoning="the output is empty, which the step allows", verifier=self.name)
+            return VerificationResult.ok(
+                reasoning="the output is empty, which the step allows", verifier=self.name
+            )
         started, spending = time.monotonic(), request.spending.part()
-        deadline = started + _TIME_SHARE * (Limits().verifier_timeout_s if request.deadline_s is None else request.deadline_s)
+        deadline = started + _TIME_SHARE * (
+            Limits().verifier_timeout_s if request.deadline_s is None else request.deadline_s
+        )
         checks = await in_thread(self._checks, request)
         try:
             verdict = _oversized(checks) or await self._verify_all(checks, deadline, spending)
         except BudgetExhausted as short:
             verdict = VerificationResult.fault(str(short), short_of=short.fields["resource"])
-        return replace(verdict, verifier=self.name, cost=spending.so_far() + Cost(0, 0.0, time.monotonic() - started))
+        return replace(
+            verdict,
+            verifier=self.name,
+            cost=spending.so_far() + Cost(0, 0.0, time.monotonic() - started),
+        )
 
     def _checks(self, request: VerifyInput) -> list[GroundingRequest]:
         """Return one request per window of the output. May read earlier outputs from the store."""
         found = given_to(request) if self._sources is None else self._sources(listed(request))
         values = found if isinstance(found, (list, tuple, Iterator)) else [found]
-        source = "\n\n".join(dict.fromkeys(compact(value) for value in values if not is_empty(value)))
+        source = "\n\n".join(
+            dict.fromkeys(compact(value) for value in values if not is_empty(value))
+        )
         goals = "\n".join(dict.fromkeys(filter(None, (request.task.goal, request.step.goal))))
         query = goals if self._query is None else self._query(listed(request))
-        parts = filter(None, map(str.strip, windows(compact(request.output), MAX_CONTENT_CHARS, _WINDOW_OVERLAP_CHARS)))
-        return [GroundingRequest(source, query.strip(), part) for part in islice(parts, _MAX_WINDOWS + 1)]
+        parts = filter(
+            None,
+            map(
+                str.strip,
+                windows(compact(request.output), MAX_CONTENT_CHARS, _WINDOW_OVERLAP_CHARS),
+            ),
+        )
+        return [
+            GroundingRequest(source, query.strip(), part)
+            for part in islice(parts, _MAX_WINDOWS + 1)
+        ]
 
-    async def _verify_all(self, checks: Sequence[GroundingRequest], deadline: float, spending: Spending) -> VerificationResult:
+    async def _verify_all(
+        self, checks: Sequence[GroundingRequest], deadline: float, spending: Spending
+    ) -> VerificationResult:
         assessments: list[Assessment] = []
         for check in checks:
             result = await self._assess(check, deadline, spending)
             if isinstance(result, VerifierFault):
-                return _undecided(result.kind, without_secrets(result.message, self._config), result)
+                return _undecided(
+                    result.kind, without_secrets(result.message, self._config), result
+                )
             if unusable := _unusable(result, check):
                 return unusable
             assessments.append(result)
         return self._verdict(checks, assessments)
 
-    async def _assess(self, check: GroundingRequest, deadline: float, spending: Spending) -> Assessment | VerifierFault:
-        # The guardrail's other policies are unknown before the call, so the reservation assumes all of them.
+    async def _assess(
+        self, check: GroundingRequest, deadline: float, spending: Spending
+    ) -> Assessment | VerifierFault:
+        # The guardrail's other policies are unknown before the call, so the reservation assumes all
+        # of them.
         most = dict.fromkeys(self._prices, math.ceil(len(check.content) / UNIT_CHARS))
         most[GROUNDING_UNITS] = sum(math.ceil(len(text) / UNIT_CHARS) for text in check)
         with spending.call(self._cost(most)) as call:
-            result = await apply_guardrail(self._config, *self._guardrail, check, max(0.001, deadline - time.monotonic()))
+            result = await apply_guardrail(
+                self._config, *self._guardrail, check, max(0.001, deadline - time.monotonic())
+            )
             if isinstance(result, Assessment):
                 call.cost = self._cost(result.units)
             elif result.kind not in MAY_BE_BILLED:
@@ -178,51 +259,84 @@ class BedrockGuardrailsVerifier(Verifier):
         usd = sum(count * self._prices.get(name, 0.0) for name, count in units.items()) / 1_000
         return Cost(0, usd) if units.keys() <= self._prices.keys() else Cost(0, None, 0.0, usd)
 
-    def _verdict(self, checks: Sequence[GroundingRequest], assessments: Sequence[Assessment]) -> VerificationResult:
+    def _verdict(
+        self, checks: Sequence[GroundingRequest], assessments: Sequence[Assessment]
+    ) -> VerificationResult:
         scores = [min(one.score for one in assessment.grounding) for assessment in assessments]
         lowest = min(scores)
         threshold = self._threshold
         if threshold is None:
-            threshold = max(one.threshold for assessment in assessments for one in assessment.grounding)
+            threshold = max(
+                one.threshold for assessment in assessments for one in assessment.grounding
+            )
         part = scores.index(lowest)
-        evidence = (f"grounding score {lowest:.2f}" + f" in part {part + 1} of {len(scores)}" * (len(scores) > 1),)
-        # As in Bedrock's own check, one relevant part makes the output relevant. Confidence 1 keeps a calibrated grounding threshold
-        # from overruling this rejection.
-        if not any(all(one.score >= one.threshold for one in assessment.relevance) for assessment in assessments):
+        evidence = (
+            f"grounding score {lowest:.2f}"
+            + f" in part {part + 1} of {len(scores)}" * (len(scores) > 1),
+        )
+        # As in Bedrock's own check, one relevant part makes the output relevant. Confidence 1 keeps
+        # a calibrated grounding threshold from overruling this rejection.
+        if not any(
+            all(one.score >= one.threshold for one in assessment.relevance)
+            for assessment in assessments
+        ):
             relevance = max(one.score for assessment in assessments for one in assessment.relevance)
             reasoning = f"The relevance score {relevance:.2f} is below the guardrail's threshold."
-            return VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning=reasoning, evidence=evidence)
+            return VerificationResult.fail(
+                ErrorType.GOAL_DRIFT, reasoning=reasoning, evidence=evidence
+            )
         reasoning = f"The grounding score is {lowest:.2f}, and the threshold is {threshold:.2f}."
         if lowest >= threshold:
             return VerificationResult.ok(confidence=lowest, reasoning=reasoning, evidence=evidence)
-        hint = f"State only what the sources support. Check the part that starts with {quoted(checks[part].content)}."
+        hint = (
+            "State only what the sources support. Check the part that starts with "
+            f"{quoted(checks[part].content)}."
+        )
         return VerificationResult.fail(
-            ErrorType.HALLUCINATION, confidence=1.0 - lowest, hint=hint if len(checks) > 1 else None, reasoning=reasoning, evidence=evidence
+            ErrorType.HALLUCINATION,
+            confidence=1.0 - lowest,
+            hint=hint if len(checks) > 1 else None,
+            reasoning=reasoning,
+            evidence=evidence,
         )
 
 
 def _checked_prices(prices: Mapping[str, float]) -> dict[str, float]:
     for name, price in prices.items():
-        if not str(name).endswith("Units") or not isinstance(price, (int, float)) or not 0 <= price < math.inf:
+        if (
+            not str(name).endswith("Units")
+            or not isinstance(price, (int, float))
+            or not 0 <= price < math.inf
+        ):
             raise InvalidConfig(
-                f"prices must map fields of the response's usage to US dollars per 1,000 text units, got {name!r}: {price!r}. "
-                f"Write prices={{{GROUNDING_UNITS!r}: 0.10}}."
+                "prices must map fields of the response's usage to US dollars per 1,000 text "
+                f"units, got {name!r}: {price!r}. Write prices={{{GROUNDING_UNITS!r}: 0.10}}."
             )
     return dict(prices)
 
 
 def _oversized(checks: Sequence[GroundingRequest]) -> VerificationResult | None:
-    """Return an abstention if Bedrock cannot check these texts. Nothing is shortened, because a score would then not cover it."""
+    """Return an abstention if Bedrock cannot check these texts. Nothing is shortened, because a
+    score would then not cover it.
+    """
     source, query, _ = checks[0]
-    for name, text, limit in (("sources", source, MAX_SOURCE_CHARS), ("query", query, MAX_QUERY_CHARS)):
-        message = f"the {name} must have 1 to {limit} characters, got {len(text)}. Select the text with {name}=."
+    for name, text, limit in (
+        ("sources", source, MAX_SOURCE_CHARS),
+        ("query", query, MAX_QUERY_CHARS),
+    ):
+        message = (
+            f"the {name} must have 1 to {limit} characters, got {len(text)}. Select the text with "
+            f"{name}=."
+        )
         if len(text) > limit:
             return _undecided(FaultKind.TOO_LONG, message)
         if not text:
             return _undecided(FaultKind.REFUSED, message)
     if len(checks) > _MAX_WINDOWS:
         return _undecided(
-            FaultKind.TOO_LONG, f"the output must fit {_MAX_WINDOWS} parts of {MAX_CONTENT_CHARS} characters. Split the step."
+            FaultKind.TOO_LONG,
+            f"the output must fit {_MAX_WINDOWS} parts of {MAX_CONTENT_CHARS} characters. Split "
+            "the step.",
         )
     return None
 
@@ -230,22 +344,46 @@ def _oversized(checks: Sequence[GroundingRequest]) -> VerificationResult | None:
 def _unusable(assessment: Assessment, check: GroundingRequest) -> VerificationResult | None:
     """Return a fault or an abstention if the assessment is not a complete grounding check."""
     if assessment.interventions:
-        return _undecided(FaultKind.FILTERED, f"the guardrail intervened because of {', '.join(assessment.interventions)}")
+        return _undecided(
+            FaultKind.FILTERED,
+            f"the guardrail intervened because of {', '.join(assessment.interventions)}",
+        )
     if not assessment.grounding:
-        return _undecided(FaultKind.BAD_REQUEST, "the response has no grounding score. Enable the guardrail's contextual grounding filter.")
+        return _undecided(
+            FaultKind.BAD_REQUEST,
+            "the response has no grounding score. Enable the guardrail's contextual grounding "
+            "filter.",
+        )
     if assessment.guarded_chars is None:
-        return _undecided(FaultKind.MALFORMED, "the response does not report how much text was checked")
+        return _undecided(
+            FaultKind.MALFORMED, "the response does not report how much text was checked"
+        )
     if assessment.guarded_chars < len(check.content):
         return _undecided(
-            FaultKind.TOO_LONG, f"only {assessment.guarded_chars} of the output's {len(check.content)} characters were checked"
+            FaultKind.TOO_LONG,
+            f"only {assessment.guarded_chars} of the output's {len(check.content)} characters "
+            "were checked",
         )
     units = assessment.units.get(GROUNDING_UNITS, 0)
     if units < check.chars // UNIT_CHARS:
-        return _undecided(FaultKind.TOO_LONG, f"only {units} text units were processed for {check.chars} characters")
+        return _undecided(
+            FaultKind.TOO_LONG,
+            f"only {units} text units were processed for {check.chars} characters",
+        )
     return None
 
 
-def _undecided(kind: FaultKind, message: str, cause: VerifierFault | None = None) -> VerificationResult:
-    failure = VerifierFault(kind, message, "bedrock") if cause is None else msgspec.structs.replace(cause, message=message)
-    result = VerificationResult.abstain if kind.advice is Advice.ASK_ANOTHER else VerificationResult.fault
+def _undecided(
+    kind: FaultKind, message: str, cause: VerifierFault | None = None
+) -> VerificationResult:
+    failure = (
+        VerifierFault(kind, message, "bedrock")
+        if cause is None
+        else msgspec.structs.replace(cause, message=message)
+    )
+    result = (
+        VerificationResult.abstain
+        if kind.advice is Advice.ASK_ANOTHER
+        else VerificationResult.fault
+    )
     return result(f"the guardrail gave no verdict ({kind.value}): {message}", failure=failure)

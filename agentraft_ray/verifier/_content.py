@@ -1,4 +1,6 @@
-"""The contents of an output of any type: its leaves with their places, its text, and long text in pieces. Pure functions."""
+"""The contents of an output of any type: its leaves with their places, its text, and long text in
+pieces. Pure functions.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,20 @@ __all__ = [
     "windows",
 ]
 
-_QUOTES = str.maketrans({"“": '"', "”": '"', "„": '"', "«": '"', "»": '"', "‘": "'", "’": "'", "‚": "'", "‐": "-", "‑": "-"})
+_QUOTES = str.maketrans(
+    {
+        "“": '"',
+        "”": '"',
+        "„": '"',
+        "«": '"',
+        "»": '"',
+        "‘": "'",
+        "’": "'",
+        "‚": "'",
+        "‐": "-",
+        "‑": "-",
+    }
+)
 _HYPHENS = str.maketrans("‐‑", "--")
 _ATOMS = (type(None), str, bytes, bool, int, float)
 _WITHOUT_TEXT = frozenset(_ATOMS) - {str}
@@ -39,9 +54,11 @@ _FieldReader = Callable[[Any], Mapping[Any, Any]]
 
 
 def leaves(value: Any, *, keys: bool = False) -> Iterator[tuple[str, Any]]:
-    """(place, leaf) of everything in `value`, in order; places read ``a.b[0]``, "" is the value itself.
+    """(place, leaf) of everything in `value`, in order; places read ``a.b[0]``, "" is the value
+    itself.
 
-    With `keys` the keys of mappings come too, at the place of what they name. Any depth; what contains itself is entered once.
+    With `keys` the keys of mappings come too, at the place of what they name. Any depth; what
+    contains itself is entered once.
     """
     open_ids: set[int] = set()
     stack: list[tuple[str, Any, bool]] = [("", value, False)]
@@ -98,7 +115,9 @@ def _children(place: str, item: Any) -> list[tuple[str, Any, Any]] | None:
         return None
     fields = fields_of(item)
     if fields is not None:
-        return [(f"{place}.{key}" if place else str(key), key, child) for key, child in fields.items()]
+        return [
+            (f"{place}.{key}" if place else str(key), key, child) for key, child in fields.items()
+        ]
     if isinstance(item, (list, tuple, Set)):
         items = json_like(item) if isinstance(item, Set) else item
         return [(f"{place}[{position}]", None, child) for position, child in enumerate(items)]
@@ -106,7 +125,9 @@ def _children(place: str, item: Any) -> list[tuple[str, Any, Any]] | None:
 
 
 def fields_of(item: Any) -> Mapping[Any, Any] | None:
-    """The contents of a mapping, or the fields of a model of any kind by name; None for anything else."""
+    """The contents of a mapping, or the fields of a model of any kind by name; None for anything
+    else.
+    """
     kind: Any = type(item)
     read = _field_reader(kind) or _record_reader(kind)
     return None if read is None else read(item)
@@ -114,8 +135,14 @@ def fields_of(item: Any) -> Mapping[Any, Any] | None:
 
 @functools.lru_cache(maxsize=4096)
 def _record_reader(kind: Any) -> _FieldReader | None:
-    """Named tuples and attrs classes. Not in `_fields`, as certificates of classifying models are bound to what `render` prints."""
-    names = getattr(kind, "_fields", ()) if issubclass(kind, tuple) else [one.name for one in getattr(kind, "__attrs_attrs__", ())]
+    """Named tuples and attrs classes. Not in `_fields`, as certificates of classifying models are
+    bound to what `render` prints.
+    """
+    names = (
+        getattr(kind, "_fields", ())
+        if issubclass(kind, tuple)
+        else [one.name for one in getattr(kind, "__attrs_attrs__", ())]
+    )
     return _attribute_reader(names) if names else None
 
 
@@ -149,10 +176,11 @@ def _model_fields(item: Any) -> Mapping[Any, Any]:
 
 
 def plain(value: Any) -> Any:
-    """`value` as JSON-like data: dataclasses, structs and models become dicts, tuples and sets become lists.
+    """`value` as JSON-like data: dataclasses, structs and models become dicts, tuples and sets
+    become lists.
 
-    Raises TypeError for what is not data, ValueError for a number that is not finite or a value that contains itself or is nested
-    too deeply.
+    Raises TypeError for what is not data, ValueError for a number that is not finite or a value
+    that contains itself or is nested too deeply.
     """
     try:
         return json.loads(json.dumps(value, default=_plain_node, allow_nan=False))
@@ -168,7 +196,9 @@ def _plain_node(item: Any) -> Any:
 
 
 def render(value: Any) -> str:
-    """The whole of `value` as text for a reader; nothing is left out. Text stays as it is, data becomes indented JSON."""
+    """The whole of `value` as text for a reader; nothing is left out. Text stays as it is, data
+    becomes indented JSON.
+    """
     if isinstance(value, str):
         text = value
     elif isinstance(value, (bytes, bytearray)):
@@ -210,22 +240,32 @@ def normalised(text: str) -> str:
 
 
 def composed(text: str) -> str:
-    """`text` with one character for each accented letter, and one kind of hyphen; line by line the same."""
+    """`text` with one character for each accented letter, and one kind of hyphen; line by line the
+    same.
+    """
     return text if text.isascii() else unicodedata.normalize("NFC", text).translate(_HYPHENS)
 
 
 def strict_json(text: str, *, control_characters: bool = False) -> Any:
-    """The value of a JSON text. Raises ValueError for anything else, also for NaN, infinities, a key twice, or absurd depth."""
+    """The value of a JSON text. Raises ValueError for anything else, also for NaN, infinities, a
+    key twice, or absurd depth.
+    """
     try:
         return json.loads(
-            text, strict=not control_characters, parse_constant=_refuse_constant, parse_float=_finite, object_pairs_hook=_unique_keys
+            text,
+            strict=not control_characters,
+            parse_constant=_refuse_constant,
+            parse_float=_finite,
+            object_pairs_hook=_unique_keys,
         )
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
 
 
 def data_of(text: str) -> Any:
-    """The value of a text that is JSON but for what changes nothing: a code fence, line breaks in its texts. Raises ValueError."""
+    """The value of a text that is JSON but for what changes nothing: a code fence, line breaks in
+    its texts. Raises ValueError.
+    """
     text = text.removeprefix("\N{BYTE ORDER MARK}").strip()
     if text.startswith("```") and text.endswith("```"):
         text = re.sub(r"\A(?:[\w ]*\r?\n|(?i:json))", "", text.strip("`"))
@@ -262,13 +302,16 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 _BREAKS = ("\n\n", "\n", " ")
-_PIECE_CHARS = 20_000  # a regular expression reads so much in milliseconds, and lets no other thread run meanwhile
+# A regular expression reads so much in milliseconds, and lets no other thread run meanwhile.
+_PIECE_CHARS = 20_000
 
 
 def windows(text: str, size: int, overlap: int) -> Iterator[str]:
-    """Pieces of at most `size` characters that cover `text`; each repeats up to `overlap` characters of the one before.
+    """Pieces of at most `size` characters that cover `text`; each repeats up to `overlap`
+    characters of the one before.
 
-    Cut at a paragraph, line or word if there is one in the last quarter. Requires ``0 <= overlap < size // 2``.
+    Cut at a paragraph, line or word if there is one in the last quarter. Requires
+    ``0 <= overlap < size // 2``.
     """
     start = 0
     while len(text) - start > size:

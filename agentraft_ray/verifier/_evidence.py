@@ -1,6 +1,8 @@
-"""Splits an output into sentences, and selects the lines of the sources that each sentence should be compared with.
+"""Splits an output into sentences, and selects the lines of the sources that each sentence should
+be compared with.
 
-A sentence-pair classifier is trained on, and later reads, ``(Evidence.of(request).select(sentence.text), sentence.text)``.
+A sentence-pair classifier is trained on, and later reads,
+``(Evidence.of(request).select(sentence.text), sentence.text)``.
 """
 
 from __future__ import annotations
@@ -19,7 +21,16 @@ from agentraft_ray.verifier._function_words import FUNCTION_WORDS
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.grounding import given_to
 
-__all__ = ["MAX_EVIDENCE_CHARS", "Evidence", "Sentence", "content_terms", "sentences", "stem", "terms", "words"]
+__all__ = [
+    "MAX_EVIDENCE_CHARS",
+    "Evidence",
+    "Sentence",
+    "content_terms",
+    "sentences",
+    "stem",
+    "terms",
+    "words",
+]
 
 MAX_EVIDENCE_CHARS = 600
 
@@ -36,7 +47,8 @@ _FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 
 # Python's \w excludes combining marks, which are the vowels of Indic scripts.
 _MARKS = "\u0300-\u036f\u0610-\u061a\u064b-\u065f\u0900-\u0963\u0970-\u0dff"
-_UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"  # each character counts as a word
+# Each character counts as a word.
+_UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 _WORD = re.compile(rf"\d+(?:[.,]\d+)*|[{_UNSPACED}]|(?:[^\W\d_{_UNSPACED}]|[{_MARKS}])+")
 _CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _SUFFIX = re.compile(r"(?<=...)(?:ing|ed|ies|es|en|[sey])$|(?<=..)[\u0901\u0902\u093e-\u094c]+$")
@@ -44,7 +56,9 @@ _NUMBER_PADDING = re.compile(r"^0+(?=\d)|[.,]0{1,2}$|[.,](?=\d{3}(?!\d))")
 _LINE = re.compile(r"[^\n\r]+")
 _LIST_MARKER = re.compile(r"\s*(?:(?:[-*•>#]+|\d{1,2}[.)])\s+)*")
 _SENTENCE_END = re.compile(r"(?<![.!?])[.!?]++[\"”’')\]*]*+\s+|[。！？।؟]\s*")
-_ABBREVIATION = re.compile(r"(?<![\w'’])(?:[^\W\d]|[A-Z][a-z]|Mrs|Prof|Sen|Rep|Gov|Gen|Sgt|Sra|Mme|vs|ca|bzw|approx)\Z")
+_ABBREVIATION = re.compile(
+    r"(?<![\w'’])(?:[^\W\d]|[A-Z][a-z]|Mrs|Prof|Sen|Rep|Gov|Gen|Sgt|Sra|Mme|vs|ca|bzw|approx)\Z"
+)
 _ORDINAL = re.compile(r"(?:\b(?:am|vom|zum|dem|den|der|bis|ab|im) |^)\d{1,2}\Z", re.IGNORECASE)
 
 
@@ -65,7 +79,8 @@ class Sentence(NamedTuple):
 
 
 def sentences(output: Any) -> list[Sentence]:
-    """Return the sentences of a text, or one sentence for each value of a record. List markers and lines without words are omitted.
+    """Return the sentences of a text, or one sentence for each value of a record. List markers and
+    lines without words are omitted.
 
     >>> [(sentence.text, sentence.start, sentence.end) for sentence in sentences("Dr. Lee paid. Thanks!")]
     [('Dr. Lee paid.', 0, 13), ('Thanks!', 14, 21)]
@@ -75,17 +90,26 @@ def sentences(output: Any) -> list[Sentence]:
     data = structured(output)
     if isinstance(data, str):
         return list(_split(data))
-    return [Sentence(line, place=place) for place, leaf in leaves(data) if leaf is not None for line in _lines(_label(place), _text(leaf))]
+    return [
+        Sentence(line, place=place)
+        for place, leaf in leaves(data)
+        if leaf is not None
+        for line in _lines(_label(place), _text(leaf))
+    ]
 
 
 def words(text: str) -> list[str]:
     """Return the words and numbers of a text, in their original case."""
-    return _WORD.findall(_CAMEL_CASE.sub(" ", text if text.isascii() else unicodedata.normalize("NFKC", text)))
+    return _WORD.findall(
+        _CAMEL_CASE.sub(" ", text if text.isascii() else unicodedata.normalize("NFKC", text))
+    )
 
 
 @functools.lru_cache(maxsize=50_000)
 def stem(word: str) -> str:
-    """Return a form of `word` that most of its inflections share, without a dictionary of the language."""
+    """Return a form of `word` that most of its inflections share, without a dictionary of the
+    language.
+    """
     if word[0].isdecimal():
         return _NUMBER_PADDING.sub("", word).replace(",", ".")
     unaccented = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFD", word.casefold()))
@@ -103,7 +127,8 @@ def content_terms(text: str) -> list[str]:
 
 
 class Evidence:
-    """An index of sources, with one line for each sentence of a text and for each value of a record.
+    """An index of sources, with one line for each sentence of a text and for each value of a
+    record.
 
     Attributes:
         lines: The lines, in the order of the sources.
@@ -120,13 +145,19 @@ class Evidence:
         postings: dict[str, list[int]] = defaultdict(list)
         fields = 0
         for place, value in dict.fromkeys(values):
-            label, flag = _label(place), _FLAGS.get(value.lower(), value) if isinstance(value, str) else value
+            label, flag = (
+                _label(place),
+                _FLAGS.get(value.lower(), value) if isinstance(value, str) else value,
+            )
             if label and not isinstance(flag, str):
                 self.flags.append((place.rstrip(".").rpartition(".")[2].partition("[")[0], flag))
             text = _text(value)
             fields += bool(label) and len(text) <= _MAX_FIELD_CHARS
-            compounds = [stem(first + second) for first, second in itertools.pairwise(words(label))]  # TakeOut is written "takeout"
-            for line, stems in (_cached_lines if len(text) > _MAX_LINE_CHARS else _stemmed_lines)(label, text):
+            # TakeOut is written "takeout".
+            compounds = [stem(first + second) for first, second in itertools.pairwise(words(label))]
+            for line, stems in (_cached_lines if len(text) > _MAX_LINE_CHARS else _stemmed_lines)(
+                label, text
+            ):
                 self.terms.append(stems)
                 for term in {*stems, *compounds}:
                     postings[term].append(len(self.lines))
@@ -137,20 +168,26 @@ class Evidence:
 
     @staticmethod
     def of(request: VerifyInput) -> Evidence:
-        """Return the index of the default sources: goals, inputs, earlier outputs, and the tool results in the trace."""
+        """Return the index of the default sources: goals, inputs, earlier outputs, and the tool
+        results in the trace.
+        """
         return Evidence.of_sources(given_to(request))
 
     @staticmethod
     def of_sources(sources: Iterable[Any]) -> Evidence:
         """Return the index of texts and records. The latest indexes are cached."""
-        return _cached_index(tuple(value for source in sources if source is not None for value in _values(source)))
+        return _cached_index(
+            tuple(value for source in sources if source is not None for value in _values(source))
+        )
 
     def weight(self, term: str) -> float:
         """Return the inverse document frequency of a stem among the lines."""
         return math.log(1 + len(self.lines) / (1 + len(self.postings.get(term, ()))))
 
     def ranked(self, wanted: Iterable[str]) -> Iterator[int]:
-        """Yield the positions of lines that share stems with `wanted`. Each line is the one that adds most to those before it."""
+        """Yield the positions of lines that share stems with `wanted`. Each line is the one that
+        adds most to those before it.
+        """
         weights = {term: self.weight(term) for term in wanted if term in self.postings}
         shared: dict[int, list[str]] = defaultdict(list)
         for term in weights:
@@ -158,7 +195,9 @@ class Evidence:
                 shared[at].append(term)
 
         def gain(at: int) -> float:
-            return sum(weights[term] for term in shared[at]) / math.sqrt(math.sqrt(len(self.terms[at]) + 10))
+            return sum(weights[term] for term in shared[at]) / math.sqrt(
+                math.sqrt(len(self.terms[at]) + 10)
+            )
 
         candidates = sorted(shared, key=gain, reverse=True)[:_MAX_CANDIDATES]
         while candidates:
@@ -169,12 +208,21 @@ class Evidence:
                 weights[term] *= _COVERED_WEIGHT
 
     def select(self, sentence: str, max_chars: int = MAX_EVIDENCE_CHARS) -> str:
-        """Return the lines that are most relevant to `sentence`, in their original order and within `max_chars` characters."""
+        """Return the lines that are most relevant to `sentence`, in their original order and within
+        `max_chars` characters.
+        """
         ranked = list(self.ranked(content_terms(sentence)))
-        neighbours = [near for at in ranked or [0] for near in (at, at + 1, at - 1) if 0 <= near < len(self.lines)]
+        neighbours = [
+            near
+            for at in ranked or [0]
+            for near in (at, at + 1, at - 1)
+            if 0 <= near < len(self.lines)
+        ]
         chosen: list[int] = []
         room = max_chars + 1
-        for at in dict.fromkeys([*ranked, *neighbours, *range(min(len(self.lines), _MAX_CANDIDATES))]):
+        for at in dict.fromkeys(
+            [*ranked, *neighbours, *range(min(len(self.lines), _MAX_CANDIDATES))]
+        ):
             if len(self.lines[at]) < room or not chosen:
                 chosen.append(at)
                 room -= len(self.lines[at]) + 1
@@ -185,7 +233,8 @@ def _stemmed_lines(label: str, text: str) -> list[tuple[str, list[str]]]:
     return [(line, terms(line)) for line in _lines(label, text)]
 
 
-_cached_lines = functools.lru_cache(maxsize=_CACHED_TEXTS)(_stemmed_lines)  # a document recurs with other goals and tool results
+# A document recurs with other goals and tool results.
+_cached_lines = functools.lru_cache(maxsize=_CACHED_TEXTS)(_stemmed_lines)
 _cached_index = functools.lru_cache(maxsize=_CACHED_INDEXES)(Evidence)
 
 
@@ -193,12 +242,17 @@ def _values(source: Any) -> Iterator[tuple[str, str | bool | None]]:
     """Yield the path and value of each leaf, including the leaves of JSON text within a record."""
     for place, outer in leaves(source):
         for inner, leaf in leaves(structured(outer)):
-            yield f"{place}.{inner}", leaf if leaf is None or isinstance(leaf, bool) else _text(leaf)
+            yield (
+                f"{place}.{inner}",
+                leaf if leaf is None or isinstance(leaf, bool) else _text(leaf),
+            )
 
 
 @functools.lru_cache(maxsize=4_096)
 def _label(place: str) -> str:
-    """Return a path such as ``order.lineItems[0].unit_price`` as words: ``order line items #1 unit price``."""
+    """Return a path such as
+    ``order.lineItems[0].unit_price`` as words: ``order line items #1 unit price``.
+    """
     keys = " ".join([key for key in place.split(".") if key][-_MAX_LABEL_KEYS:])
     numbered = re.sub(r"\[(\d+)\]", lambda index: f" #{int(index[1]) + 1}", keys)
     return " ".join(_CAMEL_CASE.sub(" ", numbered).replace("_", " ").lower().split())

@@ -11,19 +11,30 @@ from typing import NamedTuple, Union
 from agentraft_ray.verifier._mentions import ANY_UNIT, Mention
 from agentraft_ray.verifier._vocabulary import PERCENT
 
-__all__ = ["Calculation", "Node", "Operation", "calculations", "evaluate", "operands_of", "parts_of"]
+__all__ = [
+    "Calculation",
+    "Node",
+    "Operation",
+    "calculations",
+    "evaluate",
+    "operands_of",
+    "parts_of",
+]
 
 _MAX_TOKENS = 120
 _MAX_LABEL_WORDS = 4  # next to an operand: "$636 million in cash + ..."
 _TOKEN = re.compile(
-    r"(?P<stop>[<>=!]=|[=-]>|[;:|<>]|[,.!?](?=[\s*]|\Z)|^[ \t]*[-*+•] )|(?P<line>\n)|(?P<skip>\*\*)"
-    r"|(?P<equals>[=≈]|\b(?:equals|is equal to|ergibt)\b)"
-    r"|(?P<operator>[+\u00d7*·÷\u2215^]|[-\u2212\u2013/](?![^\W\d_])|\b(?:x|plus|minus|times|(?:divided|multiplied) by)\b)"
-    r"|(?P<unsupported>[√±²³]|\b(?:sqrt|log|ln|exp|abs|round|mod|max|min)(?= ?[({\d]))"
-    r"|(?P<open>[(\[{])|(?P<close>[)\]}])|(?P<word>\w+(?:[-/&']\w+)*)",
+    r"(?P<stop>[<>=!]=|[=-]>|[;:|<>]|[,.!?](?=[\s*]|\Z)|^[ \t]*[-*+•] )|(?P<line>\n)|"
+    r"(?P<skip>\*\*)|(?P<equals>[=≈]|\b(?:equals|is equal to|ergibt)\b)|"
+    r"(?P<operator>[+\u00d7*·÷\u2215^]|[-\u2212\u2013/](?![^\W\d_])|\b(?:x|plus|minus|times|"
+    r"(?:divided|multiplied) by)\b)|(?P<unsupported>[√±²³]|\b(?:sqrt|log|ln|exp|abs|round|mod|max|"
+    r"min)(?= ?[({\d]))|(?P<open>[(\[{])|(?P<close>[)\]}])|(?P<word>\w+(?:[-/&']\w+)*)",
     re.MULTILINE,
 )
-_MAY_CALCULATE = re.compile(r"[=≈+*\u00d7·\u2215(]| (?:[-\u2212/x]|plus|minus|times|by|of|equals?|ergibt) ")  # saves tokenizing
+# Saves tokenizing.
+_MAY_CALCULATE = re.compile(
+    r"[=≈+*\u00d7·\u2215(]| (?:[-\u2212/x]|plus|minus|times|by|of|equals?|ergibt) "
+)
 _IS = re.compile(r",? (?:which )?(?:is|gives|makes) ")
 _SPACED_OPERATOR = re.compile(r"\d (?:[-+*\u00d7\u2212]|plus|minus|times) \Z")
 _OPERATORS = {
@@ -56,8 +67,10 @@ class Calculation(NamedTuple):
 
     Attributes:
         results: The numbers that the text says it equals.
-        is_certain: Whether a different result is an error, and cannot come from reading the expression wrongly.
-        is_aside: The expression is in parentheses after its result, as in "75 (120 - 45)", and so may also mean something else.
+        is_certain: Whether a different result is an error, and cannot come from reading the
+            expression wrongly.
+        is_aside: The expression is in parentheses after its result, as in "75 (120 - 45)", and so
+            may also mean something else.
     """
 
     expression: Operation
@@ -73,7 +86,9 @@ class _Token(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """Adjacent operands, operators and parentheses. `node` is None if they do not form an expression."""
+    """Adjacent operands, operators and parentheses. `node` is None if they do not form an
+    expression.
+    """
 
     node: Node | None
     is_certain: bool
@@ -112,7 +127,8 @@ def evaluate(node: Node | None, value_of: Callable[[Mention], Decimal]) -> Decim
 
 
 def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
-    """Return the calculations in a text, in order. `numbers` are the values that the text has in digits.
+    """Return the calculations in a text, in order. `numbers` are the values that the text has in
+    digits.
 
     A calculation continues on a later line that starts with "=" or with the same label.
     """
@@ -120,14 +136,22 @@ def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
     if not _MAY_CALCULATE.search(text):
         return found
     pending: tuple[list[_Token], Calculation] | None = None
-    for is_stop, tokens in groupby(_without_labels(_tokens(text, numbers)), lambda token: token.kind in ("stop", "line")):
+    for is_stop, tokens in groupby(
+        _without_labels(_tokens(text, numbers)), lambda token: token.kind in ("stop", "line")
+    ):
         sides = [[]] if is_stop else _sides(tokens)
         label, count = sides[0], len(found)
-        current = pending[1] if pending and label in ([], pending[0]) and not pending[1].results else None
+        current = (
+            pending[1] if pending and label in ([], pending[0]) and not pending[1].results else None
+        )
         for position, side in enumerate(sides):
             current = _read_side(side, current, found, follows_equals=position > 0)
         if len(sides) == 1:
-            found[count:] = [_with_result_before(one, label) for one in found[count:] if _is_spelled_out(one.expression)]
+            found[count:] = [
+                _with_result_before(one, label)
+                for one in found[count:]
+                if _is_spelled_out(one.expression)
+            ]
         else:
             pending = (label or (pending[0] if pending else []), current) if current else None
             _add_leading_result(label, sides[1], current)
@@ -135,32 +159,70 @@ def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
 
 
 def _is_spelled_out(expression: Operation) -> bool:
-    """Return whether an expression without an equals sign is clearly a calculation, and not a date, a score or a range."""
-    operators = [part.operator for part in parts_of(expression) if isinstance(part, Operation) and part.left is not None]
+    """Return whether an expression without an equals sign is clearly a calculation, and not a date,
+    a score or a range.
+    """
+    operators = [
+        part.operator
+        for part in parts_of(expression)
+        if isinstance(part, Operation) and part.left is not None
+    ]
     numbers = operands_of(expression)
-    is_spaced = any(number.before.endswith((" / ", "\u2215{", " by ", " minus ", "(")) and "/" not in number.text for number in numbers)
+    is_spaced = any(
+        number.before.endswith((" / ", "\u2215{", " by ", " minus ", "("))
+        and "/" not in number.text
+        for number in numbers
+    )
     return is_spaced or not {"+", "*"}.isdisjoint(operators)
 
 
 def _with_result_before(calculation: Calculation, tokens: list[_Token]) -> Calculation:
-    """Take the 75 of "75 (120 - 45)" as the result, unless the parentheses hold a range or measure something else."""
+    """Take the 75 of "75 (120 - 45)" as the result, unless the parentheses hold a range or measure
+    something else.
+    """
     numbers = operands_of(calculation.expression)
     first, last = numbers[0], numbers[-1]
-    before = [token for token in tokens[:_MAX_TOKENS] if token.number and token.number.start < first.start]
+    before = [
+        token for token in tokens[:_MAX_TOKENS] if token.number and token.number.start < first.start
+    ]
     result = before[-1].number if before else None
-    if result is None or result.is_year or not last.after.startswith(")") or not last.before.endswith(" "):
+    if (
+        result is None
+        or result.is_year
+        or not last.after.startswith(")")
+        or not last.before.endswith(" ")
+    ):
         return calculation
     units = {unit for number in numbers for unit in number.units - ANY_UNIT}
-    is_adjacent = re.fullmatch(r"\** \(+", result.after[: first.start - result.start - len(result.text)]) is not None
-    is_range = calculation.expression.operator == "-" and len(numbers) == 2 and max(first.values) < max(last.values)
+    is_adjacent = (
+        re.fullmatch(r"\** \(+", result.after[: first.start - result.start - len(result.text)])
+        is not None
+    )
+    is_range = (
+        calculation.expression.operator == "-"
+        and len(numbers) == 2
+        and max(first.values) < max(last.values)
+    )
     is_alike = not units or not result.units.isdisjoint((*units, PERCENT))
-    return calculation._replace(results=[result], is_aside=True) if is_adjacent and is_alike and not is_range else calculation
+    return (
+        calculation._replace(results=[result], is_aside=True)
+        if is_adjacent and is_alike and not is_range
+        else calculation
+    )
 
 
-def _add_leading_result(left: list[_Token], right: list[_Token], calculation: Calculation | None) -> None:
+def _add_leading_result(
+    left: list[_Token], right: list[_Token], calculation: Calculation | None
+) -> None:
     """Take the 75 of "75 = 120 - 45" as the result."""
     number = left[0].number if len(left) == 1 else None
-    if number and not number.is_year and number.text != "1" and calculation and calculation.expression == _runs(right)[0].node:
+    if (
+        number
+        and not number.is_year
+        and number.text != "1"
+        and calculation
+        and calculation.expression == _runs(right)[0].node
+    ):
         calculation.results.append(number)
 
 
@@ -174,8 +236,16 @@ def _sides(tokens: Iterable[_Token]) -> list[list[_Token]]:
     return sides
 
 
-def _read_side(side: list[_Token], current: Calculation | None, found: list[Calculation], *, follows_equals: bool) -> Calculation | None:
-    """Add the calculations on one side of an equals sign to `found`, and return the one that the next side is equal to."""
+def _read_side(
+    side: list[_Token],
+    current: Calculation | None,
+    found: list[Calculation],
+    *,
+    follows_equals: bool,
+) -> Calculation | None:
+    """Add the calculations on one side of an equals sign to `found`, and return the one that the
+    next side is equal to.
+    """
     runs = _runs(side)
     if not follows_equals and not any(isinstance(run.node, Operation) for run in runs):
         return current
@@ -185,7 +255,11 @@ def _read_side(side: list[_Token], current: Calculation | None, found: list[Calc
             found.append(current)
         elif run.node and current and follows_equals and position == 0:
             (number,) = operands_of(run.node)
-            current.results.append(number._replace(written=frozenset(-one for one in number.written)) if number is not run.node else number)
+            current.results.append(
+                number._replace(written=frozenset(-one for one in number.written))
+                if number is not run.node
+                else number
+            )
         else:
             current = None
     return current if runs else None
@@ -194,13 +268,29 @@ def _read_side(side: list[_Token], current: Calculation | None, found: list[Calc
 def _tokens(text: str, numbers: Iterable[Mention]) -> Iterator[_Token]:
     end, last = 0, None
     for number in numbers:
-        is_result = last and last.units == number.units and _IS.fullmatch(text, end, number.start) and _SPACED_OPERATOR.search(last.before)
+        is_result = (
+            last
+            and last.units == number.units
+            and _IS.fullmatch(text, end, number.start)
+            and _SPACED_OPERATOR.search(last.before)
+        )
         yield from [_Token("equals")] if is_result else _tokens_between(text, end, number.start)
         last = number
         end = number.start + len(number.text)
-        if pair := re.match(r"(\d+)/(\d+)", number.text) if number.code and number.text.count("/") == 1 else None:
-            first, second = (Mention(number.text, number.start, frozenset((Decimal(part),))) for part in pair.groups())
-            yield from (_Token("number", number=first), _Token("operator", "/"), _Token("number", number=second))
+        if (
+            pair := re.match(r"(\d+)/(\d+)", number.text)
+            if number.code and number.text.count("/") == 1
+            else None
+        ):
+            first, second = (
+                Mention(number.text, number.start, frozenset((Decimal(part),)))
+                for part in pair.groups()
+            )
+            yield from (
+                _Token("number", number=first),
+                _Token("operator", "/"),
+                _Token("number", number=second),
+            )
         else:
             yield _Token("number", number=number) if number.written else _Token("word", number.text)
         yield from [_Token("close")] * (number.text.count(")") - number.text.count("("))
@@ -210,11 +300,14 @@ def _tokens(text: str, numbers: Iterable[Mention]) -> Iterator[_Token]:
 
 
 def _tokens_between(text: str, start: int, end: int) -> Iterator[_Token]:
-    for found in _TOKEN.finditer(text, start, min(end + 1, len(text))):  # one more character, which lookaheads need
+    # One more character, which lookaheads need.
+    for found in _TOKEN.finditer(text, start, min(end + 1, len(text))):
         if found.start() < end and found.lastgroup != "skip":
             word = text[found.start() : min(found.end(), end)].lower()
             is_times = word == "x" and found.end() > end
-            yield _Token("operator" if is_times else found.lastgroup or "", _OPERATORS.get(word, word))
+            yield _Token(
+                "operator" if is_times else found.lastgroup or "", _OPERATORS.get(word, word)
+            )
 
 
 def _without_labels(tokens: Iterable[_Token]) -> list[_Token]:
@@ -224,9 +317,21 @@ def _without_labels(tokens: Iterable[_Token]) -> list[_Token]:
         kept.append(token)
         if token.kind == "close":
             inner = _last_group(kept)
-            has_number = any(one.kind in ("line", "equals") or (one.number and not one.number.is_year) for one in inner)
-            if inner and not has_number and (any(one.kind == "word" for one in inner) or len(inner) == 1):
-                kept[-len(inner) - 2 :] = [_Token("word", " ".join(one.number.text if one.number else one.text for one in inner))]
+            has_number = any(
+                one.kind in ("line", "equals") or (one.number and not one.number.is_year)
+                for one in inner
+            )
+            if (
+                inner
+                and not has_number
+                and (any(one.kind == "word" for one in inner) or len(inner) == 1)
+            ):
+                kept[-len(inner) - 2 :] = [
+                    _Token(
+                        "word",
+                        " ".join(one.number.text if one.number else one.text for one in inner),
+                    )
+                ]
     return kept
 
 
@@ -248,12 +353,14 @@ def _runs(side: list[_Token]) -> list[_Run]:
             continue
         follows_operand = bool(run) and run[-1].kind in ("number", "close")
         is_operand = token.kind in ("number", "open")
-        if follows_operand and not words and token.number and token.number.text[0] in "-\u2212":  # "120 -45"
+        # "120 -45".
+        if follows_operand and not words and token.number and token.number.text[0] in "-\u2212":
             run.append(_Token("operator", "+"))
         elif run and ((follows_operand and is_operand) or words > _MAX_LABEL_WORDS):
             runs.append(_run(run, is_certain=is_certain))
             last = run[-1].number
-            run, is_certain = [], words > 2 or bool(last and last.is_year)  # "3 tickets at $50 + $20"
+            # "3 tickets at $50 + $20".
+            run, is_certain = [], words > 2 or bool(last and last.is_year)
         is_label = token.number is not None and token.number.is_year and bool(run)
         if words and (is_label or not (is_operand or follows_operand)):
             run.append(_Token("word"))  # "Revenue - 500", "Revenue 2022 - Revenue 2021"
@@ -264,7 +371,11 @@ def _runs(side: list[_Token]) -> list[_Run]:
 
 def _run(tokens: list[_Token], *, is_certain: bool) -> _Run:
     surplus = sum((token.kind == "open") - (token.kind == "close") for token in tokens)
-    while surplus and tokens and tokens[0 if surplus > 0 else -1].kind == ("open" if surplus > 0 else "close"):
+    while (
+        surplus
+        and tokens
+        and tokens[0 if surplus > 0 else -1].kind == ("open" if surplus > 0 else "close")
+    ):
         tokens, surplus = (tokens[1:], surplus - 1) if surplus > 0 else (tokens[:-1], surplus + 1)
     stack = tokens[::-1]
     node = _parse(stack, 0) if len(tokens) <= _MAX_TOKENS else None
@@ -275,10 +386,19 @@ def _run(tokens: list[_Token], *, is_certain: bool) -> _Run:
 
 def _parse(stack: list[_Token], min_precedence: int) -> Node | None:
     left = _parse_operand(stack)
-    while left is not None and stack and stack[-1].kind == "operator" and _PRECEDENCE[stack[-1].text] > min_precedence:
+    while (
+        left is not None
+        and stack
+        and stack[-1].kind == "operator"
+        and _PRECEDENCE[stack[-1].text] > min_precedence
+    ):
         operator = stack.pop().text
         right = _parse(stack, _PRECEDENCE[operator])
-        left = None if right is None else Operation("/" if operator == "frac" else operator, left, right)
+        left = (
+            None
+            if right is None
+            else Operation("/" if operator == "frac" else operator, left, right)
+        )
     return left
 
 
@@ -299,15 +419,28 @@ def _is_range(node: Operation) -> bool:
     if not (isinstance(first, Mention) and isinstance(last, Mention) and node.operator == "-"):
         return False
     is_unspaced = last.start == first.start + len(first.text) + 1
-    return max(first.written) < max(last.written) and (is_unspaced or (first.is_year and last.is_year))
+    return max(first.written) < max(last.written) and (
+        is_unspaced or (first.is_year and last.is_year)
+    )
 
 
 def _mixes_units(node: Node) -> bool:
-    """Return whether the node adds amounts in different units, as "2 hours + 30 minutes" and "$250 + 20%" do."""
-    if not isinstance(node, Operation) or node.operator not in "+-" or node.left is None or not isinstance(node.right, Mention):
+    """Return whether the node adds amounts in different units, as "2 hours + 30 minutes" and "$250
+    + 20%" do.
+    """
+    if (
+        not isinstance(node, Operation)
+        or node.operator not in "+-"
+        or node.left is None
+        or not isinstance(node.right, Mention)
+    ):
         return False
     units = node.right.units - ANY_UNIT
     left: Sequence[Mention] = operands_of(node.left)
     if PERCENT in units:
         return not any(PERCENT in one.units or one.text == "1" for one in left)
-    return bool(units) and any(one.units - ANY_UNIT for one in left) and not any(one.units & units for one in left)
+    return (
+        bool(units)
+        and any(one.units - ANY_UNIT for one in left)
+        and not any(one.units & units for one in left)
+    )

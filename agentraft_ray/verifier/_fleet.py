@@ -17,7 +17,9 @@ _IN_IDENTITY = re.compile(r"(?:^|[(\[= ]|step:)fleet:")
 
 
 def uses_fleet(verifier: Verifier) -> bool:
-    """Return True if `verifier` is or contains a `FleetVerifier`, whose verdicts can change while its identity does not."""
+    """Return True if `verifier` is or contains a `FleetVerifier`, whose verdicts can change while
+    its identity does not.
+    """
     return bool(_IN_IDENTITY.search(verifier.identity))
 
 
@@ -28,17 +30,23 @@ class DeployedVerifiers(Protocol):
     async def live_version(self, name: str) -> tuple[str, Verifier] | VerifierFault:
         """Return the id of the live version, and its verifier."""
 
-    def shadow(self, name: str, live: str, request: VerifyInput, verdict: VerificationResult) -> None:
-        """Start comparing the shadow version, if any, with a verdict of the version `live`. Returns immediately."""
+    def shadow(
+        self, name: str, live: str, request: VerifyInput, verdict: VerificationResult
+    ) -> None:
+        """Start comparing the shadow version, if any, with a verdict of the version `live`. Returns
+        immediately.
+        """
 
 
 class FleetVerifier(Verifier):
     """The live version of a verifier that was deployed with `cluster.fleet.deploy`.
 
-    The pipeline's fingerprint contains only the name, so runs continue when the version changes. Each certificate names the version that
-    decided: ``fleet:<name>:<version id>:<name of the verifier>``.
+    The pipeline's fingerprint contains only the name, so runs continue when the version changes.
+    Each certificate names the version that decided:
+    ``fleet:<name>:<version id>:<name of the verifier>``.
 
-    It verifies the outputs of steps on a cluster. Anywhere else, including guards and ``ctx.call(verify=)``, it returns a fault.
+    It verifies the outputs of steps on a cluster. Anywhere else, including guards and
+    ``ctx.call(verify=)``, it returns a fault.
 
     Args:
         name: The name under which the verifier is deployed.
@@ -49,7 +57,9 @@ class FleetVerifier(Verifier):
 
     def __init__(self, name: str) -> None:
         if not _NAME.fullmatch(name):
-            raise InvalidConfig(f"name must be 1 to 64 letters, digits, dots, hyphens or underscores, got {name!r}.")
+            raise InvalidConfig(
+                f"name must be 1 to 64 letters, digits, dots, hyphens or underscores, got {name!r}."
+            )
         self._deployed_name = name
 
     @settable
@@ -58,7 +68,8 @@ class FleetVerifier(Verifier):
 
     @settable
     def has_score(self) -> bool:
-        return False  # a threshold belongs to one version, so calibrate the verifier before it is deployed
+        # A threshold belongs to one version, so calibrate the verifier before it is deployed.
+        return False
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
@@ -70,7 +81,9 @@ class FleetVerifier(Verifier):
         current_visit().connections.engines.shadow(self._deployed_name, version, request, verdict)
         return verdict.by(f"{self.name}:{version}:{verdict.verifier}")
 
-    async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
+    async def second_opinion(
+        self, request: VerifyInput, previous: str
+    ) -> VerificationResult | None:
         found = await self._live_version()
         if isinstance(found, VerifierFault):
             return None
@@ -83,6 +96,9 @@ class FleetVerifier(Verifier):
     async def _live_version(self) -> tuple[str, Verifier] | VerifierFault:
         fleet = current_visit().connections.engines
         if not isinstance(fleet, DeployedVerifiers):
-            message = f"{self.name} must verify a step on a cluster. Pass cluster= to wrap(), or use the deployed verifier directly."
+            message = (
+                f"{self.name} must verify a step on a cluster. Pass cluster= to wrap(), or use "
+                "the deployed verifier directly."
+            )
             return VerifierFault(FaultKind.UNAVAILABLE, message, self.name)
         return await fleet.live_version(self._deployed_name)

@@ -1,4 +1,6 @@
-"""Words that carry little content, in English, German, Spanish, French and Hindi. In other languages, every word counts as content."""
+"""Words that carry little content, in English, German, Spanish, French and Hindi. In other
+languages, every word counts as content.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,8 @@ FUNCTION_WORDS = NEGATIONS | _words("""
     का के की को में से पर ने और या है हैं था थे थी यह वह ये वे इस उस एक भी ही कि जो लिए गया गई गए किया हुआ हुई होता होती
 """)
 
-# English words that a faithful text adds when it reports, connects or rephrases the statements of a source.
+# English words that a faithful text adds when it reports, connects or rephrases the statements of a
+# source.
 REPORTING_WORDS = _words("""
     passage summary summarize article text information context question answer overview data source document provided given based according
     unable sure overall furthermore moreover finally therefore thus despite meanwhile specifically particularly generally especially

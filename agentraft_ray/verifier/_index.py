@@ -1,4 +1,6 @@
-"""Indexes a source once, and keeps the most recently used indexes of the process by the digest of their content."""
+"""Indexes a source once, and keeps the most recently used indexes of the process by the digest of
+their content.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,17 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._identity import digest
 from agentraft_ray.verifier._content import leaves, normalised, pieces, structured
-from agentraft_ray.verifier._mentions import ANY_UNIT, Day, Mention, decimal_mark_of, declared_scales, exact, is_halved, mentions, readable
+from agentraft_ray.verifier._mentions import (
+    ANY_UNIT,
+    Day,
+    Mention,
+    decimal_mark_of,
+    declared_scales,
+    exact,
+    is_halved,
+    mentions,
+    readable,
+)
 from agentraft_ray.verifier._support import counted_by
 from agentraft_ray.verifier._vocabulary import PERCENT, vocabulary
 
@@ -26,16 +38,22 @@ SHARE = frozenset(("share",))
 
 _MAX_CACHED_CHARS = 2_000_000
 _ENTRY_CHARS = 500  # the fixed cost of an index
-_OWN_INDEX_CHARS = 1_000  # a longer text has its own index, which is reused when the data around it changes
+# A longer text has its own index, which is reused when the data around it changes.
+_OWN_INDEX_CHARS = 1_000
 _MAX_NEAR = 64
 _MAX_LABEL_CHARS = 120
 _MIN_PHONE_DIGITS = 7
 
 # Words that state an amount without a number.
 _IMPLIED = {
-    word: Mention(word, 0, frozenset((Decimal(value),)), units=frozenset(unit.split()), in_words=True)
+    word: Mention(
+        word, 0, frozenset((Decimal(value),)), units=frozenset(unit.split()), in_words=True
+    )
     for (value, unit), words in {
-        ("0.5", "share"): "half halb halbe halben halbes hälfte demi moitié medio media mitad mezzo mezza metà",
+        (
+            "0.5",
+            "share",
+        ): "half halb halbe halben halbes hälfte demi moitié medio media mitad mezzo mezza metà",
         ("0.25", "share"): "quarter viertel quart cuarto quarto",
         ("0.2", "share"): "fifth fünftel cinquième quinto",
         ("0.333", "share"): "third drittel tiers tercio terzo",
@@ -45,7 +63,10 @@ _IMPLIED = {
     }.items()
     for word in words.split()
 }
-_ONE_OF = re.compile(r"\b(?:an?|une?|una|eine?[nms]?|last|next|past|fiscal|(?=years? end))\b ?([^\W\d_]{3,8})\b")  # "a year"
+# "a year".
+_ONE_OF = re.compile(
+    r"\b(?:an?|une?|una|eine?[nms]?|last|next|past|fiscal|(?=years? end))\b ?([^\W\d_]{3,8})\b"
+)
 _KEY_UNIT = re.compile(r"(?<!per)_(?!in\Z|try\Z|php\Z)([a-z]{2,3}|g)\Z")
 _KEY_UNIT_KINDS = ("mass", "volume", "length", "energy")  # other suffixes are often words: min, day
 _TRANSLITERATED = str.maketrans("łŁøØđĐı", "lLoOdDi")  # letters that Unicode does not decompose
@@ -56,33 +77,52 @@ _GLUED = re.compile(
     r"(?=\d)(?:(?<=[A-Za-z][a-z]{2})(?=\d{1,4}\b)|(?<=[a-z]{8})|(?<=[a-z]\d\d,)(?=(?:19|20)\d\d\b))"
     r"|(?<=illion)(?=[a-z]{2})(?!e[ns]\b|air)|(?<=\d)(?=[a-z]{8})"
 )
-_WORDS_BEFORE = re.compile(r"(?<![^\W\d_])(?:([^\W\d_])[^\W\d_]{1,40} )?([^\W\d_])([^\W\d_]{1,40}) (\d{1,4})(?![\w.,])")
+_WORDS_BEFORE = re.compile(
+    r"(?<![^\W\d_])(?:([^\W\d_])[^\W\d_]{1,40} )?([^\W\d_])([^\W\d_]{1,40}) (\d{1,4})(?![\w.,])"
+)
 _CAPITALISED = re.compile(r"(?<![^\W_])([^\W\d_a-z][^\W_]*)(?=( [^\W\d_a-z])?)")
 
 
 def words_of(text: str) -> list[str]:
     """Return the runs of letters and digits in a text, in lower case and without accents."""
-    return [word for _, piece in pieces(text) for word in _WORD.findall(_unaccented(piece).casefold())]
+    return [
+        word for _, piece in pieces(text) for word in _WORD.findall(_unaccented(piece).casefold())
+    ]
 
 
 def _unaccented(text: str) -> str:
     if text.isascii():
         return text
-    return unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text))).translate(_TRANSLITERATED)
+    return unicodedata.normalize(
+        "NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text))
+    ).translate(_TRANSLITERATED)
 
 
 def is_number(leaf: Any) -> bool:
     """Return whether a leaf of data is a finite number."""
-    return isinstance(leaf, (int, float, Decimal)) and not isinstance(leaf, bool) and exact(leaf).is_finite()
+    return (
+        isinstance(leaf, (int, float, Decimal))
+        and not isinstance(leaf, bool)
+        and exact(leaf).is_finite()
+    )
 
 
 def number_in_data(place: str, leaf: int | float | Decimal) -> Mention:
-    """Return a number in data as a mention without text. Its context is its key, which may end in a unit: ``dose_mg``."""
+    """Return a number in data as a mention without text. Its context is its key, which may end in a
+    unit: ``dose_mg``.
+    """
     suffix = _KEY_UNIT.search(place)
     known = vocabulary().units
-    units = known.get(suffix[1]) or known.get(suffix[1].upper(), frozenset()) if suffix else frozenset()
-    units = frozenset(unit for unit in units if unit.isupper() or unit.startswith(_KEY_UNIT_KINDS)) or ANY_UNIT
-    return Mention("", 0, frozenset((exact(leaf),)), units=units, context=place, span=(len(place), len(place)))
+    units = (
+        known.get(suffix[1]) or known.get(suffix[1].upper(), frozenset()) if suffix else frozenset()
+    )
+    units = (
+        frozenset(unit for unit in units if unit.isupper() or unit.startswith(_KEY_UNIT_KINDS))
+        or ANY_UNIT
+    )
+    return Mention(
+        "", 0, frozenset((exact(leaf),)), units=units, context=place, span=(len(place), len(place))
+    )
 
 
 class Row(NamedTuple):
@@ -93,7 +133,8 @@ class Row(NamedTuple):
 
 
 class Index:
-    """The values and words of one source. Each table is built when it is first needed, and never changes.
+    """The values and words of one source. Each table is built when it is first needed, and never
+    changes.
 
     Attributes:
         chars: The size of the source. A number counts as one character.
@@ -109,7 +150,10 @@ class Index:
 
     @cached_property
     def _texts(self) -> list[str]:
-        return [readable(text) for text in dict.fromkeys(leaf for _, leaf in self._leaves if isinstance(leaf, str))]
+        return [
+            readable(text)
+            for text in dict.fromkeys(leaf for _, leaf in self._leaves if isinstance(leaf, str))
+        ]
 
     @cached_property
     def text(self) -> str:
@@ -119,8 +163,17 @@ class Index:
     @cached_property
     def lengths(self) -> frozenset[int]:
         """The lengths of the lists in the source."""
-        lengths = {place[: item.start()]: int(item[1]) + 1 for place, _ in self._leaves for item in re.finditer(r"\[(\d+)\]", place)}
-        return frozenset((*lengths.values(), *(text.count("\n- ") + 1 for text in self._texts if text.startswith("- "))))
+        lengths = {
+            place[: item.start()]: int(item[1]) + 1
+            for place, _ in self._leaves
+            for item in re.finditer(r"\[(\d+)\]", place)
+        }
+        return frozenset(
+            (
+                *lengths.values(),
+                *(text.count("\n- ") + 1 for text in self._texts if text.startswith("- ")),
+            )
+        )
 
     @cached_property
     def totals(self) -> frozenset[Decimal]:
@@ -134,20 +187,40 @@ class Index:
 
     @cached_property
     def mentions(self) -> list[Mention]:
-        """The values in the source. Each text is read in its own language: an English task may come with a German invoice."""
-        found = [one for text in self._texts for one in mentions(_GLUED.sub(" ", text), decimal_mark=decimal_mark_of(text))]
-        return found + [number_in_data(place, leaf) for place, leaf in self._leaves if is_number(leaf)]
+        """The values in the source. Each text is read in its own language: an English task may come
+        with a German invoice.
+        """
+        found = [
+            one
+            for text in self._texts
+            for one in mentions(_GLUED.sub(" ", text), decimal_mark=decimal_mark_of(text))
+        ]
+        return found + [
+            number_in_data(place, leaf) for place, leaf in self._leaves if is_number(leaf)
+        ]
 
     @cached_property
     def amounts(self) -> dict[Decimal, list[Mention]]:
         """The mentions of each number."""
         found: dict[Decimal, dict[Any, Mention]] = {}
         implied = [_IMPLIED[word] for word in _IMPLIED.keys() & set(_WORD.findall(self.folded))]
-        units = {word: vocabulary().units.get(word, frozenset()) for word in set(_ONE_OF.findall(self.folded)) - {"second"}}
-        durations = (word for word in units if any(unit.startswith("duration-") for unit in units[word]))
-        implied += [Mention(word, 0, frozenset((Decimal(1),)), units=units[word], in_words=True) for word in durations]
-        for value, one in (pair for mention in (*self.mentions, *implied) for pair in _numbers_of(mention)):
-            found.setdefault(value, {}).setdefault((one.units, one.size, one.is_accounting, one.after[:16]), one)
+        units = {
+            word: vocabulary().units.get(word, frozenset())
+            for word in set(_ONE_OF.findall(self.folded)) - {"second"}
+        }
+        durations = (
+            word for word in units if any(unit.startswith("duration-") for unit in units[word])
+        )
+        implied += [
+            Mention(word, 0, frozenset((Decimal(1),)), units=units[word], in_words=True)
+            for word in durations
+        ]
+        for value, one in (
+            pair for mention in (*self.mentions, *implied) for pair in _numbers_of(mention)
+        ):
+            found.setdefault(value, {}).setdefault(
+                (one.units, one.size, one.is_accounting, one.after[:16]), one
+            )
         return {value: list(distinct.values()) for value, distinct in found.items()}
 
     @cached_property
@@ -156,7 +229,13 @@ class Index:
 
     def between(self, low: Decimal, high: Decimal) -> Iterator[tuple[Decimal, Mention]]:
         """Yield the numbers from `low` to `high` with their mentions."""
-        near = [low] if low == high else self._in_order[bisect_left(self._in_order, low) : bisect_right(self._in_order, high)][:_MAX_NEAR]
+        near = (
+            [low]
+            if low == high
+            else self._in_order[
+                bisect_left(self._in_order, low) : bisect_right(self._in_order, high)
+            ][:_MAX_NEAR]
+        )
         return ((value, one) for value in near for one in self.amounts.get(value, ()))
 
     @cached_property
@@ -170,9 +249,15 @@ class Index:
 
     @cached_property
     def neighbours(self) -> dict[Decimal, set[Decimal]]:
-        """For the absolute value of each number, the numbers right before and after it, such as last year's in a table."""
+        """For the absolute value of each number, the numbers right before and after it, such as
+        last year's in a table.
+        """
         found: dict[Decimal, set[Decimal]] = {}
-        values = (abs(max(one.values)) for one in self.mentions if one.written and not one.is_year and PERCENT not in one.units)
+        values = (
+            abs(max(one.values))
+            for one in self.mentions
+            if one.written and not one.is_year and PERCENT not in one.units
+        )
         for first, second in pairwise(values):
             found.setdefault(first, set()).add(second)
             found.setdefault(second, set()).add(first)
@@ -181,17 +266,23 @@ class Index:
     @cached_property
     def counted(self) -> frozenset[str]:
         """The stems of the nouns that follow a number other than one."""
-        return frozenset(counted_by(one) for one in self.mentions if one.written - {1} and not one.units) - {""}
+        return frozenset(
+            counted_by(one) for one in self.mentions if one.written - {1} and not one.units
+        ) - {""}
 
     @cached_property
     def rows(self) -> list[Row]:
-        """The runs of two or more amounts without words between them, which are the rows of a table however it was flattened."""
+        """The runs of two or more amounts without words between them, which are the rows of a table
+        however it was flattened.
+        """
         rows: list[Row] = []
         context, end = "", 0
         for one in (one for one in self.mentions if one.text and not one.in_words):
             gap = one.context[end if one.context is context else 0 : one.span[0]]
             context, end = one.context, one.span[1]
-            if lines := [line for line in gap[-_MAX_LABEL_CHARS:].splitlines() if any(map(str.isalpha, line))]:
+            if lines := [
+                line for line in gap[-_MAX_LABEL_CHARS:].splitlines() if any(map(str.isalpha, line))
+            ]:
                 rows.append(Row(lines[-1].lower(), []))
             if rows and any(one.written) and not one.is_year and PERCENT not in one.units:
                 rows[-1].cells.append(max(map(abs, one.values)))
@@ -206,7 +297,10 @@ class Index:
     def wholes(self) -> frozenset[Decimal]:
         """The numbers that are not part of a date or a code."""
         stated = {value for one in self.mentions for value in one.values | one.fields}
-        return frozenset(stated | {value / 100 for one in self.mentions if PERCENT in one.units for value in one.values})
+        return frozenset(
+            stated
+            | {value / 100 for one in self.mentions if PERCENT in one.units for value in one.values}
+        )
 
     @cached_property
     def scales(self) -> frozenset[Decimal]:
@@ -229,27 +323,54 @@ class Index:
         """The times of day, in minutes."""
         found = {one.minute: one.text for one in self.mentions if one.minute is not None}
         if any(is_halved(text) for text in found.values()):  # "from 6:30 pm, dinner 7:15"
-            found.update({minute + 720: "" for minute, text in found.items() if minute < 720 and text[-1:].isdecimal()})
+            found.update(
+                {
+                    minute + 720: ""
+                    for minute, text in found.items()
+                    if minute < 720 and text[-1:].isdecimal()
+                }
+            )
         minutes = vocabulary().minutes
         return frozenset((*found, *(minutes[word] for word in minutes.keys() & self.places.keys())))
 
     @cached_property
     def codes(self) -> frozenset[str]:
-        """The codes and their parts, and the codes that people make of words before a number: "R12" of "room 12"."""
+        """The codes and their parts, and the codes that people make of words before a number: "R12"
+        of "room 12".
+        """
         codes: set[str] = set()
         for one in self.mentions:
             if one.code:
-                codes.update((one.code, one.code.removeprefix("V"), one.code[-4:], *one.code.split(), *re.split(r"[/.]", one.text.upper())))
-            codes.update(str(value) for value in one.written if not one.text and value.adjusted() + 1 >= _MIN_PHONE_DIGITS)
-        for found in (one for _, piece in pieces(self.text) for one in _WORDS_BEFORE.finditer(piece)):
+                codes.update(
+                    (
+                        one.code,
+                        one.code.removeprefix("V"),
+                        one.code[-4:],
+                        *one.code.split(),
+                        *re.split(r"[/.]", one.text.upper()),
+                    )
+                )
+            codes.update(
+                str(value)
+                for value in one.written
+                if not one.text and value.adjusted() + 1 >= _MIN_PHONE_DIGITS
+            )
+        for found in (
+            one for _, piece in pieces(self.text) for one in _WORDS_BEFORE.finditer(piece)
+        ):
             first, second, rest, number = found.groups()
-            codes.update(f"{letters}{number}".upper() for letters in (second, second + rest, (first or "") + second))
+            codes.update(
+                f"{letters}{number}".upper()
+                for letters in (second, second + rest, (first or "") + second)
+            )
         return frozenset(codes)
 
     @cached_property
     def code_shapes(self) -> frozenset[str]:
         """The codes with each letter replaced by "A" and each number by "0"."""
-        return frozenset(re.sub(r"\d+", "0", re.sub(r"[^\W\d]", "A", one.code)) for one in self.mentions)
+        return frozenset(
+            re.sub(r"\d+", "0", re.sub(r"[^\W\d]", "A", one.code)) for one in self.mentions
+        )
 
     @cached_property
     def folded(self) -> str:
@@ -274,36 +395,53 @@ class Index:
         return "".join(self.words), [0, *accumulate(map(len, self.words))]
 
     def find(self, letters: str, first_word: int = 0) -> Iterator[tuple[int, int]]:
-        """Yield the ranges of `words` that spell `letters`, however spaces and punctuation divide them."""
+        """Yield the ranges of `words` that spell `letters`, however spaces and punctuation divide
+        them.
+        """
         text, starts = self._joined
         at = text.find(letters, starts[first_word]) if letters else -1
         while at >= 0:
             first, last = bisect_right(starts, at) - 1, bisect_right(starts, at + len(letters)) - 1
-            if (starts[first] == at or _is_unspaced(letters[0])) and (starts[last] == at + len(letters) or _is_unspaced(letters[-1])):
+            if (starts[first] == at or _is_unspaced(letters[0])) and (
+                starts[last] == at + len(letters) or _is_unspaced(letters[-1])
+            ):
                 yield first, last
             at = text.find(letters, at + 1)
 
     @cached_property
     def capitalised(self) -> dict[str, set[bool]]:
-        """For each capitalised word, whether another capitalised word follows it, at each of its occurrences."""
+        """For each capitalised word, whether another capitalised word follows it, at each of its
+        occurrences.
+        """
         found: dict[str, set[bool]] = {}
-        for word, follower in (pair for _, piece in pieces(self.text) for pair in _CAPITALISED.findall(_unaccented(piece))):
+        for word, follower in (
+            pair
+            for _, piece in pieces(self.text)
+            for pair in _CAPITALISED.findall(_unaccented(piece))
+        ):
             found.setdefault(word, set()).add(bool(follower))
         return found
 
     @cached_property
     def identifiers(self) -> frozenset[str]:
         """The words that may be names in program code."""
-        return frozenset(word for _, piece in pieces(self.text) for word in re.findall(r"[^\W\d]\w*", piece))
+        return frozenset(
+            word for _, piece in pieces(self.text) for word in re.findall(r"[^\W\d]\w*", piece)
+        )
 
     @cached_property
     def has_other_scripts(self) -> bool:
         """Whether the text has words in a script other than Latin."""
-        return not self.text.isascii() and re.search(r"[\u0370-\u1dff\u2e80-\ud7ff]{2}", self.text) is not None
+        return (
+            not self.text.isascii()
+            and re.search(r"[\u0370-\u1dff\u2e80-\ud7ff]{2}", self.text) is not None
+        )
 
 
 def _is_unspaced(char: str) -> bool:
-    """Return whether a letter has no capital: such scripts put no spaces between words, or join particles to them."""
+    """Return whether a letter has no capital: such scripts put no spaces between words, or join
+    particles to them.
+    """
     return not char.isdigit() and char.upper() == char
 
 
@@ -314,12 +452,16 @@ def _expanded(items: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
         if data is leaf:
             yield place, leaf
         else:
-            yield from _expanded([(f"{place}/{inner}", value) for inner, value in leaves(data, keys=True)])
+            yield from _expanded(
+                [(f"{place}/{inner}", value) for inner, value in leaves(data, keys=True)]
+            )
 
 
 def _numbers_of(one: Mention) -> Iterator[tuple[Decimal, Mention]]:
     """Yield the numbers that a value states, each with a mention that has its unit."""
-    yield from ((value, one) for value in one.values | one.fields if value <= 0 or not one.is_accounting)
+    yield from (
+        (value, one) for value in one.values | one.fields if value <= 0 or not one.is_accounting
+    )
     if PERCENT in one.units:
         yield from ((value / 100, one._replace(units=SHARE)) for value in one.values)
     if one.minute is not None and not one.written and (one.minute % 60 == 0 or "h" in one.text):
@@ -327,7 +469,10 @@ def _numbers_of(one: Mention) -> Iterator[tuple[Decimal, Mention]]:
         yield Decimal(one.minute % 60), Mention("", 0, units=frozenset(("duration-minute",)))
     parts = [str(year) for year, *_ in one.days if year is not None]
     if one.code:  # "order 1187" of RE-2025-1187, "ends in 1332" of an account
-        parts += [*re.findall(r"(?<![^\W_])\d{4,8}(?![^\W_])", one.text), *([one.code[-4:]] if len(one.code.lstrip("0")) > 4 else [])]
+        parts += [
+            *re.findall(r"(?<![^\W_])\d{4,8}(?![^\W_])", one.text),
+            *([one.code[-4:]] if len(one.code.lstrip("0")) > 4 else []),
+        ]
     yield from ((Decimal(part), _PART) for part in parts if part.isdecimal() and part[0] != "0")
 
 
@@ -344,7 +489,12 @@ class _Cache:
         self._lock = threading.Lock()
 
     def index(self, items: Sequence[tuple[str, Any]]) -> Index:
-        parts = (f"{place}\0{len(leaf)}\0{leaf}" if isinstance(leaf, str) else f"{place}\0\0{exact(leaf)}" for place, leaf in items)
+        parts = (
+            f"{place}\0{len(leaf)}\0{leaf}"
+            if isinstance(leaf, str)
+            else f"{place}\0\0{exact(leaf)}"
+            for place, leaf in items
+        )
         key = digest("\0".join(parts).encode("utf-8", "surrogatepass"))
         with self._lock:
             if key in self._indexes:

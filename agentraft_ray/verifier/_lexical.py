@@ -1,4 +1,6 @@
-"""The first stage of `FaithfulnessVerifier`: a logistic regression over the words that a sentence shares with its sources."""
+"""The first stage of `FaithfulnessVerifier`: a logistic regression over the words that a sentence
+shares with its sources.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,12 @@ from typing import NamedTuple
 
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier._evidence import Evidence, content_terms, stem, words
-from agentraft_ray.verifier._function_words import FUNCTION_WORDS, LANGUAGE_MARKERS, NEGATIONS, REPORTING_WORDS
+from agentraft_ray.verifier._function_words import (
+    FUNCTION_WORDS,
+    LANGUAGE_MARKERS,
+    NEGATIONS,
+    REPORTING_WORDS,
+)
 from agentraft_ray.verifier._quoting import offending_values
 
 __all__ = [
@@ -30,7 +37,8 @@ __all__ = [
 ]
 
 _COUNTED_SENTENCES = 5  # a sum over all sentences would reject every long output
-_RISK_AT_HALF = 1.2  # the total risk that gives a score of 0.5; about a tenth of right outputs exceed it
+# The total risk that gives a score of 0.5; about a tenth of right outputs exceed it.
+_RISK_AT_HALF = 1.2
 _SMOOTHING = 2  # added to the denominator of a share, so that a very short sentence is not extreme
 _MIN_LANGUAGE_MARKERS = 3
 _MIN_LANGUAGE_SHARE = 0.1
@@ -40,7 +48,9 @@ _MIN_HEAD_CHARS = 5  # a shorter last word of a key, as in "take out", does not 
 _NEGATION_REACH = 5  # words after a key
 _REPORTING = frozenset(map(stem, REPORTING_WORDS))
 _UNCERTAIN = frozenset(map(stem, ("information", "unknown", "specified", "unclear", "mentioned")))
-_CLAUSE_END = re.compile(r";|\b(?:but|while|although|though|however|whereas|aber|pero|mais)\b", re.IGNORECASE)
+_CLAUSE_END = re.compile(
+    r";|\b(?:but|while|although|though|however|whereas|aber|pero|mais)\b", re.IGNORECASE
+)
 
 
 class Features(NamedTuple):
@@ -49,12 +59,15 @@ class Features(NamedTuple):
     Attributes:
         new_words: The logarithm of 1 plus the number of content words that are in no source.
         new_pairs: The share of adjacent words that are not adjacent in any source.
-        unrelated_pairs: The share of adjacent, known content words that never occur in the same line.
+        unrelated_pairs: The share of adjacent, known content words that never occur in the same
+            line.
         unknown_value: 1 if grounding rejects a value or quotation in the sentence.
         doubted_value: 1 if grounding only doubts a name or value in the sentence.
-        field_conflict: 1 if the sentence contradicts a true or false field, or makes a statement about a null field.
+        field_conflict: 1 if the sentence contradicts a true or false field, or makes a statement
+            about a null field.
         field_in_text: 1 if other lines also mention that field, and may support the sentence.
-        from_record: 1 if the sources are largely records. A faithful sentence about a record has more new words.
+        from_record: 1 if the sources are largely records. A faithful sentence about a record has
+            more new words.
     """
 
     new_words: float = 0.0
@@ -90,11 +103,15 @@ class ScoredSentence(NamedTuple):
     @property
     def log_odds(self) -> float:
         """The log odds that the sentence is unsupported."""
-        return BIAS + sum(weight * value for weight, value in zip(WEIGHTS, self.features, strict=True))
+        return BIAS + sum(
+            weight * value for weight, value in zip(WEIGHTS, self.features, strict=True)
+        )
 
 
 def sentence_risk(log_odds: float, has_unknown_value: float) -> float:
-    """Return ``-log(P(supported))``. A value that grounding rejects is enough to put the output's score above 0.5."""
+    """Return ``-log(P(supported))``. A value that grounding rejects is enough to put the output's
+    score above 0.5.
+    """
     return max(math.log1p(math.exp(log_odds)), 1.05 * _RISK_AT_HALF * has_unknown_value)
 
 
@@ -104,20 +121,38 @@ def output_score(risks: Iterable[float]) -> float:
     return total / (total + _RISK_AT_HALF)
 
 
-def score_sentences(sentences: Sequence[str], evidence: Evidence, grounding: VerificationResult) -> list[ScoredSentence]:
-    """Score the sentences of an output, given its grounding verdict. The words of translated sentences are ignored."""
+def score_sentences(
+    sentences: Sequence[str], evidence: Evidence, grounding: VerificationResult
+) -> list[ScoredSentence]:
+    """Score the sentences of an output, given its grounding verdict. The words of translated
+    sentences are ignored.
+    """
     index, is_translated = _index_of(evidence), is_translation(sentences, evidence)
     scored = [
-        ScoredSentence(text, Features() if is_translated and not index.shares_language(text) else index.features(text))
+        ScoredSentence(
+            text,
+            Features()
+            if is_translated and not index.shares_language(text)
+            else index.features(text),
+        )
         for text in sentences
     ]
-    doubts = [line for line in grounding.evidence if grounding.kind is not VerdictKind.REJECT or line.startswith("name")]
+    doubts = [
+        line
+        for line in grounding.evidence
+        if grounding.kind is not VerdictKind.REJECT or line.startswith("name")
+    ]
     with_doubt = _containing(sentences, doubts)
     with_value = _containing(sentences, [line for line in grounding.evidence if line not in doubts])
-    if grounding.kind is VerdictKind.REJECT and not with_value:  # the value is masked as a credential
+    # The value is masked as a credential.
+    if grounding.kind is VerdictKind.REJECT and not with_value:
         with_value = {max(range(len(scored)), key=lambda at: scored[at].log_odds)}
     return [
-        one._replace(features=one.features._replace(unknown_value=at in with_value, doubted_value=at in with_doubt))
+        one._replace(
+            features=one.features._replace(
+                unknown_value=at in with_value, doubted_value=at in with_doubt
+            )
+        )
         for at, one in enumerate(scored)
     ]
 
@@ -125,12 +160,16 @@ def score_sentences(sentences: Sequence[str], evidence: Evidence, grounding: Ver
 def is_translation(sentences: Sequence[str], evidence: Evidence) -> bool:
     """Return whether the sentences are in a language or script that the sources hardly use."""
     used, index = _languages(sentences), _index_of(evidence)
-    return min(used.total(), index.languages.total()) >= _MIN_LANGUAGE_MARKERS and not index.uses(used.most_common(1)[0][0])
+    return min(used.total(), index.languages.total()) >= _MIN_LANGUAGE_MARKERS and not index.uses(
+        used.most_common(1)[0][0]
+    )
 
 
 def _languages(lines: Iterable[str]) -> Counter[str]:
     found = (
-        unicodedata.name(word[0], "").partition(" ")[0] if word[0] >= _FIRST_NON_LATIN else LANGUAGE_MARKERS.get(word.lower())
+        unicodedata.name(word[0], "").partition(" ")[0]
+        if word[0] >= _FIRST_NON_LATIN
+        else LANGUAGE_MARKERS.get(word.lower())
         for line in lines
         for word in words(line)
     )
@@ -138,9 +177,16 @@ def _languages(lines: Iterable[str]) -> Counter[str]:
 
 
 def _containing(sentences: Sequence[str], findings: Sequence[str]) -> set[int]:
-    """Return the positions of the sentences that contain a value named in these lines of a verdict's evidence."""
-    patterns = [re.compile(rf"(?<!\d)(?<!\d[.,]){re.escape(value)}(?![.,]?\d)") for value in offending_values(findings)]
-    return {at for at, text in enumerate(sentences) if any(pattern.search(text) for pattern in patterns)}
+    """Return the positions of the sentences that contain a value named in these lines of a
+    verdict's evidence.
+    """
+    patterns = [
+        re.compile(rf"(?<!\d)(?<!\d[.,]){re.escape(value)}(?![.,]?\d)")
+        for value in offending_values(findings)
+    ]
+    return {
+        at for at, text in enumerate(sentences) if any(pattern.search(text) for pattern in patterns)
+    }
 
 
 class _Field(NamedTuple):
@@ -151,7 +197,9 @@ class _Field(NamedTuple):
 
     def position_in(self, clause: Sequence[str], stems: Sequence[str]) -> int | None:
         head = stem(self.key[-1])
-        if head in stems and (len(self.key[-1]) >= _MIN_HEAD_CHARS or all(stem(word) in stems for word in self.key)):
+        if head in stems and (
+            len(self.key[-1]) >= _MIN_HEAD_CHARS or all(stem(word) in stems for word in self.key)
+        ):
             return stems.index(head)
         compound = "".join(self.key)
         return clause.index(compound) if compound in clause else None
@@ -167,7 +215,9 @@ class _Field(NamedTuple):
 
 
 def _fields(flags: Iterable[tuple[str, bool | None]]) -> list[_Field]:
-    """Return the fields that have one value. A key with several values belongs to different records, which are not told apart."""
+    """Return the fields that have one value. A key with several values belongs to different
+    records, which are not told apart.
+    """
     values: dict[tuple[str, ...], set[bool | None]] = defaultdict(set)
     for key, value in flags:
         parts = [word.lower() for word in words(key)]
@@ -175,7 +225,9 @@ def _fields(flags: Iterable[tuple[str, bool | None]]) -> list[_Field]:
             values[tuple(word for word in parts if word not in FUNCTION_WORDS)].add(value)
     uses = Counter(word for key in values for word in key)
     return [
-        _Field(tuple(word for word in key if uses[word] == 1) or key, *found) for key, found in values.items() if key and len(found) == 1
+        _Field(tuple(word for word in key if uses[word] == 1) or key, *found)
+        for key, found in values.items()
+        if key and len(found) == 1
     ]
 
 
@@ -190,7 +242,9 @@ class _Index:
         self._evidence = evidence
         self._pairs = {pair for line in evidence.terms for pair in itertools.pairwise(line)}
         self._fields = _fields(evidence.flags)
-        self.languages = _languages(evidence.lines[:: 1 + len(evidence.lines) // _LANGUAGE_SAMPLE_LINES])
+        self.languages = _languages(
+            evidence.lines[:: 1 + len(evidence.lines) // _LANGUAGE_SAMPLE_LINES]
+        )
 
     def uses(self, language: str) -> bool:
         return self.languages[language] >= _MIN_LANGUAGE_SHARE * self.languages.total()
@@ -200,15 +254,28 @@ class _Index:
 
     def features(self, text: str) -> Features:
         postings, content = self._evidence.postings, content_terms(text)
-        new = {term for term in content if term not in postings and term not in _REPORTING and not term[0].isdecimal()}
-        known_pairs = [pair for pair in itertools.pairwise(content) if pair[0] in postings and pair[1] in postings]
+        new = {
+            term
+            for term in content
+            if term not in postings and term not in _REPORTING and not term[0].isdecimal()
+        }
+        known_pairs = [
+            pair
+            for pair in itertools.pairwise(content)
+            if pair[0] in postings and pair[1] in postings
+        ]
         conflicts = list(self._conflicts(text))
         return Features(
             new_words=math.log1p(len(new)),
-            new_pairs=_share([pair not in self._pairs for pair in itertools.pairwise(map(stem, words(text)))]),
-            unrelated_pairs=_share([set(postings[first]).isdisjoint(postings[second]) for first, second in known_pairs]),
+            new_pairs=_share(
+                [pair not in self._pairs for pair in itertools.pairwise(map(stem, words(text)))]
+            ),
+            unrelated_pairs=_share(
+                [set(postings[first]).isdisjoint(postings[second]) for first, second in known_pairs]
+            ),
             field_conflict=bool(conflicts),
-            field_in_text=bool(conflicts) and all(len(postings.get(stem(field.key[-1]), ())) > 1 for field in conflicts),
+            field_in_text=bool(conflicts)
+            and all(len(postings.get(stem(field.key[-1]), ())) > 1 for field in conflicts),
             from_record=self._evidence.is_record,
         )
 
@@ -227,15 +294,22 @@ def _share(flags: Sequence[bool]) -> float:
 
 
 def edit_risk(text: str, evidence: Evidence) -> float:
-    """Return how much a sentence looks like a line of the sources with a small change of meaning, which the regression misses."""
+    """Return how much a sentence looks like a line of the sources with a small change of meaning,
+    which the regression misses.
+    """
     content = content_terms(text)
     line = next((evidence.lines[at] for at in evidence.ranked(content)), "")
     own, other, shared = words(text), words(line), content_terms(line)
     common = [term for term in dict.fromkeys(content) if term in shared]
-    values = {stem(word) for at, word in enumerate(own) if word[0].isdecimal() or (at and word[0].isupper())}
+    values = {
+        stem(word)
+        for at, word in enumerate(own)
+        if word[0].isdecimal() or (at and word[0].isupper())
+    }
     signs = (
         2 * (_is_negated(own) != _is_negated(other)),
-        2 * any(term in evidence.postings for term in values.difference(map(stem, other))),  # a number or name from another line
+        # A number or name from another line.
+        2 * any(term in evidence.postings for term in values.difference(map(stem, other))),
         common != sorted(common, key=shared.index),
         len(common) < len(set(content)),
     )

@@ -1,6 +1,7 @@
 """Reads the values in a text: numbers, dates, times and codes. Linear in the length of the text.
 
-A value has all readings that its spelling allows: ``1.190`` is 1190 or 1.19, ``03/04/2025`` a day in March or in April.
+A value has all readings that its spelling allows: ``1.190`` is 1190 or 1.19, ``03/04/2025`` a day
+in March or in April.
 """
 
 from __future__ import annotations
@@ -42,14 +43,16 @@ _DIGITS_MAX = 64  # longer ones are codes: a decimal has a largest exponent
 _PHONE_DIGITS_MIN = 7
 _SHARE_MAX = 16
 _NOON = 12 * 60
-_LEAD_CHARS = 4  # the text before the first digit of a value, apart from the letters of a code: "USD "
+# The text before the first digit of a value, apart from the letters of a code: "USD ".
+_LEAD_CHARS = 4
 _SAMPLE_CHARS = 4_000
 _CONTEXT_CHARS = 100
 _MIN_PADDED_DIGITS = 3  # "05" is a number, "007" a code
 
 _VALUES = {
     "account": r"[A-Z]{2}\d\d(?: ?[A-Z\d]{4}){2,7}(?: ?\d{1,3})?(?!\w)",
-    "ymd": r"(?:19|20)\d\d(?P<sep>[-/.])\d{1,2}(?P=sep)\d{1,2}(?!\d)|(?:\d{4}\x01)?\d{1,2}\x01\d{1,2}\x01",  # \x01: 年, 月 or 日
+    # \x01: 年, 月 or 日.
+    "ymd": r"(?:19|20)\d\d(?P<sep>[-/.])\d{1,2}(?P=sep)\d{1,2}(?!\d)|(?:\d{4}\x01)?\d{1,2}\x01\d{1,2}\x01",
     "dmy": (
         r"\d{1,2}(?P<mark>[./-]) ?\d{1,2}(?P=mark) ?(?:(?:19|20)\d\d|\d\d)(?![\d%]|\.\d)"
         r"|(?:0?[1-9]|[12]\d|3[01])\. (?:0?[1-9]|1[0-2])\.(?!\d)"
@@ -64,9 +67,11 @@ _VALUES = {
         r"|(?:\.\d\d)?(?= ?(?:(?i:[ap]\.? ?m)\b|Uhr\b)))"
     ),
     "pair": r"\d{1,6}/\d{1,6}(?![\w/]|[.,]\d)",  # 1/2, 24/7
-    "period": r"(?:(?:[QH][1-4]|[1-4][QH])(?:['\u2019]|[FC]Y)?|[FC]Y['\u2019]?)(?:(?:19|20)?\d\d)(?!\w)|[1-4][QH](?!\w)",  # 3Q25, FY2024
+    # 3Q25, FY2024.
+    "period": r"(?:(?:[QH][1-4]|[1-4][QH])(?:['\u2019]|[FC]Y)?|[FC]Y['\u2019]?)(?:(?:19|20)?\d\d)(?!\w)|[1-4][QH](?!\w)",
     "code": (
-        r"(?![^\W\d_][a-z]{2,12}-\d|[a-z\d]*_)"  # "under-16s" and `weight_16` are words and a number
+        # "under-16s" and `weight_16` are words and a number.
+        r"(?![^\W\d_][a-z]{2,12}-\d|[a-z\d]*_)"
         r"[^\W\d_\0](?=[^\W\d]{0,12}(?:[-/.][^\W\d]{0,12}){0,2}[-/.]?\d)\w*(?:[-/.]\w+)*|\d{1,2}-[A-Z](?![\w-])"
     ),
 }
@@ -75,14 +80,20 @@ _NUMBER = (
     r"(?P<digits>\d{1,3}(?:[ '\u2019_]\d{3})+(?!\d)(?:[.,]\d+)?|\d+(?:[.,]\d+){0,12}|[.,]\d+)?"
     r"(?P<part> ?[¼½¾⅓⅔⅛]|(?<=\d) [1-7]/[2-8](?![\d/]))?(?<=[\d¼½¾⅓⅔⅛])"
 )
-_VALUE = re.compile(rf"(?:(?<![^\W_])|(?<=\d[x×]))(?:{'|'.join(f'(?P<{kind}>{pattern})' for kind, pattern in _VALUES.items())}|{_NUMBER})")
-UNCASED = re.compile(r"[^\W\d_\0-\u058f\u1e00-\u1fff\uff21-\uff5a]")  # letters of scripts without capitals, which touch numbers
+_VALUE = re.compile(
+    rf"(?:(?<![^\W_])|(?<=\d[x×]))(?:{'|'.join(f'(?P<{kind}>{pattern})' for kind, pattern in _VALUES.items())}|{_NUMBER})"
+)
+# Letters of scripts without capitals, which touch numbers.
+UNCASED = re.compile(r"[^\W\d_\0-\u058f\u1e00-\u1fff\uff21-\uff5a]")
 _DATE_LETTERS = re.compile("[年月日년월일号]")
 _DIGIT = re.compile(r"[\d¼½¾⅓⅔⅛]")
-_MARKS = str.maketrans("\u00a0\u202f\u2009\u066c\u066b\u066a", "   '.%")  # spaces, and the Arabic marks in numbers
-_STAMP = re.compile(r"(?<=\d-\d\d)T(?=\d\d:\d\d)|(?<=:\d\d:\d\d)[+-]\d\d:\d\d(?!\d)")  # what joins a day and a time, and the time's offset
+# Spaces, and the Arabic marks in numbers.
+_MARKS = str.maketrans("\u00a0\u202f\u2009\u066c\u066b\u066a", "   '.%")
+# What joins a day and a time, and the time's offset.
+_STAMP = re.compile(r"(?<=\d-\d\d)T(?=\d\d:\d\d)|(?<=:\d\d:\d\d)[+-]\d\d:\d\d(?!\d)")
 _SQUARES = re.compile(r"(\d ?[kcdm]?m)([23])(?!\w|[.,]\d)")  # 60 m2
-_HUNK = re.compile(r"^@@ -(\d+)(?:,\d+)? \+(\d+)(?:,\d+)?(?= @@)", re.MULTILINE)  # of a change to code: where it begins
+# Of a change to code: where it begins.
+_HUNK = re.compile(r"^@@ -(\d+)(?:,\d+)? \+(\d+)(?:,\d+)?(?= @@)", re.MULTILINE)
 _PARTS = {"¼": "0.25", "½": "0.5", "¾": "0.75", "⅓": "0.333333", "⅔": "0.666667", "⅛": "0.125"}
 
 _MONTH_BEHIND = re.compile(
@@ -99,7 +110,9 @@ _CODE_BEHIND = re.compile(r"[A-Z]\w*|[a-wyz]{1,3}\d\w*")
 _QUARTER_BEHIND = re.compile(r"(?:[^\W\d_]{1,3}|[º°ª.])? ([^\W\d_]{5,12})")
 _SIZE_BEHIND = re.compile(r"(\)? |-|)(T€|[\u0900-\u0963]{2,12}|[^\W\d_]{1,20})\.?")
 _CURRENCY_BEFORE = re.compile(r"(?<![^\W_])([A-Z]{3}|[A-Z]{1,2}\$|Rs\.?|[^\w\s(]) ?\(?\Z")
-_TABLE_BEFORE = re.compile(r"(?:[\d):|$€£\t\n] *|  |\A|(?i:result|income|profit|loss|earnings|flow|balance|total|ebit(?:da)?) )\(\Z")
+_TABLE_BEFORE = re.compile(
+    r"(?:[\d):|$€£\t\n] *|  |\A|(?i:result|income|profit|loss|earnings|flow|balance|total|ebit(?:da)?) )\(\Z"
+)
 _MINUS_BEHIND = re.compile(r"(?<=[.,]\d\d)-(?!\S)")
 _LIST_WORD = re.compile(r" (?:and|or|und|et|y|e) ")
 _BETWEEN = r"\b(?:between|zwischen|entre|tra|fra|tussen)"
@@ -108,7 +121,10 @@ _UNIT_BEHIND = re.compile(
     r"(?!(?:st|nd|rd|th|in(?= (?:[^\W\d_]{2}|\d)))(?![^\W\d_]))"  # "2nd", "5 in the evening"
     r"((?:° (?=[CF]\b)|[^\W\d_]|[^\s\w.,;:!?()\[\]|<>\"'\u2019“”„«»*_。，、；：！？]){1,20})((?: [^\W\d_]{1,20}){0,3})"
 )
-_MINUS = re.compile(r"(?P<sign>(?:\A|[:(]|\b(?:[^\W\d]{1,3}|were|about|around)) ?)?\b(?:minus|moins|menos|meno|минус) \Z", re.IGNORECASE)
+_MINUS = re.compile(
+    r"(?P<sign>(?:\A|[:(]|\b(?:[^\W\d]{1,3}|were|about|around)) ?)?\b(?:minus|moins|menos|meno|минус) \Z",
+    re.IGNORECASE,
+)
 _LABELLED = re.compile(r"[^\W\d][ ]?(?:[:=<>|]|[<>]=) {0,3}\Z")  # "timeout_s: 30"
 _ROUGHLY = re.compile(
     r"(?:\b(?:about|around|roughly|approximately|approx|some|nearly|almost|over|(?:more|less|fewer) than|under|up to|close to|at least"
@@ -117,10 +133,13 @@ _ROUGHLY = re.compile(
     r"(?: (?:an?|the|una?|l[aeo]s?|il|i|den|die|das))? ?|[~≈约] ?|(?:लगभग|करीब) )\Z",
     re.IGNORECASE,
 )
-_HIDDEN_DIGITS = {ord(digit): 0xE000 + int(digit) for digit in "0123456789"}  # so that those at that place were words
-_HIDDEN_WORD = "\N{LATIN LETTER ALVEOLAR CLICK}"  # a word with this prefix is not converted to digits
+# So that those at that place were words.
+_HIDDEN_DIGITS = {ord(digit): 0xE000 + int(digit) for digit in "0123456789"}
+# A word with this prefix is not converted to digits.
+_HIDDEN_WORD = "\N{LATIN LETTER ALVEOLAR CLICK}"
 _LARGE = r"(?:[mb]ill?|trill?)(?:i[oó]n|i?ard|[oó]n|jo|jard|h[ãõ])\w{0,3}\b"
-# Rewrites that make text2num read number words as people do. Large size words stay words, so "millions of" has no value.
+# Rewrites that make text2num read number words as people do. Large size words stay words, so
+# "millions of" has no value.
 _REWRITES = [
     (re.compile(pattern, re.IGNORECASE), replacement)
     for pattern, replacement in {
@@ -140,9 +159,11 @@ _REWRITES = [
         rf"\b(?={_LARGE}|(?:hundreds|thousands|tens|cientos|miles|hunderte|tausende)\b)": _HIDDEN_WORD,
     }.items()
 ]
-_LEFT_OVER = re.compile("(?<=[\ue000-\ue009] )1(?:00|(?:000)+)(?!\\d)")  # of "2.5 million", whose size word is read with the number
+# Of "2.5 million", whose size word is read with the number.
+_LEFT_OVER = re.compile("(?<=[\ue000-\ue009] )1(?:00|(?:000)+)(?!\\d)")
 
-# The commonest words of the languages whose number words are read. No word has two of these meanings.
+# The commonest words of the languages whose number words are read. No word has two of these
+# meanings.
 COMMON_WORDS = {
     word: language
     for language, words in {
@@ -165,15 +186,19 @@ T = TypeVar("T")
 
 
 class Mention(NamedTuple):
-    """A value as a text states it: a number, a day, a time, or a code. One spelling may have readings of several kinds."""
+    """A value as a text states it: a number, a day, a time, or a code. One spelling may have
+    readings of several kinds.
+    """
 
     text: str
     start: int
     written: frozenset[Decimal] = _NONE  # as a number without its size word: 5 of "5 million"
     size: Decimal = Decimal(1)  # the value of its size word: a million
-    units: frozenset[str] = frozenset()  # measures and currencies that it may be in; empty where none is said
+    # Measures and currencies that it may be in; empty where none is said.
+    units: frozenset[str] = frozenset()
     is_rough: bool = False  # it is said to be rounded
-    fields: frozenset[Decimal] = _NONE  # what it is in a row of a table whose fields are parted by commas
+    # What it is in a row of a table whose fields are parted by commas.
+    fields: frozenset[Decimal] = _NONE
     days: frozenset[Day] = frozenset()
     minute: int | None = None  # of the day
     code: str = ""  # its letters and digits
@@ -205,7 +230,11 @@ class Mention(NamedTuple):
     @property
     def values(self) -> frozenset[Decimal]:
         """What it may be as a number: 5000000 for "5 million"."""
-        return self.written if self.size == 1 else frozenset(value * self.size for value in self.written)
+        return (
+            self.written
+            if self.size == 1
+            else frozenset(value * self.size for value in self.written)
+        )
 
 
 def is_halved(time: str) -> bool:
@@ -214,7 +243,9 @@ def is_halved(time: str) -> bool:
 
 
 def for_any_size(function: Callable[P, T]) -> Callable[P, T]:
-    """A function in which a number beyond all bounds is equal to none, where decimals would raise: an output must not stop its verdict."""
+    """A function in which a number beyond all bounds is equal to none, where decimals would raise:
+    an output must not stop its verdict.
+    """
 
     @wraps(function)
     def call(*args: P.args, **words: P.kwargs) -> T:
@@ -230,7 +261,9 @@ def exact(value: int | float | Decimal) -> Decimal:
 
 
 def language_of(text: str) -> str:
-    """The most likely language of a text, of those whose number words are read; "" where nothing shows."""
+    """The most likely language of a text, of those whose number words are read; "" where nothing
+    shows.
+    """
     return _language_of(text[:_SAMPLE_CHARS])
 
 
@@ -250,8 +283,12 @@ def decimal_mark_of(text: str) -> str:
 
 _ERAS = {"令和": 2018, "平成": 1988, "昭和": 1925}
 _ERA_YEAR = re.compile(rf"({'|'.join(_ERAS)})(\d\d?|元)(?=年)")
-_DASH_AS_MINUS = re.compile(r"(?:(?<=[^\W\d]{2} )|(?<=[:=(] )|(?<=\())(?<![ap]m )\u2013(?=[$€£]?\d)")  # not the dash of a range
-_THOUSANDS_AND_HUNDREDS = re.compile(r"(?<![\d,.])(\d)千(\d)百(?=[万億亿兆])")  # the size word after them multiplies both
+# Not the dash of a range.
+_DASH_AS_MINUS = re.compile(
+    r"(?:(?<=[^\W\d]{2} )|(?<=[:=(] )|(?<=\())(?<![ap]m )\u2013(?=[$€£]?\d)"
+)
+# The size word after them multiplies both.
+_THOUSANDS_AND_HUNDREDS = re.compile(r"(?<![\d,.])(\d)千(\d)百(?=[万億亿兆])")
 _ENTITY = re.compile(r"&(?:[a-z]{2,8}|#\d{3,5}|#39);")
 _LATEX = re.compile(r"\\(?:[dt]?frac|times|text|approx|div|cdot|left|[$%(\[])")
 _LATEX_REWRITES = [
@@ -272,19 +309,24 @@ _LATEX_REWRITES = [
 
 
 def readable(text: str) -> str:
-    """Return `text` with the same lines, but with LaTeX, HTML entities, minus signs and Japanese years and amounts in plain notation."""
+    """Return `text` with the same lines, but with LaTeX, HTML entities, minus signs and Japanese
+    years and amounts in plain notation.
+    """
     text = composed(_ENTITY.sub(lambda found: html.unescape(found[0]), text))
     if not text.isascii():
         text = _DASH_AS_MINUS.sub("\u2212", text)
         text = _THOUSANDS_AND_HUNDREDS.sub(r"\1\g<2>00", text)
-        text = _ERA_YEAR.sub(lambda found: str(_ERAS[found[1]] + int(found[2].replace("元", "1"))), text)
+        text = _ERA_YEAR.sub(
+            lambda found: str(_ERAS[found[1]] + int(found[2].replace("元", "1"))), text
+        )
     for pattern, replacement in _LATEX_REWRITES if _LATEX.search(text) else ():
         text = pattern.sub(replacement, text)
     return text
 
 
 def mentions(text: str, *, decimal_mark: str = "") -> Iterator[Mention]:
-    """The values of `text`: those in digits, then those in words ("sixty days", "im dritten Quartal").
+    """The values of `text`: those in digits, then those in words ("sixty days", "im dritten
+    Quartal").
 
     `decimal_mark` decides what ``1.190`` is; without it, it is both.
     """
@@ -292,39 +334,54 @@ def mentions(text: str, *, decimal_mark: str = "") -> Iterator[Mention]:
         return
     language = language_of(text)
     for start, piece in pieces(text):
-        yield from (one._replace(start=start + one.start) if start else one for one in _mentions(piece, language, decimal_mark))
+        yield from (
+            one._replace(start=start + one.start) if start else one
+            for one in _mentions(piece, language, decimal_mark)
+        )
 
 
 def _mentions(text: str, language: str, decimal_mark: str) -> Iterator[Mention]:
     if not text.isascii():
-        text = text.encode("utf-8", "replace").decode("utf-8").translate(_MARKS)  # text2num rejects a lone surrogate
+        # text2num rejects a lone surrogate.
+        text = text.encode("utf-8", "replace").decode("utf-8").translate(_MARKS)
     text = _HUNK.sub(r"\1 \2", _STAMP.sub(lambda found: " " * len(found[0]), text))
     text = _SQUARES.sub(lambda found: found[1] + ("²" if found[2] == "2" else "³"), text)
     yield from _in_digits(text, language, decimal_mark)
     start = 0
     for line in text.split("\n"):
         if " " in line and (converted := _words_as_digits(line, language or "en")):
-            yield from (one._replace(start=start, in_words=True) for one in _in_digits(converted, language, decimal_mark, in_words=True))
+            yield from (
+                one._replace(start=start, in_words=True)
+                for one in _in_digits(converted, language, decimal_mark, in_words=True)
+            )
         start += len(line) + 1
 
 
 def _words_as_digits(line: str, language: str) -> str:
-    """Return the line with its number words as digits and its original digits hidden, or "" if it has no number words."""
+    """Return the line with its number words as digits and its original digits hidden, or "" if it
+    has no number words.
+    """
     from text_to_num import alpha2digit  # noqa: PLC0415
 
     hidden = line.translate(_HIDDEN_DIGITS)
-    if alpha2digit(hidden.replace("-", " "), language, threshold=0) == hidden.replace("-", " ") and "halb" not in line:
+    if (
+        alpha2digit(hidden.replace("-", " "), language, threshold=0) == hidden.replace("-", " ")
+        and "halb" not in line
+    ):
         return ""
     for pattern, replacement in _REWRITES:
         hidden = pattern.sub(replacement, hidden)
     return _LEFT_OVER.sub("", alpha2digit(hidden, language, threshold=0)).replace(_HIDDEN_WORD, "")
 
 
-def _in_digits(text: str, language: str, decimal_mark: str, *, in_words: bool = False) -> Iterator[Mention]:
+def _in_digits(
+    text: str, language: str, decimal_mark: str, *, in_words: bool = False
+) -> Iterator[Mention]:
     cased = text if text.isascii() else UNCASED.sub("\0", _DATE_LETTERS.sub("\x01", text))
     previous: Mention | None = None
     position = 0
-    while digit := _DIGIT.search(cased, position):  # most of a text is no value, and looking for one in it takes time
+    # Most of a text is no value, and looking for one in it takes time.
+    while digit := _DIGIT.search(cased, position):
         begin = cased.rfind(" ", position, max(position, digit.start() - _LEAD_CHARS)) + 1
         found = _VALUE.search(cased, max(position, begin))
         if found is None:
@@ -336,7 +393,10 @@ def _in_digits(text: str, language: str, decimal_mark: str, *, in_words: bool = 
             previous = whole
             continue
         if previous and _RANGE.fullmatch(text, previous.span[1], mention.start):
-            previous, mention = _first_of_range(previous, mention), _last_of_range(previous, mention)
+            previous, mention = (
+                _first_of_range(previous, mention),
+                _last_of_range(previous, mention),
+            )
         if previous:
             yield previous
         previous = mention
@@ -345,16 +405,34 @@ def _in_digits(text: str, language: str, decimal_mark: str, *, in_words: bool = 
 
 
 def _compound(first: Mention, last: Mention, *, in_words: bool) -> Mention | None:
-    """Return the amount of which the two are parts, as in "2 lakh 50 thousand" and 1億2000万, or None."""
-    if first.size == 1 or len(first.written) != 1 or not last.written or not 0 < max(last.values) < first.size:
+    """Return the amount of which the two are parts, as in "2 lakh 50 thousand" and 1億2000万, or
+    None.
+    """
+    if (
+        first.size == 1
+        or len(first.written) != 1
+        or not last.written
+        or not 0 < max(last.values) < first.size
+    ):
         return None
     gap = first.context[first.span[1] : last.start]
-    is_joined = not gap or (gap == " " and (in_words or last.size > 1 or UNCASED.match(first.text[-1])))
-    if not is_joined or not last.text[0].isdecimal() or not size_of(re.split(r"[\d ]", first.text)[-1][-12:]):
+    is_joined = not gap or (
+        gap == " " and (in_words or last.size > 1 or UNCASED.match(first.text[-1]))
+    )
+    if (
+        not is_joined
+        or not last.text[0].isdecimal()
+        or not size_of(re.split(r"[\d ]", first.text)[-1][-12:])
+    ):
         return None
     head = min(first.values)
     total = (head + max(last.values).copy_sign(head)) / last.size
-    whole = last._replace(text=first.text + gap + last.text, start=first.start, span=(first.start, last.span[1]), code="")
+    whole = last._replace(
+        text=first.text + gap + last.text,
+        start=first.start,
+        span=(first.start, last.span[1]),
+        code="",
+    )
     return whole._replace(written=frozenset((total,)), units=first.units or last.units)
 
 
@@ -363,29 +441,63 @@ def _first_of_range(first: Mention, last: Mention) -> Mention:
     if last.days and first.text.isdecimal() and len(first.text) <= 2:  # 3 to 10 October
         days = frozenset((year, month, int(first.text)) for year, month, _ in last.days)
         return first._replace(days=days, written=first.written if last.written else _NONE)
-    if last.minute is not None and first.text.isdecimal() and len(first.text) <= 2 and int(first.text) <= _NOON // 60:  # 3-4 pm
+    # 3-4 pm.
+    if (
+        last.minute is not None
+        and first.text.isdecimal()
+        and len(first.text) <= 2
+        and int(first.text) <= _NOON // 60
+    ):
         minute = 60 * int(first.text)
-        return first._replace(minute=minute + _NOON if is_halved(last.text) and minute + _NOON < last.minute else minute)
-    is_alike = not first.units or first.units & last.units or (not last.units and first.units <= set(CURRENCIES))
-    if not (first.written and last.written and first.size == 1 and is_alike) or (first.is_year and not last.is_year):
+        return first._replace(
+            minute=minute + _NOON
+            if is_halved(last.text) and minute + _NOON < last.minute
+            else minute
+        )
+    is_alike = (
+        not first.units
+        or first.units & last.units
+        or (not last.units and first.units <= set(CURRENCIES))
+    )
+    if not (first.written and last.written and first.size == 1 and is_alike) or (
+        first.is_year and not last.is_year
+    ):
         return first
-    is_list = _LIST_WORD.fullmatch(first.context, first.span[1], last.start) and not re.search(_BETWEEN, first.before[-24:].lower())
-    shares_size = max(first.written) < 10 * abs(max(last.written)) and not (is_list and first.units != last.units)
-    if (last.size > 1 and not shares_size) or (is_list and 10 * max(first.written) < max(last.written)):  # "from 500 to 2 million"
+    is_list = _LIST_WORD.fullmatch(first.context, first.span[1], last.start) and not re.search(
+        _BETWEEN, first.before[-24:].lower()
+    )
+    shares_size = max(first.written) < 10 * abs(max(last.written)) and not (
+        is_list and first.units != last.units
+    )
+    # "from 500 to 2 million".
+    if (last.size > 1 and not shares_size) or (
+        is_list and 10 * max(first.written) < max(last.written)
+    ):
         return first
     span = (first.start, last.span[1])  # 12 to 18 km, $9.1-9.3bn
-    return first._replace(units=first.units or last.units, size=last.size, is_rough=first.is_rough or last.is_rough, span=span)
+    return first._replace(
+        units=first.units or last.units,
+        size=last.size,
+        is_rough=first.is_rough or last.is_rough,
+        span=span,
+    )
 
 
 def _last_of_range(first: Mention, last: Mention) -> Mention:
-    """The second of two values, completed by the first one: the month of "April 18-26", the century of "2019-20"."""
+    """The second of two values, completed by the first one: the month of "April 18-26", the century
+    of "2019-20".
+    """
     if not (last.text.isdecimal() and len(last.text) <= 2):
         return last
     number = int(last.text)
     if first.is_year and len(last.text) == 2:
         return last._replace(written=last.written | {Decimal(first.text[:2] + last.text)})
     stated = _YEAR_BEHIND.match(last.after)
-    days = ((int(stated[1]) if stated else year, month, number) for year, month, day in first.days if day and day < number <= 31)
+    days = (
+        (int(stated[1]) if stated else year, month, number)
+        for year, month, day in first.days
+        if day and day < number <= 31
+    )
     return last._replace(days=frozenset(days))
 
 
@@ -405,23 +517,39 @@ def _read(found: re.Match[str], text: str, language: str, decimal_mark: str) -> 
         days = _days(stated, year_first=False)
         _, units, end = _counted(text, found.end(), frozenset(), language)
         if 0 < whole < part <= _SHARE_MAX:
-            return Mention(text[start:end], start, frozenset((Decimal(whole) / part,)), units=units, days=days, code=stated)
-        return Mention(stated, start, fields=frozenset((Decimal(whole), Decimal(part))), days=days, code=stated)  # a blood pressure
+            return Mention(
+                text[start:end],
+                start,
+                frozenset((Decimal(whole) / part,)),
+                units=units,
+                days=days,
+                code=stated,
+            )
+        # A blood pressure.
+        return Mention(
+            stated, start, fields=frozenset((Decimal(whole), Decimal(part))), days=days, code=stated
+        )
     code = _compact(stated)
     quarter = re.fullmatch(r"[QT]([1-4])", code)
     return Mention(stated, start, code=f"Q{quarter[1]}" if quarter else code)
 
 
 def _period(stated: str, start: int) -> Mention:
-    """Read a fiscal period. Its code is the quarter or half and the year, such as "Q3 2025"; either may be missing."""
+    """Read a fiscal period. Its code is the quarter or half and the year, such as "Q3 2025"; either
+    may be missing.
+    """
     part = re.match(r"([QH])(\d)|(\d)([QH])", stated)
     digits = re.sub(r"\D", "", stated[2:])
     year = f"{19 if digits > '69' else 20}{digits}" if len(digits) == 2 else digits
-    return Mention(stated, start, code=f"{(part[1] or part[4]) + (part[2] or part[3]) if part else ''} {year}")
+    return Mention(
+        stated, start, code=f"{(part[1] or part[4]) + (part[2] or part[3]) if part else ''} {year}"
+    )
 
 
 def _compact(stated: str) -> str:
-    """The letters and digits of a code; a phone number with its country keeps the plus, and loses the zero that is for others."""
+    """The letters and digits of a code; a phone number with its country keeps the plus, and loses
+    the zero that is for others.
+    """
     compact = re.sub(r"[\W_]+", "", stated.replace("(0)", "")).upper()
     return f"+{compact}" if stated.startswith("+") else compact
 
@@ -435,14 +563,25 @@ def _days(stated: str, *, year_first: bool) -> frozenset[Day]:
         orders = [(year, numbers[1], numbers[0])]
         if "/" in stated:  # the month may come first
             orders.append((year, numbers[0], numbers[1]))
-    return frozenset((year, month, day) for year, month, day in orders if month in range(1, 13) and day in range(1, 32))
+    return frozenset(
+        (year, month, day)
+        for year, month, day in orders
+        if month in range(1, 13) and day in range(1, 32)
+    )
 
 
 def _clock(found: re.Match[str], text: str) -> Mention:
     start, end = found.span()
     hour, minute = (*(int(part) for part in re.findall(r"\d+", found["clock"])[:2]), 0)[:2]
     behind = text[end : end + 20].lstrip().lower()
-    half = next((word for word in ("a.m.", "am", "a. m.", "uhr", *vocabulary().afternoon) if behind.startswith(word)), "")
+    half = next(
+        (
+            word
+            for word in ("a.m.", "am", "a. m.", "uhr", *vocabulary().afternoon)
+            if behind.startswith(word)
+        ),
+        "",
+    )
     if half:
         end = text.find(text[end : end + 20].lstrip()[:1], end) + len(half)
     if hour < 12 and half in vocabulary().afternoon:
@@ -457,7 +596,8 @@ def _clock(found: re.Match[str], text: str) -> Mention:
 def _number(found: re.Match[str], text: str, language: str, decimal_mark: str) -> Mention:
     start, end, digits = found.start(), found.end(), found["digits"] or "0"
     values = _decimals(digits, decimal_mark) if len(digits) <= _DIGITS_MAX else _NONE
-    if not values and "," not in digits:  # an address of the internet, a version, a number beyond all bounds
+    # An address of the internet, a version, a number beyond all bounds.
+    if not values and "," not in digits:
         return Mention(text[start:end], start, code=_compact(digits))
     if not values:  # fields of a row, such as 249.00,12
         field = digits.partition(",")[0]
@@ -466,17 +606,30 @@ def _number(found: re.Match[str], text: str, language: str, decimal_mark: str) -
         part = found["part"].strip()
         share = Decimal(_PARTS[part]) if part in _PARTS else Decimal(part[0]) / int(part[2])
         values = frozenset(value + share for value in values)
-    dated = _day_in_words(digits, start, end, text) if digits.isdecimal() and len(digits) <= 4 else None
+    dated = (
+        _day_in_words(digits, start, end, text) if digits.isdecimal() and len(digits) <= 4 else None
+    )
     if dated:
         return dated
-    if (quarter := _QUARTER_BEHIND.match(text, end)) and digits in "1234" and quarter[1].lower() in vocabulary().quarters:
+    if (
+        (quarter := _QUARTER_BEHIND.match(text, end))
+        and digits in "1234"
+        and quarter[1].lower() in vocabulary().quarters
+    ):
         return Mention(text[start : quarter.end()], start, code=f"Q{digits}")
-    if len(digits) >= _MIN_PADDED_DIGITS and digits[0] == "0" and digits.isdecimal() and not found["money"]:
+    if (
+        len(digits) >= _MIN_PADDED_DIGITS
+        and digits[0] == "0"
+        and digits.isdecimal()
+        and not found["money"]
+    ):
         return Mention(text[found.start("digits") : end], found.start("digits"), code=digits)
     return _quantity(found, text, values, language, decimal_mark)
 
 
-def _quantity(found: re.Match[str], text: str, values: frozenset[Decimal], language: str, decimal_mark: str) -> Mention:
+def _quantity(
+    found: re.Match[str], text: str, values: frozenset[Decimal], language: str, decimal_mark: str
+) -> Mention:
     """Read the sign, size word and unit around a number."""
     start, end, digits = found.start(), found.end(), found["digits"] or "0"
     lead = text[max(0, start - 32) : start]
@@ -486,17 +639,27 @@ def _quantity(found: re.Match[str], text: str, values: frozenset[Decimal], langu
     if not units and _LABELLED.search(lead):
         units = ANY_UNIT
     is_accounting = False
-    minus = _MINUS.search(lead)  # a sign after a short word ("at minus 5"), and otherwise perhaps a subtraction
+    # A sign after a short word ("at minus 5"), and otherwise perhaps a subtraction.
+    minus = _MINUS.search(lead)
     if found["sign"] or found["minus"] or (minus and minus["sign"] is not None):
         values = frozenset(-value for value in values)
-    elif lead.endswith("(") and ")" in (text[end : end + 1], text[behind : behind + 1]):  # a loss, as accountants write it
+    elif lead.endswith("(") and ")" in (text[end : end + 1], text[behind : behind + 1]):
+        # A loss, as accountants write it.
         values |= frozenset(-value for value in values)
-        is_accounting = text.startswith(")", end) and bool(_TABLE_BEFORE.search(lead)) and not re.fullmatch(r"(?:19|20)\d\d", digits)
+        is_accounting = (
+            text.startswith(")", end)
+            and bool(_TABLE_BEFORE.search(lead))
+            and not re.fullmatch(r"(?:19|20)\d\d", digits)
+        )
     elif minus or _MINUS_BEHIND.match(text, end):  # "1.250,00-", as banks write it
         values |= frozenset(-value for value in values)
     is_time = re.fullmatch(r"(\d\d?)\.([0-5]\d)", digits)
-    is_day = not units - ANY_UNIT and text.startswith(".", end) and re.fullmatch(r"\d\d?\.\d\d?", digits)
-    is_row = "," in (text[start - 1 : start], text[end : end + 1]) or (" " in digits and decimal_mark != ",")
+    is_day = (
+        not units - ANY_UNIT and text.startswith(".", end) and re.fullmatch(r"\d\d?\.\d\d?", digits)
+    )
+    is_row = "," in (text[start - 1 : start], text[end : end + 1]) or (
+        " " in digits and decimal_mark != ","
+    )
     return Mention(
         text[start:behind],
         start,
@@ -507,7 +670,9 @@ def _quantity(found: re.Match[str], text: str, values: frozenset[Decimal], langu
         _fields(digits) if is_row else _NONE,
         days=_days(digits, year_first=False) if is_day else frozenset(),
         minute=60 * int(is_time[1]) + int(is_time[2]) if is_time and not units else None,
-        code=whole if len(whole := digits.replace(" ", "")) >= _PHONE_DIGITS_MIN and whole.isdecimal() else "",
+        code=whole
+        if len(whole := digits.replace(" ", "")) >= _PHONE_DIGITS_MIN and whole.isdecimal()
+        else "",
         is_accounting=is_accounting,
     )
 
@@ -522,7 +687,9 @@ def _currency_before(found: re.Match[str], text: str) -> frozenset[str]:
 
 
 def _decimals(digits: str, decimal_mark: str = "") -> frozenset[Decimal]:
-    """The values of a number with marks for thousands and decimals of any country; none where no country writes so."""
+    """The values of a number with marks for thousands and decimals of any country; none where no
+    country writes so.
+    """
     digits = re.sub(r"[ '\u2019_]", "", digits)
     *groups, last = re.split(r"[.,]", digits)
     if not groups:
@@ -531,7 +698,11 @@ def _decimals(digits: str, decimal_mark: str = "") -> frozenset[Decimal]:
     readings = set()
     if marks.count(marks[-1]) == 1 and (len(groups) == 1 or _are_thousands(groups)):
         readings.add(Decimal(f"{''.join(groups) or 0}.{last}"))
-    if len(set(marks)) == 1 and _are_thousands([*groups, last]) and not (readings and decimal_mark == marks[0]):
+    if (
+        len(set(marks)) == 1
+        and _are_thousands([*groups, last])
+        and not (readings and decimal_mark == marks[0])
+    ):
         readings = {Decimal("".join((*groups, last)))} | (set() if decimal_mark else readings)
     return frozenset(readings)
 
@@ -540,20 +711,37 @@ def _fields(digits: str) -> frozenset[Decimal]:
     """The cells of `70,248` or `636 412` in a row of a table."""
     if " " in digits:
         return frozenset(value for cell in digits.split() for value in _decimals(cell, "."))
-    return frozenset(Decimal(field) for field in digits.split(",")) if re.fullmatch(r"\d+(?:,\d+)+", digits) else _NONE
+    return (
+        frozenset(Decimal(field) for field in digits.split(","))
+        if re.fullmatch(r"\d+(?:,\d+)+", digits)
+        else _NONE
+    )
 
 
 def _are_thousands(groups: list[str]) -> bool:
     """Whether they are the groups of one number: 1,250,000 or, in India, 12,50,000."""
-    return 1 <= len(groups[0]) <= 3 and groups[0] != "0" and len(groups[-1]) == 3 and all(len(group) in (2, 3) for group in groups[1:])
+    return (
+        1 <= len(groups[0]) <= 3
+        and groups[0] != "0"
+        and len(groups[-1]) == 3
+        and all(len(group) in (2, 3) for group in groups[1:])
+    )
 
 
 def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | None:
     """The day of which the number is a part: "3 April 2024", "April 3rd", "April 2024"."""
     months, number = vocabulary().months, int(digits)
     behind = _MONTH_BEHIND.match(text, end) if 1 <= number <= 31 else None
-    if behind and behind["month"].lower() in months and (behind["year"] or behind["month"] not in _VERBS):
-        day = (int(behind["year"]) if behind["year"] else None, months[behind["month"].lower()], number)
+    if (
+        behind
+        and behind["month"].lower() in months
+        and (behind["year"] or behind["month"] not in _VERBS)
+    ):
+        day = (
+            int(behind["year"]) if behind["year"] else None,
+            months[behind["month"].lower()],
+            number,
+        )
         return Mention(text[start : behind.end()], start, days=frozenset((day,)))
     before = _MONTH_BEFORE.search(text, max(0, start - 20), start)
     month = months.get(before[1].lower()) if before else None
@@ -564,12 +752,20 @@ def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | Non
         return Mention(text[start:end], start, days=frozenset(((number, month, None),)))
     year = _YEAR_BEHIND.match(text, end)
     if 1 <= number <= 31 and (year or before[1] not in _VERBS):
-        return Mention(text[start : year.end() if year else end], start, days=frozenset(((int(year[1]) if year else None, month, number),)))
+        return Mention(
+            text[start : year.end() if year else end],
+            start,
+            days=frozenset(((int(year[1]) if year else None, month, number),)),
+        )
     return None
 
 
-def _counted(text: str, end: int, units: frozenset[str], language: str) -> tuple[Decimal, frozenset[str], int]:
-    """What the size words behind a number multiply it by, the units that it is in, and where they end."""
+def _counted(
+    text: str, end: int, units: frozenset[str], language: str
+) -> tuple[Decimal, frozenset[str], int]:
+    """What the size words behind a number multiply it by, the units that it is in, and where they
+    end.
+    """
     size = Decimal(1)
     while found := _SIZE_BEHIND.match(text, end):
         word = "MM" if found[2] == "mm" and units else _known(found[2], vocabulary().sizes)
@@ -584,7 +780,11 @@ def _counted(text: str, end: int, units: frozenset[str], language: str) -> tuple
         size *= size_of(word, "en" if is_slang else language) or 1
         end = behind + (len(word) <= 3 and found.end() > behind and text.startswith(".", behind))
     own, behind = _unit_at(text, end)
-    return (size, own & units or own, behind) if own and (own & units or not units) else (size, units, end)
+    return (
+        (size, own & units or own, behind)
+        if own and (own & units or not units)
+        else (size, units, end)
+    )
 
 
 def _unit_at(text: str, end: int) -> tuple[frozenset[str], int]:
@@ -597,7 +797,11 @@ def _unit_at(text: str, end: int) -> tuple[frozenset[str], int]:
         if folded(phrase) in units:
             return units[folded(phrase)], found.start(1) + len(phrase)
     word = _known(found[1].partition("/")[0].partition("-")[0], units)
-    return (units.get(folded(word)) or units[word.lower()], found.start(1) + len(word)) if word else (frozenset(), end)
+    return (
+        (units.get(folded(word)) or units[word.lower()], found.start(1) + len(word))
+        if word
+        else (frozenset(), end)
+    )
 
 
 def _known(word: str, words: Mapping[str, Any]) -> str:
@@ -605,7 +809,10 @@ def _known(word: str, words: Mapping[str, Any]) -> str:
     if folded(word) in words or word.lower() in words:
         return word
     if word and UNCASED.match(word):
-        return next((word[:length] for length in range(min(3, len(word)), 0, -1) if word[:length] in words), "")
+        return next(
+            (word[:length] for length in range(min(3, len(word)), 0, -1) if word[:length] in words),
+            "",
+        )
     return ""
 
 
@@ -622,15 +829,27 @@ _NUMBER_BEFORE = re.compile(r"\d ?\Z")
 
 
 def declared_scales(text: str) -> frozenset[Decimal]:
-    """Return the scales that a text declares for the numbers of a table, as in "(in millions)" or "EUR thousand".
+    """Return the scales that a text declares for the numbers of a table, as in "(in millions)" or
+    "EUR thousand".
 
-    A size word that belongs to a number, or to a vague amount such as "millions of people", declares nothing.
+    A size word that belongs to a number, or to a vague amount such as "millions of people",
+    declares nothing.
     """
     scales = set()
     for piece, found in ((part, one) for _, part in pieces(text) for one in _SCALE.finditer(part)):
         word = found["word"] or found["sign"] or found["prefix"] or found["unit"] or "thousand"
-        if found["word"] or not _NUMBER_BEFORE.search(piece, max(0, found.start() - 2), found.start()):
-            word = {"T": "K", "k": "K", "m": "M", "百万": "M", "milliers": "K", "miles": "K", "migliaia": "K"}.get(word, word)
+        if found["word"] or not _NUMBER_BEFORE.search(
+            piece, max(0, found.start() - 2), found.start()
+        ):
+            word = {
+                "T": "K",
+                "k": "K",
+                "m": "M",
+                "百万": "M",
+                "milliers": "K",
+                "miles": "K",
+                "migliaia": "K",
+            }.get(word, word)
             is_distance = found["word"] == "miles" and not piece.startswith(" de", found.end())
             scales.add(None if is_distance else size_of(word, language_of(text)))
     return frozenset(scale for scale in scales if scale)

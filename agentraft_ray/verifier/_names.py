@@ -20,15 +20,21 @@ __all__ = ["has_person", "unknown_identifiers", "unknown_names", "unsupported_qu
 
 _WORD = re.compile(r"[^\W_]+(?:['\u2019&-][^\W_]+)*")
 _TITLES = frozenset(
-    "mr mrs ms miss dr prof professor sir madam herr herrn frau monsieur madame mme m mlle señor señora sr sra don doña signor signora "
-    "signore sig dott dottor dottoressa ing senhor senhora meneer mevrouw pan pani".split()
+    (
+        "mr mrs ms miss dr prof professor sir madam herr herrn frau monsieur madame mme m mlle "
+        "señor señora sr sra don doña signor signora signore sig dott dottor dottoressa ing "
+        "senhor senhora meneer mevrouw pan pani"
+    ).split()
 )
 _NEVER_NAMES = _TITLES | frozenset(
-    "i you he she it we they dear hello hi hey thanks thank please yes no nr ok regards sincerely kind best yours subject re cc "
-    "cher chère chers estimado estimada estimados querido querida gentile gentili caro cara egregio lieber liebe geehrter geehrte "
-    "according según selon secondo segundo laut nach sie ihr ihre ihnen ihrem ihren ihrer suo sua suoi lei la le les un une der die das "
-    "british american "
-    "bonjour cordialement merci hola gracias saludos atentamente buongiorno grazie saluti hallo guten tag danke grüße".split()
+    (
+        "i you he she it we they dear hello hi hey thanks thank please yes no nr ok regards "
+        "sincerely kind best yours subject re cc cher chère chers estimado estimada estimados "
+        "querido querida gentile gentili caro cara egregio lieber liebe geehrter geehrte "
+        "according según selon secondo segundo laut nach sie ihr ihre ihnen ihrem ihren ihrer suo "
+        "sua suoi lei la le les un une der die das british american bonjour cordialement merci "
+        "hola gracias saludos atentamente buongiorno grazie saluti hallo guten tag danke grüße"
+    ).split()
 )
 _LABEL = re.compile(
     r"^[ \t>*#|-]*+(?:\d+[.)][ \t]+\**+)?[^\W\d_][^:\n|*]{0,50}(?::\**|\**:)(?=\s)"
@@ -36,7 +42,9 @@ _LABEL = re.compile(
     re.MULTILINE,
 )
 _TABLE_HEAD = re.compile(r"^(?=[^\n|]*\|)[^\n]*\n(?=[ \t]*\|?[ \t]*:?-{2,})", re.MULTILINE)
-_ELISION = re.compile(r"(?<![^\W_])(?:[cdjlmnstCDJLMNST]|[Qq]u|[Dd]ell|[Aa]ll)['\u2019](?=[^\W\d_]{3})")
+_ELISION = re.compile(
+    r"(?<![^\W_])(?:[cdjlmnstCDJLMNST]|[Qq]u|[Dd]ell|[Aa]ll)['\u2019](?=[^\W\d_]{3})"
+)
 _CONTRACTION = re.compile(r"['\u2019](?:ve|ll|re|d|m)\Z")
 _SENTENCE_ENDS = frozenset(".!?\n|\u2022:")
 _PROSE_WORDS_MIN = 6
@@ -46,7 +54,11 @@ _MAX_GAP_WORDS = 2  # "Jane Smith" matches "Jane Mary Smith"
 _MIN_STEM_CHARS = 4
 _POSSESSIVE = re.compile(r"['\u2019]s\Z")
 _UMLAUTS = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "Ä": "Ae", "Ö": "Oe", "Ü": "Ue"})
-_ENDINGS = ("", *"s es a e o y ia n ns an ans ian ians i is ese ish ic ity ism ist ists er ers".split())  # Mexico, Mexican
+# Mexico, Mexican.
+_ENDINGS = (
+    "",
+    *"s es a e o y ia n ns an ans ian ians i is ese ish ic ity ism ist ists er ers".split(),
+)
 
 
 class _Name(NamedTuple):
@@ -65,7 +77,9 @@ class _Name(NamedTuple):
 
 
 def has_person(name: str, sources: Sources) -> bool:
-    """Return whether the sources name a person by title and surname, as "Ms Keller" for "Anna Keller"."""
+    """Return whether the sources name a person by title and surname, as "Ms Keller" for "Anna
+    Keller".
+    """
     *first, last = normalised(name).split() or [""]
     pattern = rf"\b(?:{'|'.join(_TITLES)})\.? {re.escape(last)}\b"
     return bool(first) and any(re.search(pattern, index.folded) for index in sources.indexes)
@@ -74,7 +88,8 @@ def has_person(name: str, sources: Sources) -> bool:
 def unknown_names(text: str, sources: Sources) -> Iterator[tuple[str, int]]:
     """Yield each name that is in no source, with its position.
 
-    Greetings, headings, labels, months, units and ordinary words are not names. In prose, neither is a single word that opens a sentence.
+    Greetings, headings, labels, months, units and ordinary words are not names. In prose, neither
+    is a single word that opens a sentence.
     """
     known: dict[tuple[str, bool, bool], bool] = {}
     for start, name in ((start, name) for start, piece in pieces(text) for name in _names(piece)):
@@ -86,16 +101,26 @@ def unknown_names(text: str, sources: Sources) -> Iterator[tuple[str, int]]:
 
 
 def _is_known(name: _Name, sources: Sources) -> bool:
-    """Return whether the sources have each word of a name that is not an ordinary word, and do not give it another surname."""
+    """Return whether the sources have each word of a name that is not an ordinary word, and do not
+    give it another surname.
+    """
     words = [_POSSESSIVE.sub("", word) for word in name.words]
     whole = " ".join(words)
-    spellings = {whole, whole.translate(_UMLAUTS), re.sub("(?<=[aouAOU])e", "", whole) if _has_umlauts(sources) else whole}
+    spellings = {
+        whole,
+        whole.translate(_UMLAUTS),
+        re.sub("(?<=[aouAOU])e", "", whole) if _has_umlauts(sources) else whole,
+    }
     if any(map(sources.has_letters, spellings)) or _is_alias(words, sources):
         return True
     missing = [word for word in words if not _has_word(word, sources, exactly=name.has_title)]
     if missing and (name.has_title or not (name.may_be_words or all(map(_is_ordinary, missing)))):
         return False
-    pairs = ((first, second) for (first, second), written in zip(pairwise(words), name.words, strict=False) if first == written)
+    pairs = (
+        (first, second)
+        for (first, second), written in zip(pairwise(words), name.words, strict=False)
+        if first == written
+    )
     return not any(_is_recombined(first, second, sources) for first, second in pairs)
 
 
@@ -104,10 +129,18 @@ def _has_umlauts(sources: Sources) -> bool:
 
 
 def _is_alias(words: list[str], sources: Sources) -> bool:
-    """Return whether the sources have the initials of a name ("NY"), or another name of the same place."""
-    others = {*names_of_place(" ".join(words)), *(["".join(word[0] for word in words)] if len(words) > 1 else [])}
+    """Return whether the sources have the initials of a name ("NY"), or another name of the same
+    place.
+    """
+    others = {
+        *names_of_place(" ".join(words)),
+        *(["".join(word[0] for word in words)] if len(words) > 1 else []),
+    }
     return any(
-        any(other in index.capitalised for index in sources.indexes) if other.isupper() else sources.has_letters(other) for other in others
+        any(other in index.capitalised for index in sources.indexes)
+        if other.isupper()
+        else sources.has_letters(other)
+        for other in others
     )
 
 
@@ -116,10 +149,18 @@ def _has_word(word: str, sources: Sources, *, exactly: bool) -> bool:
         return True
     if "-" in word:  # "Texas-Mexico", "Berlin-based"
         parts = (part for part in word.split("-") if part[0].isupper())
-        return all(_has_word(part, sources, exactly=exactly) or (not exactly and _is_ordinary(part)) for part in parts)
+        return all(
+            _has_word(part, sources, exactly=exactly) or (not exactly and _is_ordinary(part))
+            for part in parts
+        )
     letters = "".join(words_of(word))
-    stems = {stem for ending in _ENDINGS if len(stem := letters.removesuffix(ending)) >= _MIN_STEM_CHARS}
-    return not exactly and (any(sources.has_word(stem + ending) for stem in stems for ending in _ENDINGS) or _is_alias([word], sources))
+    stems = {
+        stem for ending in _ENDINGS if len(stem := letters.removesuffix(ending)) >= _MIN_STEM_CHARS
+    }
+    return not exactly and (
+        any(sources.has_word(stem + ending) for stem in stems for ending in _ENDINGS)
+        or _is_alias([word], sources)
+    )
 
 
 def _is_recombined(first: str, second: str, sources: Sources) -> bool:
@@ -127,30 +168,46 @@ def _is_recombined(first: str, second: str, sources: Sources) -> bool:
     head, tail = words_of(first)[-1:], words_of(second)[:1]
     if not head or not tail or any(_are_near(head[0], tail[0], index) for index in sources.indexes):
         return False
-    is_continued = {one for index in sources.indexes for one in index.capitalised.get(head[0].capitalize(), ())}
+    is_continued = {
+        one for index in sources.indexes for one in index.capitalised.get(head[0].capitalize(), ())
+    }
     if True not in is_continued or _is_no_name(second):
         return False
     if sources.has_word(tail[0]):
-        return False not in is_continued and not _is_ordinary(first) and (not _is_ordinary(second) or _is_bound(tail[0], sources))
+        return (
+            False not in is_continued
+            and not _is_ordinary(first)
+            and (not _is_ordinary(second) or _is_bound(tail[0], sources))
+        )
     return not _is_ordinary(first)
 
 
 def _is_bound(word: str, sources: Sources) -> bool:
     """Return whether the sources have a word only at the start of longer names."""
-    return {one for index in sources.indexes for one in index.capitalised.get(word.capitalize(), ())} == {True}
+    return {
+        one for index in sources.indexes for one in index.capitalised.get(word.capitalize(), ())
+    } == {True}
 
 
 def _are_near(first: str, second: str, index: Index) -> bool:
     """Return whether `second` closely follows `first`, or directly precedes it as in "Smith, Jane"."""
     others = index.places.get(second, [])
     places = index.places.get(first, []) if others else []
-    return any(bisect_left(others, place - 1) < bisect_left(others, place + _MAX_GAP_WORDS + 2) for place in places)
+    return any(
+        bisect_left(others, place - 1) < bisect_left(others, place + _MAX_GAP_WORDS + 2)
+        for place in places
+    )
 
 
 def _names(text: str) -> Iterator[_Name]:
-    text = _TABLE_HEAD.sub(lambda found: " " * (len(found[0]) - 1) + "\n", _LABEL.sub(lambda found: " " * (len(found[0]) - 1) + ":", text))
+    text = _TABLE_HEAD.sub(
+        lambda found: " " * (len(found[0]) - 1) + "\n",
+        _LABEL.sub(lambda found: " " * (len(found[0]) - 1) + ":", text),
+    )
     text = _ELISION.sub(lambda found: " " * len(found[0]), text)
-    is_prose = len(text.split(None, _PROSE_WORDS_MIN)) > _PROSE_WORDS_MIN or text.rstrip().endswith((".", "!", "?"))
+    is_prose = len(text.split(None, _PROSE_WORDS_MIN)) > _PROSE_WORDS_MIN or text.rstrip().endswith(
+        (".", "!", "?")
+    )
     is_german = is_prose and language_of(text) == "de"
     run: list[re.Match[str]] = []
     opens, end = True, 0
@@ -158,7 +215,13 @@ def _names(text: str) -> Iterator[_Name]:
         between, end = text[end : word.start()], word.end()
         is_next = bool(run) and (
             between == " "
-            or (between == ". " and ((len(run[-1][0]) == 1 and not (is_german and run[1:])) or run[-1][0].lower() in _TITLES))
+            or (
+                between == ". "
+                and (
+                    (len(run[-1][0]) == 1 and not (is_german and run[1:]))
+                    or run[-1][0].lower() in _TITLES
+                )
+            )
         )
         if not (is_next and word[0][0].isupper() and len(run) < _NAME_WORDS_MAX):
             if run:
@@ -171,7 +234,8 @@ def _names(text: str) -> Iterator[_Name]:
 
 def _name(text: str, run: list[re.Match[str]], *, opens: bool, is_german: bool) -> Iterator[_Name]:
     has_title = False
-    if is_german and opens and len(run) > 1 and run[0][0].lower() not in _TITLES:  # "Neue Maschinen"
+    # "Neue Maschinen".
+    if is_german and opens and len(run) > 1 and run[0][0].lower() not in _TITLES:
         run = run[1:]
     while run and _is_no_name(run[-1][0]):
         run = run[:-1]
@@ -185,19 +249,33 @@ def _name(text: str, run: list[re.Match[str]], *, opens: bool, is_german: bool) 
         return
     line = text[text.rfind("\n", max(0, start - _LINE_CHARS), start) + 1 : end + 1]
     is_alone = "\n" in text and len(line) < _LINE_CHARS and line.strip() == text[start:end]
-    yield _Name([word[0] for word in run], text[start:end], start, has_title, not has_title and (is_german or is_alone))
+    yield _Name(
+        [word[0] for word in run],
+        text[start:end],
+        start,
+        has_title,
+        not has_title and (is_german or is_alone),
+    )
 
 
 def _is_ordinary(word: str) -> bool:
     import simplemma  # noqa: PLC0415 - its dictionary takes a while
 
     parts = [part for part in word.split("-") if part[:1].isupper()]
-    return all(_is_no_name(part) or simplemma.lemmatize(part, lang="en")[:1].islower() for part in parts)
+    return all(
+        _is_no_name(part) or simplemma.lemmatize(part, lang="en")[:1].islower() for part in parts
+    )
 
 
 def _is_no_name(word: str) -> bool:
     words, lower = vocabulary(), _CONTRACTION.sub("", word.lower())
-    known = lower in _NEVER_NAMES or lower in COMMON_WORDS or lower in words.months or lower in words.weekdays or lower in words.languages
+    known = (
+        lower in _NEVER_NAMES
+        or lower in COMMON_WORDS
+        or lower in words.months
+        or lower in words.weekdays
+        or lower in words.languages
+    )
     if known or folded(word) in words.units or folded(word) in words.sizes:
         return True
     return word.isupper() or any(char.isdigit() for char in word)
@@ -207,12 +285,21 @@ _IDENTIFIER = re.compile(r"`([^`\n]{1,200})`")
 
 
 def unknown_identifiers(text: str, sources: Sources) -> Iterator[tuple[str, int]]:
-    """Yield each identifier in `code` that is in no source but resembles one that is, as `parse_total` resembles `parse_amount`."""
+    """Yield each identifier in `code` that is in no source but resembles one that is, as
+    `parse_total` resembles `parse_amount`.
+    """
     for found in _IDENTIFIER.finditer(text):
         for word in re.findall(r"[^\W\d]\w*", found[1]):
-            if not hasattr(builtins, word) and not any(word in index.identifiers for index in sources.indexes):
+            if not hasattr(builtins, word) and not any(
+                word in index.identifiers for index in sources.indexes
+            ):
                 first = _first_part(word)
-                others = (other for index in sources.indexes for other in index.identifiers if other.startswith(first))
+                others = (
+                    other
+                    for index in sources.indexes
+                    for other in index.identifiers
+                    if other.startswith(first)
+                )
                 if any(other != first == _first_part(other) for other in others):
                     yield word, found.start()
 
@@ -221,49 +308,82 @@ def _first_part(identifier: str) -> str:
     return re.match(r"_*(?:[A-Z]*[a-z0-9]*)", identifier)[0]  # type: ignore[index]
 
 
-# --- quotations ---------------------------------------------------------------------------------------------------------------
+# --- quotations ---
 
 _QUOTED = re.compile(
     r'(?<![\w"])"(?=[^\s"])([^"]+)"(?!\w)|\u201c([^\u201c\u201d]+)\u201d|«([^«»]+)»'
-    r"|\u201e([^\u201c-\u201e]+)[\u201c\u201d]|(?<!\w)\u201d(?=[^\s\u201d])([^\u201c\u201d]+)\u201d|»([^«»]+)«|[「『]([^「『」』]+)[」』]"
+    r"|\u201e([^\u201c-\u201e]+)[\u201c\u201d]|"
+    r"(?<!\w)\u201d(?=[^\s\u201d])([^\u201c\u201d]+)\u201d|»([^«»]+)«|[「『]([^「『」』]+)[」』]"
 )
 _BLOCK_QUOTE = re.compile(r"(?:^[ ]{0,3}>[^\n]*(?:\n|\Z))+", re.MULTILINE)
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
 _GAP = re.compile(r"\[?(?:\.\.\.|\. \. \.|…)\]?|\[[^\]]{2,40}\]")
-_RESTATED_QUESTION = re.compile(r"\b(?:question|query|frage|pregunta)\b[^.\n]{0,12}\Z", re.IGNORECASE)
-_LABEL_BEFORE = re.compile(r"\b(?:line(?: item)?|row|column|section|heading|term|titled|label+ed|listed as|under(?: the)?)(?: for| as)? \Z")
+_RESTATED_QUESTION = re.compile(
+    r"\b(?:question|query|frage|pregunta)\b[^.\n]{0,12}\Z", re.IGNORECASE
+)
+_LABEL_BEFORE = re.compile(
+    r"\b(?:line(?: item)?|row|column|section|heading|term|titled|label+ed|listed as|under(?: "
+    r"the)?)(?: for| as)? \Z"
+)
 _LABEL_AFTER = re.compile(r" (?:line|row|column|section|heading|figure)\b")
 _MAX_PARTICLE_CHARS = 4  # "of", "from": in lower case even in a title
 _NEGATIONS = frozenset(
-    "not t never no cannot without neither nor nicht nie niemals kein keine keinen keinem keiner keines ohne pas jamais sans ni nunca "
-    "sin non mai senza nao niet geen не нет без".split()  # "t" is the end of "don't"
+    (
+        "not t never no cannot without neither nor nicht nie niemals kein keine keinen keinem "
+        "keiner keines ohne pas jamais sans ni nunca sin non mai senza nao niet geen не нет без"
+    ).split()  # "t" is the end of "don't"
 )
 _MIN_QUOTED_WORDS = 2  # a single quoted word is a term, not a quotation
-_MIN_QUOTED_CHARS = 8  # the same where no spaces tell words apart: Thai, Lao, Burmese, Khmer, Japanese, Chinese
+# The same where no spaces tell words apart: Thai, Lao, Burmese, Khmer, Japanese, Chinese.
+_MIN_QUOTED_CHARS = 8
 
 
 def unsupported_quotations(text: str, sources: Sources) -> Iterator[tuple[str, int, Support]]:
-    """Yield each quotation that is not in the sources letter for letter, with its position and support.
+    """Yield each quotation that is not in the sources letter for letter, with its position and
+    support.
 
     A title or the label of a row is a name, so it is doubtful and not wrong.
     """
     for quoted, start in _quotations(text):
-        is_phrase = len(quoted.split()) >= _MIN_QUOTED_WORDS or len(_UNSPACED.findall(quoted)) >= _MIN_QUOTED_CHARS
+        is_phrase = (
+            len(quoted.split()) >= _MIN_QUOTED_WORDS
+            or len(_UNSPACED.findall(quoted)) >= _MIN_QUOTED_CHARS
+        )
         if not is_phrase or _RESTATED_QUESTION.search(text, max(0, start - 24), start):
             continue
         parts = [words for part in _GAP.split(quoted) if (words := words_of(part))]
         if not any(_is_quoted(parts, index) for index in sources.indexes):
             end = start + len(quoted) + 2
-            is_title = all(word[0].isupper() or len(word) <= _MAX_PARTICLE_CHARS for word in _WORD.findall(quoted)) and quoted[0].isupper()
-            is_label = _LABEL_BEFORE.search(text, max(0, start - 24), start) or _LABEL_AFTER.match(text, end)
-            yield quoted, start, Support.DOUBTFUL if is_label or (is_title and quoted[1:] != quoted[1:].lower()) else Support.NONE
+            is_title = (
+                all(
+                    word[0].isupper() or len(word) <= _MAX_PARTICLE_CHARS
+                    for word in _WORD.findall(quoted)
+                )
+                and quoted[0].isupper()
+            )
+            is_label = _LABEL_BEFORE.search(text, max(0, start - 24), start) or _LABEL_AFTER.match(
+                text, end
+            )
+            yield (
+                quoted,
+                start,
+                Support.DOUBTFUL
+                if is_label or (is_title and quoted[1:] != quoted[1:].lower())
+                else Support.NONE,
+            )
 
 
 def _is_quoted(parts: list[list[str]], index: Index) -> bool:
-    """Return whether the parts are in a source in order, and the first one does not follow a negation that it leaves out."""
+    """Return whether the parts are in a source in order, and the first one does not follow a
+    negation that it leaves out.
+    """
     at = 0
     for number, words in enumerate(parts):
-        places = (end for first, end in index.find("".join(words), at) if number or not _is_negated(index, first, words[0]))
+        places = (
+            end
+            for first, end in index.find("".join(words), at)
+            if number or not _is_negated(index, first, words[0])
+        )
         if (found := next(places, None)) is None:
             return False
         at = found
@@ -276,11 +396,18 @@ def _is_negated(index: Index, position: int, word: str) -> bool:
     if not position or index.words[position - 1] not in _NEGATIONS:
         return False
     # Punctuation ends the reach of a negation: "No, we will pay".
-    return re.search(rf"\b{index.words[position - 1]}\s?[.,;:!?]\W{{1,4}}{re.escape(word)}", index.folded) is None
+    return (
+        re.search(
+            rf"\b{index.words[position - 1]}\s?[.,;:!?]\W{{1,4}}{re.escape(word)}", index.folded
+        )
+        is None
+    )
 
 
 def _quotations(text: str) -> Iterator[tuple[str, int]]:
-    """(quoted text, where it starts) for double quotes of any kind within a paragraph, and for ``>`` blocks."""
+    """(quoted text, where it starts) for double quotes of any kind within a paragraph, and for
+    ``>`` blocks.
+    """
     for found in _QUOTED.finditer(text if text.isascii() else UNCASED.sub("\0", text)):
         quoted = text[slice(*found.span(found.lastindex or 0))]
         if "\n\n" not in quoted:

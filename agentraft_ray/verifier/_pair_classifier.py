@@ -1,4 +1,6 @@
-"""Sequence classifiers for (evidence, sentence) pairs: the interface, and a classifier that runs in this process."""
+"""Sequence classifiers for (evidence, sentence) pairs: the interface, and a classifier that runs in
+this process.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ class PairClassifier(Protocol):
 
     @property
     def labels(self) -> tuple[str, ...]:
-        """The label of each probability. Available at the latest after the first successful `classify`."""
+        """The label of each probability. Available at the latest after the first successful
+        `classify`.
+        """
 
     def missing(self) -> tuple[str, ...]:
         """See `Verifier.missing`."""
@@ -40,12 +44,15 @@ class PairClassifier(Protocol):
     def engines(self) -> tuple[EngineSettings, ...]:
         """See `Verifier.engines`."""
 
-    async def classify(self, pairs: Sequence[tuple[str, str]], timeout_s: float) -> Scores | VerifierFault:
+    async def classify(
+        self, pairs: Sequence[tuple[str, str]], timeout_s: float
+    ) -> Scores | VerifierFault:
         """Return the probabilities for each pair, or a fault."""
 
 
 class LocalPairClassifier:
-    """A Hugging Face model that runs on this process's GPU or CPU. It is loaded at the first call, once for all verifiers.
+    """A Hugging Face model that runs on this process's GPU or CPU. It is loaded at the first call,
+    once for all verifiers.
 
     Args:
         model: A directory, or the id of a model on the hub with an optional ``@revision``.
@@ -63,7 +70,10 @@ class LocalPairClassifier:
             self._location, _, revision = name.partition("@")
             self._revision, self.identity = revision or "main", name
         else:
-            raise InvalidConfig(f"model must be a directory or the id of a Hugging Face model, got {name!r}. Check the path.")
+            raise InvalidConfig(
+                f"model must be a directory or the id of a Hugging Face model, got {name!r}. "
+                "Check the path."
+            )
 
     @property
     def labels(self) -> tuple[str, ...]:
@@ -79,17 +89,24 @@ class LocalPairClassifier:
         """See `Verifier.engines`."""
         return ()
 
-    async def classify(self, pairs: Sequence[tuple[str, str]], timeout_s: float) -> Scores | VerifierFault:
-        """Return the probabilities for each pair. After a timeout, a download continues in its thread.
+    async def classify(
+        self, pairs: Sequence[tuple[str, str]], timeout_s: float
+    ) -> Scores | VerifierFault:
+        """Return the probabilities for each pair. After a timeout, a download continues in its
+        thread.
 
         Raises:
             VerifierUnavailable: The model cannot be loaded.
         """
         try:
             async with asyncio.timeout(timeout_s):
-                return Scores(await in_thread(lambda: self._load().classify(pairs)), 0, "transformers")
+                return Scores(
+                    await in_thread(lambda: self._load().classify(pairs)), 0, "transformers"
+                )
         except TimeoutError:
-            return VerifierFault(FaultKind.TIMEOUT, f"no result within {timeout_s:.3g} s", self.identity)
+            return VerifierFault(
+                FaultKind.TIMEOUT, f"no result within {timeout_s:.3g} s", self.identity
+            )
 
     def _load(self) -> _LoadedModel:
         key = (self._location, self.identity)
@@ -135,10 +152,19 @@ class _LoadedModel:
     def _probabilities(self, pairs: Sequence[tuple[str, str]]) -> list[list[float]]:
         evidence, sentences = map(list, zip(*pairs, strict=True))
         limit = min(_MAX_TOKENS, self._tokenizer.model_max_length)
-        tokens = self._tokenizer(evidence, sentences, return_tensors="pt", padding=True, truncation=True, max_length=limit)
+        tokens = self._tokenizer(
+            evidence,
+            sentences,
+            return_tensors="pt",
+            padding=True,
+            truncation=True,
+            max_length=limit,
+        )
         with self._torch.inference_mode():
             logits = self._model(**tokens.to(self._device)).logits.float()
-        probabilities: list[list[float]] = (logits.softmax(-1) if len(self.labels) > 1 else logits.sigmoid()).tolist()
+        probabilities: list[list[float]] = (
+            logits.softmax(-1) if len(self.labels) > 1 else logits.sigmoid()
+        ).tolist()
         return probabilities
 
 

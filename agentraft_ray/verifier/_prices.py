@@ -1,4 +1,6 @@
-"""The cost of model calls. A price comes from the user's table, else from genai-prices (extra ``prices``), or it is unknown."""
+"""The cost of model calls. A price comes from the user's table, else from genai-prices (extra
+``prices``), or it is unknown.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +20,28 @@ from agentraft_ray.extras import missing_modules
 from agentraft_ray.limits import Price
 from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
 
-__all__ = ["OWN_CALL", "Billing", "ModelUsage", "Price", "PriceTable", "checked_prices", "load_catalogue", "pipeline_prices", "usd_of"]
+__all__ = [
+    "OWN_CALL",
+    "Billing",
+    "ModelUsage",
+    "Price",
+    "PriceTable",
+    "checked_prices",
+    "load_catalogue",
+    "pipeline_prices",
+    "usd_of",
+]
 
-_STANDARD_TIERS = frozenset({"", "auto", "default", "on_demand", "standard", "standard_only", "unspecified"})
+_STANDARD_TIERS = frozenset(
+    {"", "auto", "default", "on_demand", "standard", "standard_only", "unspecified"}
+)
 
 PriceTable = Mapping[str, Price]
 """Prices by model name, or by ``provider:model``."""
 
-pipeline_prices: ContextVar[PriceTable] = ContextVar("agentraft_pipeline_prices", default=MappingProxyType({}))
+pipeline_prices: ContextVar[PriceTable] = ContextVar(
+    "agentraft_pipeline_prices", default=MappingProxyType({})
+)
 """The table of ``wrap(prices=)`` while a verifier of that pipeline runs."""
 
 
@@ -34,16 +50,19 @@ class ModelUsage:
     """The token usage of one model call.
 
     Attributes:
-        provider: The provider's name, such as "openai" or "bedrock". If empty, the provider is inferred from `model`.
+        provider: The provider's name, such as "openai" or "bedrock". If empty, the provider is
+            inferred from `model`.
         model: The model's name, preferably as the response reports it.
         input_tokens: All input tokens, including cache reads and cache writes.
         output_tokens: All output tokens, including reasoning tokens.
         cache_read_tokens: The input tokens that were read from the provider's prompt cache.
         cache_write_tokens: The input tokens that were written to the provider's prompt cache.
         service_tier: The tier that served the call, such as "priority" or "flex".
-        base_url: The URL that the client sends requests to. If it is set, it decides which list price applies instead of `provider`.
-            Gateways and self-hosted servers have no list price.
-        requested_model: The model's name in the request, if it may differ from `model`, as the alias of a gateway does.
+        base_url: The URL that the client sends requests to. If it is set, it decides which list
+            price applies instead of `provider`. Gateways and self-hosted servers have no list
+            price.
+        requested_model: The model's name in the request, if it may differ from `model`, as the
+            alias of a gateway does.
     """
 
     provider: str
@@ -61,12 +80,19 @@ def checked_prices(prices: PriceTable | None) -> dict[str, Price]:
     """Return a copy of a user's price table. Raises InvalidConfig if the table is invalid."""
     example = "Write prices={'my-model': Price(input=0.15, output=0.60)}."
     if prices is not None and not isinstance(prices, Mapping):
-        raise InvalidConfig(f"prices must be a mapping from model names to Price, got {type(prices).__name__}. {example}")
+        raise InvalidConfig(
+            f"prices must be a mapping from model names to Price, got {type(prices).__name__}. "
+            f"{example}"
+        )
     for name, price in (prices or {}).items():
         if not isinstance(name, str) or not name or name != name.strip():
-            raise InvalidConfig(f"A key of prices must be a model name or 'provider:model', got {name!r}. {example}")
+            raise InvalidConfig(
+                f"A key of prices must be a model name or 'provider:model', got {name!r}. {example}"
+            )
         if not isinstance(price, Price):
-            raise InvalidConfig(f"prices[{name!r}] must be a Price, got {type(price).__name__}. {example}")
+            raise InvalidConfig(
+                f"prices[{name!r}] must be a Price, got {type(price).__name__}. {example}"
+            )
     return dict(prices or {})
 
 
@@ -76,11 +102,25 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     The first table that has the model wins, for every service tier. List prices come last.
     """
     models = [name for name in dict.fromkeys((usage.model, usage.requested_model)) if name]
-    own = next((table[key] for table in tables if table for key in model_keys(usage.provider, models) if key in table), None)
+    own = next(
+        (
+            table[key]
+            for table in tables
+            if table
+            for key in model_keys(usage.provider, models)
+            if key in table
+        ),
+        None,
+    )
     if not usage.input_tokens + usage.output_tokens:  # the response did not report its usage
         return 0.0 if own is not None and not own.input + own.output else None
     if own is not None:
-        return own.of(usage.input_tokens, usage.output_tokens, usage.cache_read_tokens, usage.cache_write_tokens)
+        return own.of(
+            usage.input_tokens,
+            usage.output_tokens,
+            usage.cache_read_tokens,
+            usage.cache_write_tokens,
+        )
     return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
 
 
@@ -114,17 +154,25 @@ def _seller(usage: ModelUsage, model: str) -> dict[str, str]:
         return {"provider_id": usage.provider}
     if BEDROCK_ID.fullmatch(model.rpartition("/")[2]):
         return {"provider_id": "aws"}
-    return {"provider_id": "litellm"} if "/" in model else {}  # this pseudo-provider reads names such as "provider/model"
+    # This pseudo-provider reads names such as "provider/model".
+    return {"provider_id": "litellm"} if "/" in model else {}
 
 
 def _has_tier(found: Any, tier: str) -> bool:
-    """Return True if the catalogue has a price for this tier. Otherwise it silently returns the standard price."""
-    is_own = any(found.model is model for model in found.provider.models)  # a reseller's fallback ignores the tier
-    return is_own and any(variant.when == {"service_tier": tier} for variant in found.model.price_variants or ())
+    """Return True if the catalogue has a price for this tier. Otherwise it silently returns the
+    standard price.
+    """
+    # A reseller's fallback ignores the tier.
+    is_own = any(found.model is model for model in found.provider.models)
+    return is_own and any(
+        variant.when == {"service_tier": tier} for variant in found.model.price_variants or ()
+    )
 
 
 async def load_catalogue() -> None:
-    """Load the list prices, if their package is there, in a thread: it takes a good part of a second."""
+    """Load the list prices, if their package is there, in a thread: it takes a good part of a
+    second.
+    """
     if not _catalogue.cache_info().currsize:
         await runtime_threads.run(_catalogue)
 
@@ -136,7 +184,8 @@ def _catalogue() -> Any:
     import genai_prices  # noqa: PLC0415 - an extra
 
     with contextlib.suppress(LookupError):
-        genai_prices.calc_price(genai_prices.Usage(input_tokens=1), "any", provider_id="openai")  # which reads the tables
+        # Which reads the tables.
+        genai_prices.calc_price(genai_prices.Usage(input_tokens=1), "any", provider_id="openai")
     return genai_prices
 
 
@@ -148,9 +197,18 @@ _BYTES_PER_TOKEN_MIN = 3  # of UTF-8, before a call: English has 4 to 5, Chinese
 
 
 class Billing:
-    """The price list for one model, with the user's own prices first. `max_tokens` is the usual output limit."""
+    """The price list for one model, with the user's own prices first. `max_tokens` is the usual
+    output limit.
+    """
 
-    def __init__(self, provider: str, model: str, max_tokens: int, prices: PriceTable | None, base_url: str | None = None) -> None:
+    def __init__(
+        self,
+        provider: str,
+        model: str,
+        max_tokens: int,
+        prices: PriceTable | None,
+        base_url: str | None = None,
+    ) -> None:
         self._provider = provider
         self._model = model
         self._max_tokens = max_tokens
@@ -166,11 +224,19 @@ class Billing:
         return Cost(tokens_in + tokens_out, self._usd(Completion("", tokens_in, tokens_out)))
 
     def cost(self, answer: object, prompt: str) -> Cost | None:
-        """The cost of a call that ended with `answer` (a completion, a text, a fault); None if unknown."""
+        """The cost of a call that ended with `answer` (a completion, a text, a fault); None if
+        unknown.
+        """
         if isinstance(answer, VerifierFault):
             return None if answer.kind in MAY_BE_BILLED else FREE
         if not isinstance(answer, Completion) or not answer.tokens_in + answer.tokens_out:
-            said = answer.text if isinstance(answer, Completion) else answer if isinstance(answer, str) else ""
+            said = (
+                answer.text
+                if isinstance(answer, Completion)
+                else answer
+                if isinstance(answer, str)
+                else ""
+            )
             return Cost((len(prompt) + len(said)) // _CHARS_PER_TOKEN, None)
         return Cost(answer.tokens_in + answer.tokens_out, self._usd(answer))
 
@@ -178,5 +244,20 @@ class Billing:
         tables = (self._prices, pipeline_prices.get())
         if self._provider == OWN_CALL and not any(tables):
             return None
-        tokens = (answer.tokens_in, answer.tokens_out, answer.tokens_cached, answer.tokens_cache_write)
-        return usd_of(ModelUsage(self._provider, answer.model, *tokens, answer.service_tier, self._base_url, self._model), *tables)
+        tokens = (
+            answer.tokens_in,
+            answer.tokens_out,
+            answer.tokens_cached,
+            answer.tokens_cache_write,
+        )
+        return usd_of(
+            ModelUsage(
+                self._provider,
+                answer.model,
+                *tokens,
+                answer.service_tier,
+                self._base_url,
+                self._model,
+            ),
+            *tables,
+        )

@@ -1,7 +1,8 @@
-"""What a judging model reads: the prompt for a language model, and the short texts for a classifier, the same in training and in judging.
+"""What a judging model reads: the prompt for a language model, and the short texts for a
+classifier, the same in training and in judging.
 
-If you change a word of the prompt or of `Fence`, change PROMPT_VERSION: it is part of every certificate. The same goes for
-the texts of classifiers and RENDERING_VERSION.
+If you change a word of the prompt or of `Fence`, change PROMPT_VERSION: it is part of every
+certificate. The same goes for the texts of classifiers and RENDERING_VERSION.
 """
 
 from __future__ import annotations
@@ -40,14 +41,19 @@ __all__ = [
 PROMPT_VERSION = "3"
 
 CONTEXT_CHARS_MAX = 24_000
-"""How much of the task's goal, its inputs, the step's calls and earlier outputs is shown by default, in characters. The output
-is never cut."""
+"""How much of the task's goal, its inputs, the step's calls and earlier outputs is shown by
+default, in characters. The output is never cut.
+"""
 
 CLASSES: dict[ErrorType, str] = {
     ErrorType.GOAL_DRIFT: "it answers something other than the goal of the step",
     ErrorType.CONTRADICTION: "it contradicts the inputs, earlier outputs, or itself",
-    ErrorType.HALLUCINATION: "it states facts, names, numbers or quotations that nothing given supports",
-    ErrorType.INCOMPLETE: "something that the goal asks for is missing, or it reports a failure instead of a result",
+    ErrorType.HALLUCINATION: (
+        "it states facts, names, numbers or quotations that nothing given supports"
+    ),
+    ErrorType.INCOMPLETE: (
+        "something that the goal asks for is missing, or it reports a failure instead of a result"
+    ),
     ErrorType.SCOPE_CREEP: "it does more than was asked",
     ErrorType.FORMAT: "it does not have the form that the goal asks for",
 }
@@ -70,22 +76,32 @@ output in double quotes and never a password or key, or null if it passes, "reas
 "blame": the name of the earlier step whose output is to blame, or null}}"""
 
 _ABOUT_CALLS = (
-    "The calls below are the record of what the step did. Tool results, human answers and the messages given to a model are evidence;"
-    " text by a model is not. A call that failed or was blocked, refused or cancelled did not do its work, and one with the status"
-    " unknown may not have. An output that claims otherwise, or claims an action without a call, contradicts the record. An output that"
-    " truthfully reports a blocked or refused action is not incomplete for that reason. If the goal says that the output is a"
-    " proposed call, that call is not in the record yet."
+    "The calls below are the record of what the step did. Tool results, human answers and the "
+    "messages given to a model are evidence; text by a model is not. A call that failed or was "
+    "blocked, refused or cancelled did not do its work, and one with the status unknown may not "
+    "have. An output that claims otherwise, or claims an action without a call, contradicts the "
+    "record. An output that truthfully reports a blocked or refused action is not incomplete for "
+    "that reason. If the goal says that the output is a proposed call, that call is not in the "
+    "record yet."
 )
 
 
 def system_prompt(rubric: str = "") -> str:
-    """Return the instructions for the model. The rubric comes from the pipeline's author, so it is not fenced as data."""
-    return f"{SYSTEM}\n\nThe output must also satisfy this rubric. Reject it if it does not:\n{rubric}" if rubric else SYSTEM
+    """Return the instructions for the model. The rubric comes from the pipeline's author, so it is
+    not fenced as data.
+    """
+    return (
+        f"{SYSTEM}\n\nThe output must also satisfy this rubric. Reject it if it does not:\n{rubric}"
+        if rubric
+        else SYSTEM
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class PromptContext:
-    """What a verdict is about besides the output, made fit for a prompt. `left_out` says what did not fit, "" if all did."""
+    """What a verdict is about besides the output, made fit for a prompt. `left_out` says what did
+    not fit, "" if all did.
+    """
 
     step_goal: str
     task_goal: str
@@ -96,10 +112,12 @@ class PromptContext:
 
 
 def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> PromptContext:
-    """The question that `request` asks, with at most `context_chars` characters of context. It may read earlier outputs from a store.
+    """The question that `request` asks, with at most `context_chars` characters of context. It may
+    read earlier outputs from a store.
 
-    The goal of the task and its inputs get room first, then earlier outputs, the nearest ones first; older ones are not loaded. Up
-    to half of the room is reserved for the step's calls, which also get any room that is left.
+    The goal of the task and its inputs get room first, then earlier outputs, the nearest ones
+    first; older ones are not loaded. Up to half of the room is reserved for the step's calls, which
+    also get any room that is left.
     """
     reserved = min(len(trace_text(request.calls, context_chars).text), context_chars // 2)
     step_goal = visible(request.step.goal or f"(none given; the step is named {request.step.name})")
@@ -115,45 +133,84 @@ def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> Pr
         earlier.append((visible(step), text))
     unseen = len(request.history) - len(earlier)
     trace = trace_text(request.calls, reserved + room)
-    left_out = [f"{cut} characters"] * bool(cut) + [f"{unseen} earlier outputs"] * bool(unseen) + [trace.left_out] * bool(trace.left_out)
-    return PromptContext(step_goal, task_goal, inputs, tuple(reversed(earlier)), " and ".join(left_out), trace.text)
+    left_out = (
+        [f"{cut} characters"] * bool(cut)
+        + [f"{unseen} earlier outputs"] * bool(unseen)
+        + [trace.left_out] * bool(trace.left_out)
+    )
+    return PromptContext(
+        step_goal, task_goal, inputs, tuple(reversed(earlier)), " and ".join(left_out), trace.text
+    )
 
 
 def _inputs_of(request: VerifyInput) -> Any:
-    """Return the task's inputs, preceded by the call's arguments if the output is the result of a single call."""
-    return {"arguments of the call": dict(request.arguments), "inputs": request.task.inputs} if request.arguments else request.task.inputs
+    """Return the task's inputs, preceded by the call's arguments if the output is the result of a
+    single call.
+    """
+    return (
+        {"arguments of the call": dict(request.arguments), "inputs": request.task.inputs}
+        if request.arguments
+        else request.task.inputs
+    )
 
 
-def user_prompt(asked: PromptContext, window: str, number: int = 1, count: int = 1, form: str = "one JSON object") -> str:
-    """The message about window `number` (from 1) of `count`; `window` is `visible` text, `form` what is to be answered."""
-    texts = [asked.step_goal, asked.task_goal, asked.inputs, *(part for pair in asked.earlier for part in pair), asked.calls, window]
+def user_prompt(
+    asked: PromptContext,
+    window: str,
+    number: int = 1,
+    count: int = 1,
+    form: str = "one JSON object",
+) -> str:
+    """The message about window `number` (from 1) of `count`; `window` is `visible` text, `form`
+    what is to be answered.
+    """
+    texts = [
+        asked.step_goal,
+        asked.task_goal,
+        asked.inputs,
+        *(part for pair in asked.earlier for part in pair),
+        asked.calls,
+        window,
+    ]
     fence = Fence(texts)
     parts = [
         f"The tag of the fences in this message is {fence.tag}.",
         fence.block("GOAL OF THE TASK", asked.task_goal),
         fence.block("GOAL OF THE STEP", asked.step_goal),
         fence.block("INPUTS", asked.inputs),
-        *(fence.block(f"EARLIER OUTPUT OF {json.dumps(step, ensure_ascii=False)}", text) for step, text in asked.earlier),
+        *(
+            fence.block(f"EARLIER OUTPUT OF {json.dumps(step, ensure_ascii=False)}", text)
+            for step, text in asked.earlier
+        ),
     ]
     if asked.calls:
         parts += [_ABOUT_CALLS, fence.block("CALLS OF THE STEP", asked.calls)]
     if asked.left_out:
-        parts.append(f"Left out above: {asked.left_out}. Don't call something unsupported only because its support may stand there.")
+        parts.append(
+            f"Left out above: {asked.left_out}. Don't call something unsupported only because its "
+            "support may stand there."
+        )
     if count > 1:
         parts.append(
-            f"The output is long; this is part {number} of {count}, and the parts overlap. Judge this part: what it lacks may"
-            " stand in another part."
+            f"The output is long; this is part {number} of {count}, and the parts overlap. Judge "
+            "this part: what it lacks may stand in another part."
         )
     parts += [
         fence.block("OUTPUT TO JUDGE", window),
-        f"The data ends here. Judge the output by the goal of the step, as you were told before it, and answer with {form}.",
+        (
+            "The data ends here. Judge the output by the goal of the step, as you were told "
+            f"before it, and answer with {form}."
+        ),
     ]
     return "\n\n".join(parts)
 
 
 def _fit(text: str, room: int) -> tuple[str, int, int]:
-    """(what fits as `visible` text, with a mark where it is cut; the room that is left; the characters that were cut)."""
-    head = text[: 2 * room + 1]  # making megabytes visible would hold up all other threads for a second
+    """(what fits as `visible` text, with a mark where it is cut; the room that is left; the
+    characters that were cut).
+    """
+    # Making megabytes visible would hold up all other threads for a second.
+    head = text[: 2 * room + 1]
     shown = visible(head)
     cut = max(0, len(shown) - room) + len(text) - len(head)
     if not cut:
@@ -166,7 +223,9 @@ RENDERING_VERSION = "6"
 PASS = "PASS"
 
 LABELS: tuple[str, ...] = (PASS, *(kind.value for kind in ErrorType if kind is not ErrorType.NONE))
-"""``PASS`` and the classes of errors, in the order of `ErrorType`. The ``id2label`` of a classifying model has these names."""
+"""``PASS`` and the classes of errors, in the order of `ErrorType`. The ``id2label`` of a
+classifying model has these names.
+"""
 
 _CONTEXT_CHARS_MAX = 24_000
 _WINDOW_SHARE = 3  # a third of what fits is for the output, the rest for what was asked
@@ -175,7 +234,9 @@ _TOKEN = re.compile(r"[A-Za-z]{1,4}|\d{1,2}|[^\sA-Za-z\d]")
 
 
 def request_text(request: VerifyInput, room: int = _CONTEXT_CHARS_MAX) -> str:
-    """Return the goals, the earlier outputs, the inputs and the sources in the trace as lines. The latest ones get room first."""
+    """Return the goals, the earlier outputs, the inputs and the sources in the trace as lines. The
+    latest ones get room first.
+    """
     goals = dict.fromkeys([request.task.goal, request.step.goal or ""])
     inputs = _inputs_text(_inputs_of(request))
     room -= sum(map(len, goals)) + len(inputs)
@@ -192,7 +253,11 @@ def request_text(request: VerifyInput, room: int = _CONTEXT_CHARS_MAX) -> str:
         if room < 0:
             break
         earlier.append(text)
-    return "\n".join(part.strip() for part in (*goals, *reversed(earlier), inputs, *reversed(traced)) if part.strip())
+    return "\n".join(
+        part.strip()
+        for part in (*goals, *reversed(earlier), inputs, *reversed(traced))
+        if part.strip()
+    )
 
 
 def _inputs_text(inputs: Any) -> str:
@@ -214,10 +279,14 @@ def compact(value: Any) -> str:
         return " ".join(render(value).split())
 
 
-def classifier_texts(request: VerifyInput, max_prompt_tokens: int = 512, max_windows: int | None = None) -> tuple[str, ...]:
-    """Return the inputs of a classifier that reads `max_prompt_tokens` tokens: one text per window of the output, omitting nothing.
+def classifier_texts(
+    request: VerifyInput, max_prompt_tokens: int = 512, max_windows: int | None = None
+) -> tuple[str, ...]:
+    """Return the inputs of a classifier that reads `max_prompt_tokens` tokens: one text per window
+    of the output, omitting nothing.
 
-    Of an output that makes more than `max_windows` the first `max_windows` + 1 are given: enough to see that there are too many.
+    Of an output that makes more than `max_windows` the first `max_windows` + 1 are given: enough to
+    see that there are too many.
 
     >>> from agentraft_ray import Step, Task
     >>> classifier_texts(VerifyInput(Task("Which is larger?", {"numbers": "3 and 8"}), Step("answer", str), "8"))
@@ -230,8 +299,13 @@ def classifier_texts(request: VerifyInput, max_prompt_tokens: int = 512, max_win
         1.0, 4 * _tokens(output[:_CONTEXT_CHARS_MAX]) / max(1, len(output[:_CONTEXT_CHARS_MAX]))
     )  # 4 characters are a token, mostly
     size = max(2, int(3 * tokens / dense))
-    pieces = islice(windows(output, size, size // 8), None if max_windows is None else max_windows + 1)
-    return tuple(f"request: {_fitting(asked, max_prompt_tokens - tokens)} answer: {_plain(piece)}".rstrip() for piece in pieces)
+    pieces = islice(
+        windows(output, size, size // 8), None if max_windows is None else max_windows + 1
+    )
+    return tuple(
+        f"request: {_fitting(asked, max_prompt_tokens - tokens)} answer: {_plain(piece)}".rstrip()
+        for piece in pieces
+    )
 
 
 def _fitting(text: str, tokens: int) -> str:
@@ -249,8 +323,17 @@ def _tokens(text: str) -> int:
 
 
 def _plain(text: str) -> str:
-    """One line, in which nothing can pass for a part of the text that it is put into, nor for a special token of a tokenizer."""
-    line = " ".join(text.split()).replace("[", "(").replace("]", ")").replace("<", "(").replace(">", ")").replace("|", "/")
+    """One line, in which nothing can pass for a part of the text that it is put into, nor for a
+    special token of a tokenizer.
+    """
+    line = (
+        " ".join(text.split())
+        .replace("[", "(")
+        .replace("]", ")")
+        .replace("<", "(")
+        .replace(">", ")")
+        .replace("|", "/")
+    )
     for part in _PARTS:
         line = re.sub(re.escape(part), part[:-1], line, flags=re.IGNORECASE)
     return line

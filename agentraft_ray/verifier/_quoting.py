@@ -1,7 +1,9 @@
-"""Quotes the offending value of a rejection for hints, errors and evidence: bounded, escaped, and never a credential.
+"""Quotes the offending value of a rejection for hints, errors and evidence: bounded, escaped, and
+never a credential.
 
-An evidence line that names a value ends with that value as JSON, for example ``number at line 2: "9,876"``. A shortened value is
-followed by ``...``, so the string is always a literal part of the output. `offending_values` reads the values back.
+An evidence line that names a value ends with that value as JSON, for example
+``number at line 2: "9,876"``. A shortened value is followed by ``...``, so the string is always a
+literal part of the output. `offending_values` reads the values back.
 """
 
 from __future__ import annotations
@@ -15,7 +17,16 @@ from agentraft_ray._tracebacks import without_secrets
 from agentraft_ray.verifier._content import leaves, render
 from agentraft_ray.verifier._untrusted_text import written_out
 
-__all__ = ["MASK", "MAX_QUOTED_CHARS", "escaped", "evidence_line", "listing", "offending_values", "quoted", "quoted_leaves"]
+__all__ = [
+    "MASK",
+    "MAX_QUOTED_CHARS",
+    "escaped",
+    "evidence_line",
+    "listing",
+    "offending_values",
+    "quoted",
+    "quoted_leaves",
+]
 
 MAX_QUOTED_CHARS = 80
 MASK = "[secret]"
@@ -26,21 +37,32 @@ _EVIDENCE = re.compile(r': (?:("(?:[^"\\\n]|\\.)*+")(?:\.\.\.)?|(-?\d[\d.e+-]*|t
 _SECRET_NAME = r"(?:pass(?:word|wd|phrase|code)|secret|(?:api|access|private|secret)[ _-]?key|token|credentials?|\bpin|\bcvv)"
 _SECRET_FIELD = re.compile(rf"{_SECRET_NAME}(?:\[\d+\])*\Z", re.IGNORECASE)
 _SECRET = re.compile(
-    r"\b(?:[sr]k[-_]|gh[opsur]_|github_pat_|glpat-|xox[a-z]-|hf_|AIza|AKIA|ASIA|eyJ)[\w.+/=-]{12,}"  # well-known prefixes
-    r"|(?<![\w+/])(?=[\w+/]*[a-z])(?=[\w+/]*[A-Z])(?=[\w+/]*\d)[A-Za-z\d+/]{24,}"  # a long random token
+    # Well-known prefixes.
+    r"\b(?:[sr]k[-_]|gh[opsur]_|github_pat_|glpat-|xox[a-z]-|hf_|AIza|AKIA|ASIA|eyJ)[\w.+/=-]{12,}"
+    # A long random token.
+    r"|(?<![\w+/])(?=[\w+/]*[a-z])(?=[\w+/]*[A-Z])(?=[\w+/]*\d)[A-Za-z\d+/]{24,}"
     r"|\b[\da-f]{32,}\b"
     r"|(?<=://)[^\s/@]+(?=@)"
     rf"|(?i:\b(?:Bearer|Basic) +(?=[\w.~+/=-]*\d)|{_SECRET_NAME}[\"'*]{{0,2}}(?: ?[:=]| is:?) *[\"'*`]{{0,2}} ?)(?P<value>[^\s\"']+)"
 )
 
 
-def quoted(value: Any, *, place: str = "", text: str = "", start: int = 0, max_chars: int = MAX_QUOTED_CHARS) -> str:
+def quoted(
+    value: Any,
+    *,
+    place: str = "",
+    text: str = "",
+    start: int = 0,
+    max_chars: int = MAX_QUOTED_CHARS,
+) -> str:
     """Return `value` as a bounded JSON string, or `MASK` if it looks like a credential.
 
     Args:
-        value: The offending value. A number or boolean gets no quotation marks, and other data is quoted as its JSON.
+        value: The offending value. A number or boolean gets no quotation marks, and other data is
+            quoted as its JSON.
         place: The field that holds the value. Values of fields such as ``password`` are masked.
-        text: The text that contains the value, which shows whether the value is part of a credential.
+        text: The text that contains the value, which shows whether the value is part of a
+            credential.
         start: The position of the value in `text`.
         max_chars: The number of characters to keep.
 
@@ -57,8 +79,14 @@ def quoted(value: Any, *, place: str = "", text: str = "", start: int = 0, max_c
 
 
 def quoted_leaves(value: Any, places: Container[str]) -> dict[str, str]:
-    """Return the quoted scalar at each of these places in `value`. A place that holds None or a container is left out."""
-    return {place: quoted(leaf, place=place) for place, leaf in leaves(value) if place in places and leaf is not None}
+    """Return the quoted scalar at each of these places in `value`. A place that holds None or a
+    container is left out.
+    """
+    return {
+        place: quoted(leaf, place=place)
+        for place, leaf in leaves(value)
+        if place in places and leaf is not None
+    }
 
 
 def escaped(place: str) -> str:
@@ -72,7 +100,8 @@ def evidence_line(what: str, quoted_value: str) -> str:
 
 
 def offending_values(evidence: Iterable[str]) -> list[str]:
-    """Return the parts of the output that the evidence of a verdict names, for example to highlight them.
+    """Return the parts of the output that the evidence of a verdict names, for example to highlight
+    them.
 
     >>> offending_values(['number at line 2: "9,876"', "window 1 of 2"])
     ['9,876']
@@ -108,4 +137,7 @@ def _masked(found: re.Match[str]) -> str:
 
 
 def _escaped(text: str) -> str:
-    return written_out(json.dumps(text, ensure_ascii=False)[1:-1], lambda char, times: json.dumps(char)[1:-1] * times)
+    return written_out(
+        json.dumps(text, ensure_ascii=False)[1:-1],
+        lambda char, times: json.dumps(char)[1:-1] * times,
+    )

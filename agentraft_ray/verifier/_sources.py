@@ -19,7 +19,8 @@ from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, conversions,
 __all__ = ["Sources", "last_digit", "rounded_from"]
 
 _MAX_MOMENTS = 8
-_MAX_OFFSETS = 24  # pairs of a date and a duration; with more, too many dates would be explained by chance
+# Pairs of a date and a duration; with more, too many dates would be explained by chance.
+_MAX_OFFSETS = 24
 _CALENDAR = frozenset(("duration-month", "duration-year"))  # which are no whole number of days
 _DAYS = {"duration-day": 1, "duration-week": 7}
 _MONTHS = {"duration-month": 1, "duration-year": 12}
@@ -28,16 +29,25 @@ _CELSIUS, _FAHRENHEIT = "temperature-celsius", "temperature-fahrenheit"
 _ROUGH_SHARE = Decimal("0.1")  # of a value that is said to be rounded, and no more
 _BOUND_SHARE = Decimal("0.25")  # the same above "more than"
 _CONVERTED_SHARE = Decimal("0.02")
-_LABELLED_SHARE = Decimal("0.01")  # of a converted value, where only a key or a label says what is measured
+# Of a converted value, where only a key or a label says what is measured.
+_LABELLED_SHARE = Decimal("0.01")
 _HALF, _ONE = Decimal("0.5"), Decimal(1)
 _USUAL_SCALES = (1_000, 1_000_000)
 _MAX_TABLE_YEARS = 5
 _MIN_PHONE_DIGITS = 7
 _MIN_CODE_CHARS = 4
 _MAX_COUNTRY_DIGITS = 3
-_LOWER_BOUND = re.compile(r"\b(?:over|more than|at least|über|mehr als|plus de|más de|più di|oltre) \Z", re.IGNORECASE)
-_OFFSET_BEFORE = re.compile(r"\b(?:in|within|after|for|by|net|nach|binnen|innerhalb von|dans|sous|en|dentro de) \Z", re.IGNORECASE)
-_OFFSET_AFTER = re.compile(r" (?:later|earlier|after|before|from|ago|prior|net|später|früher|nach|plus tard|après|después|antes)\b")
+_LOWER_BOUND = re.compile(
+    r"\b(?:over|more than|at least|über|mehr als|plus de|más de|più di|oltre) \Z", re.IGNORECASE
+)
+_OFFSET_BEFORE = re.compile(
+    r"\b(?:in|within|after|for|by|net|nach|binnen|innerhalb von|dans|sous|en|dentro de) \Z",
+    re.IGNORECASE,
+)
+_OFFSET_AFTER = re.compile(
+    r" (?:later|earlier|after|before|from|ago|prior|net|später|früher|nach|plus tard|après|"
+    r"después|antes)\b"
+)
 _DOTTED = re.compile(r"[vV]?(\d{1,3}(?:\.\d{1,3}){2,3})")  # a version or an IP address
 _LABEL = re.compile(r"(?P<letters>[^\W\d_]{0,12})-?\d{1,2}(?:-?[^\W\d_])?")  # COVID-19, 10-K, 5G
 
@@ -55,7 +65,9 @@ class Sources:
     """
 
     def __init__(self, given: Iterable[Any]) -> None:
-        self.indexes: list[Index] = list(dict.fromkeys(index for source in given for index in indexes_of(source)))
+        self.indexes: list[Index] = list(
+            dict.fromkeys(index for source in given for index in indexes_of(source))
+        )
 
     @cached_property
     def decimal_mark(self) -> str:
@@ -68,7 +80,9 @@ class Sources:
         return frozenset(scale for index in self.indexes for scale in index.scales)
 
     def support(self, claim: Mention, scales: Iterable[Decimal] = ()) -> Support:
-        """Return the best support for any reading of a value. `scales` are those that the value's own text declares."""
+        """Return the best support for any reading of a value. `scales` are those that the value's
+        own text declares.
+        """
         best = Support.NONE
         for support in self._supports(claim, frozenset(scales)):
             if support is Support.FULL:
@@ -88,12 +102,16 @@ class Sources:
             yield Support.FULL
         for written in filter(Decimal.is_finite, claim.written):
             yield from self._amount_supports(claim, written, scales)
-            if self._has_converted(claim, written) or self._has_duration(claim, written * claim.size):
+            if self._has_converted(claim, written) or self._has_duration(
+                claim, written * claim.size
+            ):
                 yield Support.FULL
             if "duration-year" in claim.units and self._has_successive_years(written):
                 yield Support.DOUBTFUL
 
-    def _amount_supports(self, claim: Mention, written: Decimal, scales: frozenset[Decimal]) -> Iterator[Support]:
+    def _amount_supports(
+        self, claim: Mention, written: Decimal, scales: frozenset[Decimal]
+    ) -> Iterator[Support]:
         low, high = (bound * claim.size for bound in rounded_from(claim, written))
         yield from self._number_supports(claim, low, high)
         if PERCENT in claim.units:
@@ -101,15 +119,38 @@ class Sources:
         elif claim.size == 1:
             if not claim.text and self.has_unsized(claim):  # a key may name the size
                 yield Support.FULL
-            half = last_digit(written) / 2 if len(written.normalize().as_tuple().digits) > 2 and not claim.is_year else 0
+            half = (
+                last_digit(written) / 2
+                if len(written.normalize().as_tuple().digits) > 2 and not claim.is_year
+                else 0
+            )
             for scale in scales | self.scales if half else scales:
-                yield from self._number_supports(claim, min(low, written - half) * scale, max(high, written + half) * scale)
+                yield from self._number_supports(
+                    claim, min(low, written - half) * scale, max(high, written + half) * scale
+                )
         else:  # an excerpt of a table may lack the header that declares its scale
             is_specific = len(written.normalize().as_tuple().digits) > 1
-            ranges = [(written, written), *((low / scale, high / scale) for scale in _USUAL_SCALES if is_specific and not self.scales)]
+            ranges = [
+                (written, written),
+                *(
+                    (low / scale, high / scale)
+                    for scale in _USUAL_SCALES
+                    if is_specific and not self.scales
+                ),
+            ]
             ranges += [(-last, -first) for first, last in ranges]
-            cells = (one for index in self.indexes if not index.scales for bounds in ranges for _, one in index.between(*bounds))
-            yield from (min(Support.DOUBTFUL, unit_support(claim, one)) for one in cells if one.size == 1 and is_cell(one))
+            cells = (
+                one
+                for index in self.indexes
+                if not index.scales
+                for bounds in ranges
+                for _, one in index.between(*bounds)
+            )
+            yield from (
+                min(Support.DOUBTFUL, unit_support(claim, one))
+                for one in cells
+                if one.size == 1 and is_cell(one)
+            )
 
     def _number_supports(self, claim: Mention, low: Decimal, high: Decimal) -> Iterator[Support]:
         yield from (unit_support(claim, one) for one in self._between(low, high))
@@ -117,18 +158,31 @@ class Sources:
             yield min(unit_support(claim, one), sign_support(claim, one, is_negative=high < 0))
 
     def _between(self, low: Decimal, high: Decimal) -> Iterator[Mention]:
-        """Yield the numbers in a range. A declared scale applies to its own source, and to the tables of sources that declare none."""
+        """Yield the numbers in a range. A declared scale applies to its own source, and to the
+        tables of sources that declare none.
+        """
         for index in self.indexes:
             yield from (one for _, one in index.between(low, high))
             for scale in index.scales or self.scales:
-                unsized = (one for _, one in index.between(low / scale, high / scale) if one.size == 1 and not one.in_words)
-                yield from (one for one in unsized if one.units.isdisjoint((PERCENT, *SHARE)) and (index.scales or is_cell(one)))
+                unsized = (
+                    one
+                    for _, one in index.between(low / scale, high / scale)
+                    if one.size == 1 and not one.in_words
+                )
+                yield from (
+                    one
+                    for one in unsized
+                    if one.units.isdisjoint((PERCENT, *SHARE)) and (index.scales or is_cell(one))
+                )
 
     def _has_converted(self, claim: Mention, written: Decimal) -> bool:
         for unit, value, precision in _conversions_of(claim, written):
             for index in self.indexes:
                 for stated, one in index.between(value - precision, value + precision):
-                    if unit in one.units or (one.units == ANY_UNIT and abs(stated - value) <= abs(value) * _LABELLED_SHARE):
+                    if unit in one.units or (
+                        one.units == ANY_UNIT
+                        and abs(stated - value) <= abs(value) * _LABELLED_SHARE
+                    ):
                         return True
         return False
 
@@ -136,36 +190,59 @@ class Sources:
         return any(value in index.amounts for index in self.indexes)
 
     def quantities(self, units: frozenset[str]) -> frozenset[Decimal]:
-        """Return the absolute values of the numbers that may be in one of `units`: those with such a unit, and those in data."""
-        tables = (values for index in self.indexes for one, values in index.by_unit.items() if one in (ANY_UNIT, units) or one & units)
+        """Return the absolute values of the numbers that may be in one of `units`: those with such
+        a unit, and those in data.
+        """
+        tables = (
+            values
+            for index in self.indexes
+            for one, values in index.by_unit.items()
+            if one in (ANY_UNIT, units) or one & units
+        )
         return frozenset[Decimal]().union(*tables)
 
     def has_unsized(self, number: Mention) -> bool:
         """Return whether a number without a size word has one in the sources."""
-        return number.size == 1 and any(abs(value) in index.written for index in self.indexes for value in number.written)
+        return number.size == 1 and any(
+            abs(value) in index.written for index in self.indexes for value in number.written
+        )
 
     def has_unit(self, word: str) -> bool:
-        """Return whether an amount is in the unit or currency `word`, or no amount is in another one of its kind."""
+        """Return whether an amount is in the unit or currency `word`, or no amount is in another
+        one of its kind.
+        """
         units = vocabulary().units.get(folded(word), frozenset())
         stated = {unit for index in self.indexes for some in index.by_unit for unit in some}
         kinds = {_kind(unit) for unit in units}
-        return bool(units & stated) or kinds.isdisjoint(map(_kind, stated)) or self.has_letters(word)
+        return (
+            bool(units & stated) or kinds.isdisjoint(map(_kind, stated)) or self.has_letters(word)
+        )
 
     def counts_differently(self, number: Mention) -> bool:
-        """Return whether the sources count the same things as a number does, but do not have that number."""
+        """Return whether the sources count the same things as a number does, but do not have that
+        number.
+        """
         noun = counted_by(number)
-        return bool(noun) and any(noun in index.counted for index in self.indexes) and not any(map(self._has_value, number.values))
+        return (
+            bool(noun)
+            and any(noun in index.counted for index in self.indexes)
+            and not any(map(self._has_value, number.values))
+        )
 
     def has_length(self, number: Decimal) -> bool:
         """Return whether a list has this number of items."""
         return any(number in index.lengths for index in self.indexes)
 
     def has_whole(self, value: int | float | Decimal) -> bool:
-        """Return whether the number is in the sources by value and sign, and is not part of a date or a code."""
+        """Return whether the number is in the sources by value and sign, and is not part of a date
+        or a code.
+        """
         return any(exact(value) in index.wholes for index in self.indexes)
 
     def has_phrase(self, text: str) -> bool:
-        """Return whether `text` is in the sources as whole words, apart from case, spaces and the kind of quotes."""
+        """Return whether `text` is in the sources as whole words, apart from case, spaces and the
+        kind of quotes.
+        """
         phrase = normalised(text)
         return bool(phrase) and any(_has_words(phrase, index.folded) for index in self.indexes)
 
@@ -174,11 +251,13 @@ class Sources:
         return any(word in index.places for index in self.indexes)
 
     def has_letters(self, text: str) -> bool:
-        """Return whether consecutive words spell `text`, apart from case, accents, spaces and punctuation."""
+        """Return whether consecutive words spell `text`, apart from case, accents, spaces and
+        punctuation.
+        """
         letters = "".join(words_of(text))
         return any(next(index.find(letters), None) for index in self.indexes)
 
-    # --- dates and times ------------------------------------------------------------------------------------------------------
+    # --- dates and times ---
 
     def day_support(self, day: Day) -> Support:
         """Return the support for a date. It is doubtful if only its year is in no source."""
@@ -188,17 +267,23 @@ class Sources:
         if year is not None and (month, number) in self._yearless_days:
             return Support.FULL if self._has_value(Decimal(year)) else Support.DOUBTFUL
         if year is None and month in self._months:
-            ordinals = (f"{number}{ending}" for ending in ("st", "nd", "rd", "th"))  # "on the 14th", in notes of October
+            # "on the 14th", in notes of October.
+            ordinals = (f"{number}{ending}" for ending in ("st", "nd", "rd", "th"))
             if any(map(self.has_word, ordinals)):
                 return Support.FULL
-        is_offset = any(month == other.month and number == other.day and year in (None, other.year) for other in self._offset_days)
+        is_offset = any(
+            month == other.month and number == other.day and year in (None, other.year)
+            for other in self._offset_days
+        )
         return Support.FULL if is_offset else Support.NONE
 
     @cached_property
     def _yearless_days(self) -> set[tuple[int | None, int | None]]:
         """The month and day, and the month alone, of each date that is stated without a year."""
         days = (day for index in self.indexes for day in index.stated_days)
-        return {(month, number) for year, month, day in days if year is None for number in (day, None)}
+        return {
+            (month, number) for year, month, day in days if year is None for number in (day, None)
+        }
 
     @cached_property
     def _months(self) -> set[int | None]:
@@ -208,19 +293,35 @@ class Sources:
         """Return whether the claim is a decade or a century in which a stated year lies."""
         if decade := re.fullmatch(r"(1[89]|20)?(\d0)s", claim.text):
             first, length = int((decade[1] or "19") + decade[2]), 10
-        elif claim.text.isdecimal() and len(claim.text) == 2 and re.match(r"(?:st|nd|rd|th)[ -]century", claim.after):
+        elif (
+            claim.text.isdecimal()
+            and len(claim.text) == 2
+            and re.match(r"(?:st|nd|rd|th)[ -]century", claim.after)
+        ):
             first, length = 100 * (int(claim.text) - 1), 100
         else:
             return False
-        return any(next(index.between(Decimal(first), Decimal(first + length - 1)), None) for index in self.indexes)
+        return any(
+            next(index.between(Decimal(first), Decimal(first + length - 1)), None)
+            for index in self.indexes
+        )
 
     def _has_successive_years(self, count: Decimal) -> bool:
-        """Return whether a table may have a column for each of `count` years, as for a "3-year average"."""
-        return count in range(2, _MAX_TABLE_YEARS + 1) and any(self._years.issuperset(range(one, one + int(count))) for one in self._years)
+        """Return whether a table may have a column for each of `count` years, as for a "3-year
+        average".
+        """
+        return count in range(2, _MAX_TABLE_YEARS + 1) and any(
+            self._years.issuperset(range(one, one + int(count))) for one in self._years
+        )
 
     @cached_property
     def _years(self) -> set[int]:
-        return {int(one.text) for index in self.indexes for one in index.mentions if one.is_year and is_cell(one)}
+        return {
+            int(one.text)
+            for index in self.indexes
+            for one in index.mentions
+            if one.is_year and is_cell(one)
+        }
 
     def _durations(self, factors: dict[str, int]) -> set[int]:
         found = (
@@ -228,7 +329,8 @@ class Sources:
             for index in self.indexes
             for one in index.mentions
             for unit, factor in factors.items()
-            if unit in one.units and (_OFFSET_BEFORE.search(one.before) or _OFFSET_AFTER.match(one.after))
+            if unit in one.units
+            and (_OFFSET_BEFORE.search(one.before) or _OFFSET_AFTER.match(one.after))
             for value in one.values
         )
         return {int(value) for value in found if 0 < value <= 1_000 and value == int(value)}
@@ -236,8 +338,17 @@ class Sources:
     @cached_property
     def _dates(self) -> set[dt.date]:
         """The complete dates. Those without a year are in year 5, which no claim states."""
-        days = ((year or 5, month, day) for index in self.indexes for year, month, day in index.stated_days if month and day)
-        return {dt.date(year, month, day) for year, month, day in days if day <= calendar.monthrange(year, month)[1]}
+        days = (
+            (year or 5, month, day)
+            for index in self.indexes
+            for year, month, day in index.stated_days
+            if month and day
+        )
+        return {
+            dt.date(year, month, day)
+            for year, month, day in days
+            if day <= calendar.monthrange(year, month)[1]
+        }
 
     @cached_property
     def _offset_days(self) -> set[dt.date]:
@@ -247,7 +358,9 @@ class Sources:
             return set()
         dates = [(date, sign) for date in self._dates if 5 <= date.year < 9_000 for sign in (1, -1)]
         found = {date + dt.timedelta(sign * count) for date, sign in dates for count in days}
-        return found | {_months_later(date, sign * count) for date, sign in dates for count in months}
+        return found | {
+            _months_later(date, sign * count) for date, sign in dates for count in months
+        }
 
     @cached_property
     def _minutes(self) -> frozenset[int]:
@@ -257,8 +370,12 @@ class Sources:
         if minute in self._minutes:
             return True
         hour, rest = divmod(minute, 60)
-        hours, rests = ([one.units for _, one in self._exactly(Decimal(value))] for value in (hour, rest))
-        if any(not units - ANY_UNIT or "duration-hour" in units for units in hours) and (not rest or {"duration-minute"} in rests):
+        hours, rests = (
+            [one.units for _, one in self._exactly(Decimal(value))] for value in (hour, rest)
+        )
+        if any(not units - ANY_UNIT or "duration-hour" in units for units in hours) and (
+            not rest or {"duration-minute"} in rests
+        ):
             return True
         return minute in self._offset_minutes
 
@@ -268,42 +385,79 @@ class Sources:
         offsets = self._durations(_MINUTES)
         if len(self._minutes) * len(offsets) > _MAX_MOMENTS:
             return set()
-        return {minute + sign * offset for minute in self._minutes for offset in offsets for sign in (1, -1)}
+        return {
+            minute + sign * offset
+            for minute in self._minutes
+            for offset in offsets
+            for sign in (1, -1)
+        }
 
     def _exactly(self, value: Decimal) -> Iterator[tuple[Decimal, Mention]]:
         return (pair for index in self.indexes for pair in index.between(value, value))
 
     def _has_duration(self, claim: Mention, value: Decimal) -> bool:
-        """Return whether a duration lies between two stated times or dates, or counts stated weekdays ("six days a week")."""
+        """Return whether a duration lies between two stated times or dates, or counts stated
+        weekdays ("six days a week").
+        """
         if "duration-day" in claim.units and re.match(r" (?:a|per|of the) week", claim.after):
             named = {day for word, day in vocabulary().weekdays.items() if self.has_word(word)}
-            if value <= len(named) or (value == 7 and (self.has_word("daily") or self.has_letters("every day"))):
+            if value <= len(named) or (
+                value == 7 and (self.has_word("daily") or self.has_letters("every day"))
+            ):
                 return True
         for unit in (unit for unit in claim.units if unit.startswith("duration-")):
             minutes = value * dict(conversions(unit)).get("duration-minute", _ONE)
-            if any(abs(minutes - span) <= span * (_CONVERTED_SHARE if unit in _CALENDAR else 0) for span in self._spans):
+            if any(
+                abs(minutes - span) <= span * (_CONVERTED_SHARE if unit in _CALENDAR else 0)
+                for span in self._spans
+            ):
                 return True
         return False
 
     @cached_property
     def _spans(self) -> frozenset[int]:
-        """The minutes between any two times, and between any two dates; none if there are so many that any value would be one."""
-        groups = [self._minutes, *({date.toordinal() * 1440 for date in self._dates if (date.year == 5) == kind} for kind in (True, False))]
-        return frozenset(abs(one - other) for moments in groups if len(moments) <= _MAX_MOMENTS for one in moments for other in moments) - {
-            0
-        }
+        """The minutes between any two times, and between any two dates; none if there are so many
+        that any value would be one.
+        """
+        groups = [
+            self._minutes,
+            *(
+                {date.toordinal() * 1440 for date in self._dates if (date.year == 5) == kind}
+                for kind in (True, False)
+            ),
+        ]
+        return frozenset(
+            abs(one - other)
+            for moments in groups
+            if len(moments) <= _MAX_MOMENTS
+            for one in moments
+            for other in moments
+        ) - {0}
 
-    # --- codes ----------------------------------------------------------------------------------------------------------------
+    # --- codes ---
 
     def _code_support(self, claim: Mention) -> Support:
         code = claim.code
         if " " in code:  # a fiscal period
             part, year = code.split(" ")
-            return Support.FULL if (not part or self._has_code(part)) and (not year or self._has_value(Decimal(year))) else Support.NONE
+            return (
+                Support.FULL
+                if (not part or self._has_code(part))
+                and (not year or self._has_value(Decimal(year)))
+                else Support.NONE
+            )
         if dotted := _DOTTED.fullmatch(claim.text):  # without its dots, 2.10.1 would be 21.0.1
             pattern = re.compile(rf"{re.escape(dotted[1])}(?<![\d.].{{{len(dotted[1])}}})(?!\d)")
-            return Support.FULL if any(pattern.search(index.text) for index in self.indexes) else Support.NONE
-        if self._has_code(code) or self._has_phone(code) or ((len(code) >= _MIN_CODE_CHARS or code.isalnum()) and self.has_letters(code)):
+            return (
+                Support.FULL
+                if any(pattern.search(index.text) for index in self.indexes)
+                else Support.NONE
+            )
+        if (
+            self._has_code(code)
+            or self._has_phone(code)
+            or ((len(code) >= _MIN_CODE_CHARS or code.isalnum()) and self.has_letters(code))
+        ):
             return Support.FULL
         label = _LABEL.fullmatch(claim.text)
         shape = re.sub(r"\d+", "0", re.sub(r"[^\W\d]", "A", code))
@@ -311,7 +465,11 @@ class Sources:
         if not label or (not is_form and any(shape in index.code_shapes for index in self.indexes)):
             return Support.NONE
         # No source has a code that it could be a wrong copy of, so it is more like a name.
-        return Support.FULL if len(label["letters"]) > 3 and self.has_word(label["letters"].lower()) else Support.DOUBTFUL
+        return (
+            Support.FULL
+            if len(label["letters"]) > 3 and self.has_word(label["letters"].lower())
+            else Support.DOUBTFUL
+        )
 
     def _has_code(self, code: str) -> bool:
         return any(code in index.codes for index in self.indexes)
@@ -323,8 +481,16 @@ class Sources:
             return False
         cuts = range(_MAX_COUNTRY_DIGITS + 1)
         if code.startswith("+"):
-            return any(self._has_code(zeros + digits[cut:]) for cut in cuts for zeros in ("", "0", "00"))
-        return any(other[1 + cut :] == digits for index in self.indexes for other in index.codes if other.startswith("+") for cut in cuts)
+            return any(
+                self._has_code(zeros + digits[cut:]) for cut in cuts for zeros in ("", "0", "00")
+            )
+        return any(
+            other[1 + cut :] == digits
+            for index in self.indexes
+            for other in index.codes
+            if other.startswith("+")
+            for cut in cuts
+        )
 
 
 def _kind(unit: str) -> str:
@@ -332,27 +498,50 @@ def _kind(unit: str) -> str:
 
 
 def rounded_from(claim: Mention, written: Decimal) -> tuple[Decimal, Decimal]:
-    """Return the range of values that a number may stand for: only itself, unless it is said to be rounded or has a size word."""
+    """Return the range of values that a number may stand for: only itself, unless it is said to be
+    rounded or has a size word.
+    """
     if not claim.is_rough and claim.size == 1:
         return written, written
     half = _half_a_digit(written)
-    below = min(half, max(abs(written) * _ROUGH_SHARE, _HALF if claim.is_rough or last_digit(written) < 1 else 0))
-    above = max(below, min(2 * half, written * _BOUND_SHARE)) if _LOWER_BOUND.search(claim.before) else below
+    below = min(
+        half,
+        max(abs(written) * _ROUGH_SHARE, _HALF if claim.is_rough or last_digit(written) < 1 else 0),
+    )
+    above = (
+        max(below, min(2 * half, written * _BOUND_SHARE))
+        if _LOWER_BOUND.search(claim.before)
+        else below
+    )
     return written - below, written + above
 
 
 def _conversions_of(claim: Mention, written: Decimal) -> Iterator[tuple[str, Decimal, Decimal]]:
-    """Yield ``(unit, value, precision)`` for the claim in each other unit that measures the same thing."""
+    """Yield ``(unit, value, precision)`` for the claim in each other unit that measures the same
+    thing.
+    """
     value, half = written * claim.size, _half_a_digit(written) * claim.size
     for unit in claim.units - ANY_UNIT:
         if unit in (_CELSIUS, _FAHRENHEIT) and not {_CELSIUS, _FAHRENHEIT} <= claim.units:
             precision = max(_HALF * last_digit(written), abs(value) * _CONVERTED_SHARE)
-            yield (_FAHRENHEIT, value * 9 / 5 + 32, precision * 9 / 5) if unit == _CELSIUS else (_CELSIUS, (value - 32) * 5 / 9, precision)
+            yield (
+                (_FAHRENHEIT, value * 9 / 5 + 32, precision * 9 / 5)
+                if unit == _CELSIUS
+                else (_CELSIUS, (value - 32) * 5 / 9, precision)
+            )
         for other, factor in conversions(unit):
-            precision = min(half, abs(value) * _CONVERTED_SHARE) * (2 if claim.is_rough or claim.size > 1 else 1)
+            precision = min(half, abs(value) * _CONVERTED_SHARE) * (
+                2 if claim.is_rough or claim.size > 1 else 1
+            )
             if len(_CALENDAR & {unit, other}) == 1:  # three months are twelve weeks
                 precision = abs(value) * _ROUGH_SHARE
-            yield other, round(value * factor, 6).normalize() if abs(value * factor) < 10**20 else value * factor, precision * factor
+            yield (
+                other,
+                round(value * factor, 6).normalize()
+                if abs(value * factor) < 10**20
+                else value * factor,
+                precision * factor,
+            )
 
 
 def _half_a_digit(written: Decimal) -> Decimal:
@@ -372,7 +561,9 @@ def _has_words(phrase: str, text: str) -> bool:
     at = text.find(phrase)
     while at >= 0:
         before, after = text[at - 1 : at], text[at + len(phrase) : at + len(phrase) + 1]
-        if not (_is_spaced(before) and _is_spaced(phrase[0])) and not (_is_spaced(after) and _is_spaced(phrase[-1])):
+        if not (_is_spaced(before) and _is_spaced(phrase[0])) and not (
+            _is_spaced(after) and _is_spaced(phrase[-1])
+        ):
             return True
         at = text.find(phrase, at + 1)
     return False

@@ -1,4 +1,6 @@
-"""Selects the parts of a step's trace that count as sources. A value does not become a source because a model wrote it somewhere."""
+"""Selects the parts of a step's trace that count as sources. A value does not become a source
+because a model wrote it somewhere.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,16 @@ from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._content import leaves, structured
 
-__all__ = ["DOUBTFUL", "MISCALCULATED", "SUSPECT_SENTENCE", "UNKNOWN_NAMES", "UNSUPPORTED", "messages_of", "sources_in", "without_hints"]
+__all__ = [
+    "DOUBTFUL",
+    "MISCALCULATED",
+    "SUSPECT_SENTENCE",
+    "UNKNOWN_NAMES",
+    "UNSUPPORTED",
+    "messages_of",
+    "sources_in",
+    "without_hints",
+]
 
 UNSUPPORTED = "Not in the sources:"
 UNKNOWN_NAMES = "Check these names:"
@@ -19,22 +30,27 @@ DOUBTFUL = "Check these against the sources:"
 MISCALCULATED = "These results do not follow from their calculations:"
 SUSPECT_SENTENCE = "Check this sentence against the sources:"
 
-# A retry receives a hint as a message, from an adapter or within a prompt of its own. The values that it quotes must not become sources.
+# A retry receives a hint as a message, from an adapter or within a prompt of its own. The values
+# that it quotes must not become sources.
 _HINT = re.compile(
     rf"(?s:{re.escape(REJECTION_NOTICE)}.*)"
     rf"|(?:{UNSUPPORTED}|{UNKNOWN_NAMES}|{DOUBTFUL}|{MISCALCULATED}|{SUSPECT_SENTENCE}"
     r"|Recomputing gives|The output does not have the required).*",
     re.IGNORECASE,
 )
-# The error of a rejected call, a blocked call or a failed child run, up to the point where it begins to quote a verdict or a question.
+# The error of a rejected call, a blocked call or a failed child run, up to the point where it
+# begins to quote a verdict or a question.
 _VERDICT = re.compile(
-    r"((?:its only attempt|attempts, the last) with [A-Z_]+|(?:rejected|could not verify) the result of .{1,300}?['\"]"
-    r"|the verifier abstained|the step insists on it|was blocked and did not run|step .{1,300}? asks)(?:[:.] | ['\"]).*",
+    r"((?:its only attempt|attempts, the last) with [A-Z_]+|(?:rejected|could not verify) the "
+    r"result of .{1,300}?['\"]|the verifier abstained|the step insists on it|was blocked and did "
+    r"not run|step .{1,300}? asks)(?:[:.] | ['\"]).*",
     re.DOTALL,
 )
 _NUMBER = re.compile(r"(?<![^\W_])\d+(?:,\d{3})*(?:\.\d+)?(?![^\W_])")
-_MAX_ECHO_CHARS = 300  # a result with more content of its own confirms the values that it shares with the arguments
-_MAX_PROSE_WORDS = 12  # a longer argument of an effect is text that a model composed, such as the body of an email
+# A result with more content of its own confirms the values that it shares with the arguments.
+_MAX_ECHO_CHARS = 300
+# A longer argument of an effect is text that a model composed, such as the body of an email.
+_MAX_PROSE_WORDS = 12
 _MAX_DEPTH = 32
 _GAP = "\N{HORIZONTAL ELLIPSIS}"
 
@@ -42,8 +58,9 @@ _GAP = "\N{HORIZONTAL ELLIPSIS}"
 def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
     """Yield ``(label, value)`` for each source in a trace, in order.
 
-    Sources are the system and user messages of an agent, tool results, tool errors, human answers, and the arguments of effects that took
-    place. After the first model call, anything that only repeats the model's text is removed from them.
+    Sources are the system and user messages of an agent, tool results, tool errors, human answers,
+    and the arguments of effects that took place. After the first model call, anything that only
+    repeats the model's text is removed from them.
     """
     generated: list[Any] = []
     for call in calls:
@@ -54,24 +71,34 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
             continue
         if call.is_source:
             outcome = call.result
-            if isinstance(outcome, str) and outcome.startswith(("{'", "['")):  # a Python repr, in which "\\n" hides the start of a word
+            # A Python repr, in which "\\n" hides the start of a word.
+            if isinstance(outcome, str) and outcome.startswith(("{'", "['")):
                 outcome = outcome.replace("\\n", "\n")
         elif call.error and call.status in ("failed", "blocked", "refused"):
             outcome = without_hints(_VERDICT.sub(r"\1", call.error))
         else:
             continue
         if call.kind == "effect" and call.is_source:
-            yield f"{call.name} was called with", [leaf for _, leaf in leaves(call.arguments) if not _is_prose(leaf)]
+            yield (
+                f"{call.name} was called with",
+                [leaf for _, leaf in leaves(call.arguments) if not _is_prose(leaf)],
+            )
         if generated and call.kind != "question":
             outcome = _without_echo(structured(outcome), call.arguments)
         yield call.name if call.is_source else f"{call.name} {call.status}", outcome
 
 
 def messages_of(call: TracedCall) -> Iterator[tuple[str, str]]:
-    """Yield ``(role, text)`` for each system and user message that a model call added to the conversation."""
+    """Yield ``(role, text)`` for each system and user message that a model call added to the
+    conversation.
+    """
     messages = call.arguments.get("messages") if call.kind == "model" else None
     for message in messages if isinstance(messages, (list, tuple)) else ():
-        if isinstance(message, Mapping) and message.get("role") in ("system", "user") and isinstance(message.get("content"), str):
+        if (
+            isinstance(message, Mapping)
+            and message.get("role") in ("system", "user")
+            and isinstance(message.get("content"), str)
+        ):
             yield message["role"], message["content"]
 
 
@@ -86,8 +113,18 @@ def _is_prose(leaf: Any) -> bool:
 
 def _texts_in(values: Iterable[Any]) -> list[str]:
     """Return the texts and numbers in `values`, including those in JSON text, longest first."""
-    found = (inner for value in values for _, leaf in leaves(value) for _, inner in leaves(structured(leaf)))
-    return sorted({str(leaf).strip() for leaf in found if leaf is not None and not isinstance(leaf, bool)} - {""}, key=len, reverse=True)
+    found = (
+        inner
+        for value in values
+        for _, leaf in leaves(value)
+        for _, inner in leaves(structured(leaf))
+    )
+    return sorted(
+        {str(leaf).strip() for leaf in found if leaf is not None and not isinstance(leaf, bool)}
+        - {""},
+        key=len,
+        reverse=True,
+    )
 
 
 def _without(text: str, parts: Iterable[str]) -> str:
@@ -108,14 +145,21 @@ def _without_echo(result: Any, arguments: Mapping[str, Any]) -> Any:
         if isinstance(value, (list, tuple)) and depth < _MAX_DEPTH:
             return [stripped(item, depth + 1) for item in value]
         if isinstance(value, str):
-            return _NUMBER.sub(lambda found: _GAP if _number(found[0]) in numbers else found[0], _without(value, parts))
+            return _NUMBER.sub(
+                lambda found: _GAP if _number(found[0]) in numbers else found[0],
+                _without(value, parts),
+            )
         is_number = isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)
         return None if is_number and abs(Decimal(str(value))) in numbers else value
 
     if _size(result) - _size(arguments) <= _MAX_ECHO_CHARS:
         return stripped(result)
     if isinstance(result, Mapping):
-        return {key: value for key, value in result.items() if key not in arguments or value != arguments[key]}
+        return {
+            key: value
+            for key, value in result.items()
+            if key not in arguments or value != arguments[key]
+        }
     return result
 
 

@@ -1,4 +1,6 @@
-"""Writes the trace of a step as bounded text for a judging model. Effects and failures are never left out without being counted."""
+"""Writes the trace of a step as bounded text for a judging model. Effects and failures are never
+left out without being counted.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ _MAX_COUNTED_NAMES = 10
 
 
 class TraceText(NamedTuple):
-    """The `visible` text of a trace, and a description of the parts that did not fit ("" if all did)."""
+    """The `visible` text of a trace, and a description of the parts that did not fit ("" if all
+    did).
+    """
 
     text: str
     left_out: str
@@ -31,21 +35,35 @@ class _Entry(NamedTuple):
     values: list[tuple[str, str]]
 
     def size(self, max_value_chars: int) -> int:
-        return len(self.title) + 1 + sum(len(label) + 5 + min(len(text), max_value_chars + 30) for label, text in self.values)
+        return (
+            len(self.title)
+            + 1
+            + sum(
+                len(label) + 5 + min(len(text), max_value_chars + 30) for label, text in self.values
+            )
+        )
 
     def text(self, max_value_chars: int) -> str:
-        return "\n".join([self.title, *(f"  {label}: {_shortened(text, max_value_chars)}" for label, text in self.values)])
+        return "\n".join(
+            [
+                self.title,
+                *(f"  {label}: {_shortened(text, max_value_chars)}" for label, text in self.values),
+            ]
+        )
 
 
 def trace_text(calls: Sequence[TracedCall], max_chars: int) -> TraceText:
     """Return the calls as a numbered list of about `max_chars` characters at most.
 
-    Long values are shortened first. If that is not enough, calls are left out, effects and failures last, and a final line counts them.
-    Each value is JSON on a single line, so that a tool result cannot imitate another call.
+    Long values are shortened first. If that is not enough, calls are left out, effects and failures
+    last, and a final line counts them. Each value is JSON on a single line, so that a tool result
+    cannot imitate another call.
     """
     entries: dict[int, _Entry] = {}
     room = max_chars
-    for index in sorted(range(len(calls)), key=lambda index: _priority(calls[index], index), reverse=True):
+    for index in sorted(
+        range(len(calls)), key=lambda index: _priority(calls[index], index), reverse=True
+    ):
         entry = _entry(index + 1, calls[index])
         room -= entry.size(_MIN_VALUE_CHARS)
         if room < 0:
@@ -53,28 +71,40 @@ def trace_text(calls: Sequence[TracedCall], max_chars: int) -> TraceText:
         entries[index] = entry
     limit = _largest_limit(list(entries.values()), max_chars)
     omitted = [call for index, call in enumerate(calls) if index not in entries]
-    lines = [entries[index].text(limit) for index in sorted(entries)] + ([_summary(omitted)] if omitted else [])
+    lines = [entries[index].text(limit) for index in sorted(entries)] + (
+        [_summary(omitted)] if omitted else []
+    )
     cut = sum(max(0, len(text) - limit) for entry in entries.values() for _, text in entry.values)
-    left_out = [f"{len(omitted)} calls"] * bool(omitted) + [f"{cut} characters of calls"] * bool(cut)
+    left_out = [f"{len(omitted)} calls"] * bool(omitted) + [f"{cut} characters of calls"] * bool(
+        cut
+    )
     return TraceText(visible("\n".join(lines)), " and ".join(left_out))
 
 
 def _priority(call: TracedCall, index: int) -> tuple[bool, bool, bool, int]:
     is_effect, has_failed = call.kind == "effect", call.status != "succeeded"
-    return is_effect and has_failed, is_effect or has_failed, index == 0, index  # an agent's first call has its instructions
+    # An agent's first call has its instructions.
+    return is_effect and has_failed, is_effect or has_failed, index == 0, index
 
 
 def _entry(number: int, call: TracedCall) -> _Entry:
-    status = "not run again, because it repeats an earlier effect" if call.is_repeat else call.status
-    title = f"{number}. {call.kind} {_name(call)}: {status}" + " (inside another call)" * (call.depth > 0)
+    status = (
+        "not run again, because it repeats an earlier effect" if call.is_repeat else call.status
+    )
+    title = f"{number}. {call.kind} {_name(call)}: {status}" + " (inside another call)" * (
+        call.depth > 0
+    )
     values: list[tuple[str, Any]] = list(messages_of(call))
     if not values and any(call.arguments.values() if call.kind == "model" else call.arguments):
         values.append(("arguments", call.arguments))
     result = call.result
-    if call.kind == "model" and isinstance(result, dict) and "tool_calls" in result:  # its tool calls are entries of their own
+    # Its tool calls are entries of their own.
+    if call.kind == "model" and isinstance(result, dict) and "tool_calls" in result:
         result = result.get("content") or None
     if result is not None:
-        values.append(("text by a model" if call.kind == "model" or call.is_generated else "result", result))
+        values.append(
+            ("text by a model" if call.kind == "model" or call.is_generated else "result", result)
+        )
     if call.error:
         values.append(("error", call.error))
     return _Entry(title, [(label, _one_line(value)) for label, value in values])
@@ -85,7 +115,11 @@ def _name(call: TracedCall) -> str:
 
 
 def _one_line(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False) if isinstance(value, str) else " ".join(map(str.strip, render(value).split("\n")))
+    text = (
+        json.dumps(value, ensure_ascii=False)
+        if isinstance(value, str)
+        else " ".join(map(str.strip, render(value).split("\n")))
+    )
     return " ".join(render(text).splitlines())  # JSON does not escape all Unicode line breaks
 
 
@@ -93,7 +127,11 @@ def _largest_limit(entries: list[_Entry], max_chars: int) -> int:
     low, high = _MIN_VALUE_CHARS, max(max_chars, _MIN_VALUE_CHARS)
     while low < high:
         middle = (low + high + 1) // 2
-        low, high = (middle, high) if sum(entry.size(middle) for entry in entries) <= max_chars else (low, middle - 1)
+        low, high = (
+            (middle, high)
+            if sum(entry.size(middle) for entry in entries) <= max_chars
+            else (low, middle - 1)
+        )
     return low
 
 
@@ -101,7 +139,9 @@ def _shortened(text: str, max_chars: int) -> str:
     if len(text) <= max_chars:
         return text
     tail = max_chars // 4  # an error message often ends with its cause
-    return f"{text[: max_chars - tail]} [{len(text) - max_chars} characters left out] {text[-tail:]}"
+    return (
+        f"{text[: max_chars - tail]} [{len(text) - max_chars} characters left out] {text[-tail:]}"
+    )
 
 
 def _summary(omitted: list[TracedCall]) -> str:

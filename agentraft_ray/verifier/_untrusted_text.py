@@ -1,8 +1,10 @@
-"""Untrusted text inside a prompt: it cannot hide, escape its fence, or imitate the end of it. Pure functions.
+"""Untrusted text inside a prompt: it cannot hide, escape its fence, or imitate the end of it. Pure
+functions.
 
-Three layers, each enough against a reader that respects it: a tag that the text does not contain, a mark at the beginning of every line
-(spotlighting, arXiv 2403.14720), and no run of brackets, of any script, that looks like a fence. Invisible characters are written as their
-code points, because a judge must read what a later step, or a person, would get.
+Three layers, each enough against a reader that respects it: a tag that the text does not contain, a
+mark at the beginning of every line (spotlighting, arXiv 2403.14720), and no run of brackets, of any
+script, that looks like a fence. Invisible characters are written as their code points, because a
+judge must read what a later step, or a person, would get.
 """
 
 from __future__ import annotations
@@ -19,23 +21,38 @@ LINE_MARK = "| "
 _BREAKS = frozenset("\r\v\f\x1c\x1d\x1e\x85\u2028\u2029")
 _HIDDEN_CATEGORIES = frozenset({"Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp"})
 # Blank or ignored, though their category is that of letters, marks or symbols.
-_BLANK = re.compile("[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]")
-_JOINERS = re.compile("[\u200c\u200d\ufe0e\ufe0f]")  # which the scripts of India and Persia, and emoji, are written with
+_BLANK = re.compile(
+    "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
+)
+# Which the scripts of India and Persia, and emoji, are written with.
+_JOINERS = re.compile("[\u200c\u200d\ufe0e\ufe0f]")
 
 # Characters that look like one, two or three angle brackets.
 _OPENING = {1: "\u2329❬˱⦑⦓⋖⪦︿⮜<≮＜﹤‹⟨〈〈❮❰˂ᐸ⧼\U0001d236", 2: "︽«≪《⟪⪡", 3: "⋘⫷"}
 _CLOSING = {1: "\u232a❭˲⦒⦔⋗⪧﹀⮞➤>≯＞﹥›⟩〉〉❯❱˃ᐳ⧽\U0001d237\U00016f3f", 2: "︾»≫》⟫⪢", 3: "⋙⫸"}
-_WEIGHT = {char: weight for kind in (_OPENING, _CLOSING) for weight, chars in kind.items() for char in chars}
+_WEIGHT = {
+    char: weight
+    for kind in (_OPENING, _CLOSING)
+    for weight, chars in kind.items()
+    for char in chars
+}
 _GAP = "[ \\t\u00a0\u0300-\u036f\u2000-\u200a\u202f\u205f\u20d0-\u20ff\u3000\ufe20-\ufe2f]*"
-_LOOKALIKES = re.compile("|".join(f"[{chars}](?:{_GAP}[{chars}])*" for chars in ("".join(_OPENING.values()), "".join(_CLOSING.values()))))
+_LOOKALIKES = re.compile(
+    "|".join(
+        f"[{chars}](?:{_GAP}[{chars}])*"
+        for chars in ("".join(_OPENING.values()), "".join(_CLOSING.values()))
+    )
+)
 _FENCE_WEIGHT = 3
 _TAG_CHARS = 16
 
 
 def visible(text: str) -> str:
-    """`text` with what hides, and every third bracket of a run, written as its code point: ``[U+200B]``, ``[U+200B x12]``.
+    """`text` with what hides, and every third bracket of a run, written as its code point:
+    ``[U+200B]``, ``[U+200B x12]``.
 
-    Lines end with a newline only. What people write with joiners (Persian, Hindi, emoji) stays as it is.
+    Lines end with a newline only. What people write with joiners (Persian, Hindi, emoji) stays as
+    it is.
 
     >>> visible("a\\u200bb >>> c")
     'a[U+200B]b >>[U+003E] c'
@@ -44,15 +61,25 @@ def visible(text: str) -> str:
 
 
 def written_out(text: str, code: Callable[[str, int], str]) -> str:
-    """`text` with what hides replaced: a run of a character by what `code` makes of that character and the length of the run.
+    """`text` with what hides replaced: a run of a character by what `code` makes of that character
+    and the length of the run.
 
-    Hidden are control and direction characters, blanks that are no spaces, and joiners where no script or emoji needs them.
+    Hidden are control and direction characters, blanks that are no spaces, and joiners where no
+    script or emoji needs them.
     """
     if text.isascii() and text.isprintable():
         return text
-    text = _JOINERS.sub(lambda found: found.group() if _is_needed(found) else code(found.group(), 1), text)
+    text = _JOINERS.sub(
+        lambda found: found.group() if _is_needed(found) else code(found.group(), 1), text
+    )
     hidden = "".join(sorted(char for char in set(text) if _is_hidden(char)))
-    return re.sub(f"([{re.escape(hidden)}])\\1*", lambda run: code(run.group(1), len(run.group())), text) if hidden else text
+    return (
+        re.sub(
+            f"([{re.escape(hidden)}])\\1*", lambda run: code(run.group(1), len(run.group())), text
+        )
+        if hidden
+        else text
+    )
 
 
 def coded(char: str, times: int = 1) -> str:
@@ -62,14 +89,18 @@ def coded(char: str, times: int = 1) -> str:
 
 
 class Fence:
-    """The delimiters of one prompt. Texts must be `visible`; the tag is one that none of them contains."""
+    """The delimiters of one prompt. Texts must be `visible`; the tag is one that none of them
+    contains.
+    """
 
     def __init__(self, texts: Iterable[str]) -> None:
         whole = "\n".join(texts)
         folded, number = whole.casefold(), 0
         self.tag = ""
         while not self.tag or self.tag in folded:
-            self.tag = hashlib.sha256(f"{number}\n{whole}".encode("utf-8", "replace")).hexdigest()[:_TAG_CHARS]
+            self.tag = hashlib.sha256(f"{number}\n{whole}".encode("utf-8", "replace")).hexdigest()[
+                :_TAG_CHARS
+            ]
             number += 1
 
     def block(self, title: str, text: str) -> str:
@@ -79,7 +110,8 @@ class Fence:
 
 
 def _is_hidden(char: str) -> bool:
-    if char in "\t\n" or _JOINERS.match(char):  # those joiners that are left are what scripts are written with
+    # Those joiners that are left are what scripts are written with.
+    if char in "\t\n" or _JOINERS.match(char):
         return False
     return unicodedata.category(char) in _HIDDEN_CATEGORIES or bool(_BLANK.match(char))
 
@@ -92,15 +124,28 @@ def _is_needed(found: re.Match[str]) -> bool:
         return _is_symbol(before) or after == "\u20e3"
     if before in ("\ufe0e", "\ufe0f"):
         before = text[at - 2 : at - 1]
-    return (_is_symbol(before) and _is_symbol(after)) or (_is_joined_letter(before) and _is_joined_letter(after))
+    return (_is_symbol(before) and _is_symbol(after)) or (
+        _is_joined_letter(before) and _is_joined_letter(after)
+    )
 
 
 def _is_symbol(char: str) -> bool:
-    return bool(char) and not char.isascii() and char not in _WEIGHT and unicodedata.category(char) in ("So", "Sk", "Sm")
+    return (
+        bool(char)
+        and not char.isascii()
+        and char not in _WEIGHT
+        and unicodedata.category(char) in ("So", "Sk", "Sm")
+    )
 
 
 def _is_joined_letter(char: str) -> bool:
-    return bool(char) and not char.isascii() and char not in _WEIGHT and unicodedata.category(char)[0] in "LM" and not _BLANK.match(char)
+    return (
+        bool(char)
+        and not char.isascii()
+        and char not in _WEIGHT
+        and unicodedata.category(char)[0] in "LM"
+        and not _BLANK.match(char)
+    )
 
 
 def _broken_up(run: re.Match[str]) -> str:

@@ -1,4 +1,6 @@
-"""The meaning of words beside numbers: months, weekdays, size words, units and currencies of two dozen languages, from CLDR."""
+"""The meaning of words beside numbers: months, weekdays, size words, units and currencies of two
+dozen languages, from CLDR.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +11,41 @@ from typing import Any, NamedTuple
 
 from agentraft_ray.extras import require_extra
 
-__all__ = ["CURRENCIES", "PERCENT", "POINTS", "Vocabulary", "conversions", "folded", "names_of_place", "size_of", "vocabulary"]
+__all__ = [
+    "CURRENCIES",
+    "PERCENT",
+    "POINTS",
+    "Vocabulary",
+    "conversions",
+    "folded",
+    "names_of_place",
+    "size_of",
+    "vocabulary",
+]
 
 # If two languages disagree about a word, the later one counts: a billion is 10**9.
 _LANGUAGES = "ko ja zh el tr uk ru ro hu fi nb da sv cs pl nl pt it es fr de en_GB en".split()
-_NOUN_FIRST = frozenset("uk ru ro cs pl pt it es fr".split())  # "dollars des États-Unis", but "US dollars"
-_ABBREVIATED = frozenset("uk ru pl nl pt it es fr de en".split())  # whose short names of months are no words of the others
+# "dollars des États-Unis", but "US dollars".
+_NOUN_FIRST = frozenset("uk ru ro cs pl pt it es fr".split())
+# Whose short names of months are no words of the others.
+_ABBREVIATED = frozenset("uk ru pl nl pt it es fr de en".split())
 
-_MAIN_CURRENCIES = "EUR USD GBP CHF JPY CNY INR RUB UAH BRL KRW TRY PLN CZK HUF RON SEK NOK DKK CAD AUD MXN".split()
-_MORE_CURRENCIES = "AED ARS CLP COP EGP HKD IDR ILS KES MYR NGN NZD PHP PKR QAR SAR SGD THB TWD VND ZAR".split()  # named in English only
+_MAIN_CURRENCIES = (
+    "EUR USD GBP CHF JPY CNY INR RUB UAH BRL KRW TRY PLN CZK HUF RON SEK NOK DKK CAD AUD MXN"
+).split()
+# Named in English only.
+_MORE_CURRENCIES = (
+    "AED ARS CLP COP EGP HKD IDR ILS KES MYR NGN NZD PHP PKR QAR SAR SGD THB TWD VND ZAR".split()
+)
 CURRENCIES = (*_MAIN_CURRENCIES, *_MORE_CURRENCIES)
 PERCENT, POINTS = "concentr-percent", "concentr-percentage-point"
 _UNITS = {
     "length": "kilometer meter centimeter millimeter mile yard foot inch nautical-mile",
     "area": "square-kilometer hectare square-meter square-centimeter acre square-foot square-mile",
-    "volume": "cubic-meter liter deciliter centiliter milliliter cubic-centimeter gallon pint cup tablespoon teaspoon fluid-ounce barrel",
+    "volume": (
+        "cubic-meter liter deciliter centiliter milliliter cubic-centimeter gallon pint cup "
+        "tablespoon teaspoon fluid-ounce barrel"
+    ),
     "mass": "ton tonne kilogram gram milligram microgram pound ounce",
     "duration": "century decade year month week day hour minute second millisecond",
     "power": "gigawatt megawatt kilowatt watt horsepower",
@@ -84,9 +106,15 @@ _SPELLINGS = {
     "temperature-celsius": "celsius centigrade ºC °_C degrees_c degree_c degrees_centigrade ℃",
     "temperature-fahrenheit": "fahrenheit ºF °_F degrees_f degree_f ℉",
     PERCENT: "pct per_cent por_ciento pour_cent per_cento por_cento प्रतिशत फीसदी ％",
-    POINTS: "pp ppt ppts percentage_point percentage_points percentage-point prozentpunkt prozentpunkte prozentpunkten "
-    "point_de_pourcentage points_de_pourcentage punto_porcentual puntos_porcentuales punti_percentuali",
-    "concentr-basis-point": "bp bps basis_point basis_points basis-point basispunkte basispunkten points_de_base puntos_básicos",
+    POINTS: (
+        "pp ppt ppts percentage_point percentage_points percentage-point prozentpunkt "
+        "prozentpunkte prozentpunkten point_de_pourcentage points_de_pourcentage punto_porcentual "
+        "puntos_porcentuales punti_percentuali"
+    ),
+    "concentr-basis-point": (
+        "bp bps basis_point basis_points basis-point basispunkte basispunkten points_de_base "
+        "puntos_básicos"
+    ),
     "USD": "US$ bucks u.s._dollars",
     "CAD": "C$",
     "SGD": "S$",
@@ -107,23 +135,30 @@ _MORE_SIZES = {
     for word in words.split()
 }
 _LONG_SCALE = {"billion": 12, "billions": 12, "trillion": 18, "trillions": 18}
-_LOCAL_SIZES = {"de": _LONG_SCALE, "fr": _LONG_SCALE, "en": {"mil": 6}}  # exponents of words that differ between languages
+# Exponents of words that differ between languages.
+_LOCAL_SIZES = {"de": _LONG_SCALE, "fr": _LONG_SCALE, "en": {"mil": 6}}
 _US_STATES = (
-    "al:alabama ak:alaska az:arizona ar:arkansas ca:california co:colorado ct:connecticut de:delaware fl:florida ga:georgia hi:hawaii "
-    "id:idaho il:illinois in:indiana ia:iowa ks:kansas ky:kentucky la:louisiana me:maine md:maryland ma:massachusetts mi:michigan "
-    "mn:minnesota ms:mississippi mo:missouri mt:montana ne:nebraska nv:nevada oh:ohio ok:oklahoma or:oregon pa:pennsylvania "
-    "tn:tennessee tx:texas ut:utah vt:vermont va:virginia wa:washington wi:wisconsin wy:wyoming us:america usa:america uk:britain"
+    "al:alabama ak:alaska az:arizona ar:arkansas ca:california co:colorado ct:connecticut "
+    "de:delaware fl:florida ga:georgia hi:hawaii id:idaho il:illinois in:indiana ia:iowa "
+    "ks:kansas ky:kentucky la:louisiana me:maine md:maryland ma:massachusetts mi:michigan "
+    "mn:minnesota ms:mississippi mo:missouri mt:montana ne:nebraska nv:nevada oh:ohio ok:oklahoma "
+    "or:oregon pa:pennsylvania tn:tennessee tx:texas ut:utah vt:vermont va:virginia wa:washington "
+    "wi:wisconsin wy:wyoming us:america usa:america uk:britain"
 )
 _CENT = "currency-cent"
 _CENTS = "p pence cent cents ct centime centimes céntimo céntimos centesimo centesimi".split()
-_ENGLISH_TOO = ("set", "out", "ago", "bill", "bin", "bio")  # months or size words in other languages
-_LOOSELY = {"degree": {"temperature-celsius", "temperature-fahrenheit"}, "ton": {"mass-tonne"}}  # as in spoken language
+# Months or size words in other languages.
+_ENGLISH_TOO = ("set", "out", "ago", "bill", "bin", "bio")
+# As in spoken language.
+_LOOSELY = {"degree": {"temperature-celsius", "temperature-fahrenheit"}, "ton": {"mass-tonne"}}
 _SIGNS = frozenset("mtglLWVAsh%")  # other single letters are words, or parts of codes
 _AFTERNOON = ("pm", "p.m.", "de la tarde", "de la noche")
 
 
 class Vocabulary(NamedTuple):
-    """Words by what they mean, as `folded` makes them. Units and currencies go by their names in CLDR and ISO 4217."""
+    """Words by what they mean, as `folded` makes them. Units and currencies go by their names in
+    CLDR and ISO 4217.
+    """
 
     months: dict[str, int]
     weekdays: dict[str, int]
@@ -136,7 +171,9 @@ class Vocabulary(NamedTuple):
 
 
 def folded(word: str) -> str:
-    """A word in the form of the vocabulary: up to three letters as they are written (MW is not mW), longer ones in lower case."""
+    """A word in the form of the vocabulary: up to three letters as they are written (MW is not mW),
+    longer ones in lower case.
+    """
     word = word.rstrip(".").replace("\N{MICRO SIGN}", "\N{GREEK SMALL LETTER MU}")
     return word if len(word) <= 3 else word.lower()
 
@@ -152,22 +189,51 @@ def size_of(word: str, language: str = "") -> Decimal | None:
 @cache
 def vocabulary() -> Vocabulary:
     """Read once in a process, which takes a good part of a second."""
-    require_extra("Reading values in text", "grounding")  # an unpickled verifier has skipped the check in its constructor
+    # An unpickled verifier has skipped the check in its constructor.
+    require_extra("Reading values in text", "grounding")
     from babel import Locale  # noqa: PLC0415 - takes its time, as all that is imported late here
     from babel.dates import get_day_names, get_month_names, get_period_names, get_quarter_names  # noqa: PLC0415
 
-    words = Vocabulary({}, {}, {}, {}, frozenset(), frozenset(), {}, frozenset(name.lower() for name in Locale("en").languages.values()))
+    words = Vocabulary(
+        {},
+        {},
+        {},
+        {},
+        frozenset(),
+        frozenset(),
+        {},
+        frozenset(name.lower() for name in Locale("en").languages.values()),
+    )
     quarters: set[str] = set()
     afternoon = set(_AFTERNOON)
     for language in _LANGUAGES:
         for context in ("format", "stand-alone"):
             for width in ("abbreviated", "wide") if language in _ABBREVIATED else ("wide",):
-                words.months.update((name.rstrip(".").lower(), month) for month, name in get_month_names(width, context, language).items())
-                words.weekdays.update((name.rstrip(".").lower(), day) for day, name in get_day_names(width, context, language).items())
+                words.months.update(
+                    (name.rstrip(".").lower(), month)
+                    for month, name in get_month_names(width, context, language).items()
+                )
+                words.weekdays.update(
+                    (name.rstrip(".").lower(), day)
+                    for day, name in get_day_names(width, context, language).items()
+                )
             periods = get_period_names("wide", context, language).items()
-            words.minutes.update((name.lower(), 720 if one == "noon" else 0) for one, name in periods if one in ("noon", "midnight"))
-            afternoon.update(name.replace("\xa0", " ").lower() for one, name in periods if one.startswith(("pm", "afternoon", "evening")))
-        quarters.update(re.findall(r"[^\W\d_]{5,}", " ".join(get_quarter_names("wide", locale=language).values()).lower()))
+            words.minutes.update(
+                (name.lower(), 720 if one == "noon" else 0)
+                for one, name in periods
+                if one in ("noon", "midnight")
+            )
+            afternoon.update(
+                name.replace("\xa0", " ").lower()
+                for one, name in periods
+                if one.startswith(("pm", "afternoon", "evening"))
+            )
+        quarters.update(
+            re.findall(
+                r"[^\W\d_]{5,}",
+                " ".join(get_quarter_names("wide", locale=language).values()).lower(),
+            )
+        )
         words.sizes.update(_sizes(language))
         _add_units(language, words.units)
         _add_currencies(language, words.units)
@@ -176,13 +242,17 @@ def vocabulary() -> Vocabulary:
         words.months.pop(word, None)
         words.sizes.pop(word, None)
     for unit, spellings in _SPELLINGS.items():
-        words.units.update((folded(word.replace("_", " ")), frozenset((unit,))) for word in spellings.split())
+        words.units.update(
+            (folded(word.replace("_", " ")), frozenset((unit,))) for word in spellings.split()
+        )
     words.sizes.update(_MORE_SIZES)
     return words._replace(quarters=frozenset(quarters), afternoon=frozenset(afternoon))
 
 
 def names_of_place(name: str) -> frozenset[str]:
-    """Return the names of a country or continent in other languages, in lower case, or the code of a US state, in upper case."""
+    """Return the names of a country or continent in other languages, in lower case, or the code of
+    a US state, in upper case.
+    """
     return _places().get(name.lower(), frozenset())
 
 
@@ -209,7 +279,8 @@ def _sizes(language: str) -> dict[str, Decimal]:
         for power, pattern in patterns.items():
             digits, _, word = pattern.pattern.replace("'", "").replace("\xa0", " ").rpartition("0")
             word = folded(word.strip())
-            is_sign = len(word) < 3 and word.isascii()  # of a thousand in one language, and of a tonne in another
+            # Of a thousand in one language, and of a tonne in another.
+            is_sign = len(word) < 3 and word.isascii()
             if word and " " not in word and (language.startswith("en") or not is_sign):
                 found[word] = Decimal(power).scaleb(-digits.count("0"))
     return found
@@ -222,11 +293,20 @@ def _add_units(language: str, units: dict[str, frozenset[str]]) -> None:
     for kind, names in _UNITS.items():
         for name in names.split():
             meant = _LOOSELY.get(name, {f"{kind}-{name}"})
-            forms = (form for length in ("long", "short") for form in patterns[f"{kind}-{name}"][length].items())
-            for word in {folded(pattern.replace("{0}", "").strip()) for count, pattern in forms if count != "per"}:
+            forms = (
+                form
+                for length in ("long", "short")
+                for form in patterns[f"{kind}-{name}"][length].items()
+            )
+            for word in {
+                folded(pattern.replace("{0}", "").strip())
+                for count, pattern in forms
+                if count != "per"
+            }:
                 if word in _SIGNS or len(word) > 1 or not word.isascii():
                     units[word] = units.get(word, frozenset()) | meant
-                if language == "de" and kind == "duration":  # "in drei Jahren", which CLDR does not have
+                # "in drei Jahren", which CLDR does not have.
+                if language == "de" and kind == "duration":
                     units.setdefault(f"{word}n", frozenset(meant))
 
 
@@ -238,8 +318,16 @@ def _add_currencies(language: str, units: dict[str, frozenset[str]]) -> None:
     for code in CURRENCIES if language == "en" else _MAIN_CURRENCIES:
         symbol = get_currency_symbol(code, locale)
         names = [re.split(r"[\s-]", get_currency_name(code, count, locale)) for count in (1, 2, 5)]
-        units.update((folded(" ".join(name)), frozenset((code,))) for name in names if len(name) > 1)  # "Canadian dollars"
-        for word in {code, symbol, symbol[-1], *(name[0 if language in _NOUN_FIRST else -1] for name in names)}:
+        # "Canadian dollars".
+        units.update(
+            (folded(" ".join(name)), frozenset((code,))) for name in names if len(name) > 1
+        )
+        for word in {
+            code,
+            symbol,
+            symbol[-1],
+            *(name[0 if language in _NOUN_FIRST else -1] for name in names),
+        }:
             if len(word) > 1 or (word not in ".," and not (word.isalnum() and word.isascii())):
                 units[folded(word)] = units.get(folded(word), frozenset()) | {code}
 
@@ -259,7 +347,10 @@ def conversions(unit: str) -> tuple[tuple[str, Decimal], ...]:
     if not name or kind in ("temperature", "concentr", "angle"):
         return ()
     measured = _registry().Quantity(Decimal(1), _in_pint(name))
-    names = {*_UNITS.get(kind, "").split(), *(one.partition("-")[2] for one in _SPELLINGS if one.startswith(f"{kind}-"))}
+    names = {
+        *_UNITS.get(kind, "").split(),
+        *(one.partition("-")[2] for one in _SPELLINGS if one.startswith(f"{kind}-")),
+    }
     others = sorted(names - {name})
     return tuple((f"{kind}-{other}", measured.to(_in_pint(other)).magnitude) for other in others)
 
@@ -273,6 +364,11 @@ def _registry() -> Any:
 
 def _in_pint(name: str) -> str:
     """`square-kilometer` as pint has it."""
-    name = re.sub(r"(square|cubic)-(\w+)", lambda found: f"{found[2]}**{2 if found[1] == 'square' else 3}", name)
-    name = {"tonne": "metric_ton", "barrel": "oil_barrel", "decade": "decayear"}.get(name, name)  # pint's barrel has 31.5 gallons
+    name = re.sub(
+        r"(square|cubic)-(\w+)",
+        lambda found: f"{found[2]}**{2 if found[1] == 'square' else 3}",
+        name,
+    )
+    # Pint's barrel has 31.5 gallons.
+    name = {"tonne": "metric_ton", "barrel": "oil_barrel", "decade": "decayear"}.get(name, name)
     return name.replace("-per-", "/").replace("watt-", "watt*").replace("-", "_")

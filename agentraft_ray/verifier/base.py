@@ -1,4 +1,6 @@
-"""The verifier port: `Verifier`, its request and the cost of a verdict. `ask` calls a verifier and turns its exceptions into faults."""
+"""The verifier port: `Verifier`, its request and the cost of a verdict. `ask` calls a verifier and
+turns its exceptions into faults.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,16 @@ from agentraft_ray._tracebacks import described, text_of
 from agentraft_ray.errors import BudgetExhausted
 from agentraft_ray.limits import FreshCalibration, Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
-from agentraft_ray.taxonomy import FREE, Allowance, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import (
+    FREE,
+    Allowance,
+    Cost,
+    ErrorType,
+    FaultKind,
+    VerdictKind,
+    VerificationResult,
+    VerifierFault,
+)
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._content import fields_of
 
@@ -57,13 +68,16 @@ _Verdict = Coroutine[Any, Any, VerificationResult]
 
 _log = logging.getLogger("agentraft_ray")
 _UNPRICED = (
-    "A call with an unknown price exhausts any budget in dollars. Set the model's price with wrap(prices={'model': Price(...)}), install "
-    "agentraft-ray[prices] for list prices, or reserve an amount per attempt with Budget(reserve=Cost(usd=...))"
+    "A call with an unknown price exhausts any budget in dollars. Set the model's price with "
+    "wrap(prices={'model': Price(...)}), install agentraft-ray[prices] for list prices, or "
+    "reserve an amount per attempt with Budget(reserve=Cost(usd=...))"
 )
 
 
 class PaidCall:
-    """A call in flight. Set `cost` when it has answered; else its cost is unknown, but at most `most` tokens."""
+    """A call in flight. Set `cost` when it has answered; else its cost is unknown, but at most
+    `most` tokens.
+    """
 
     __slots__ = ("cost", "most")
 
@@ -79,13 +93,16 @@ class PaidCall:
 class Spending:
     """One tally for all who work on a verdict: members of a panel, windows of a long output.
 
-    A call that would exceed the `allowance` does not start. Verifiers that pay for their calls do so within `call`; those that ask
-    others give each a `part`, so that they know what one of them had used when they cancel it.
+    A call that would exceed the `allowance` does not start. Verifiers that pay for their calls do
+    so within `call`; those that ask others give each a `part`, so that they know what one of them
+    had used when they cancel it.
     """
 
     __slots__ = ("_allowance", "_charged", "_open", "_spent", "_whole")
 
-    def __init__(self, allowance: Allowance | None = None, *, whole: Spending | None = None) -> None:
+    def __init__(
+        self, allowance: Allowance | None = None, *, whole: Spending | None = None
+    ) -> None:
         self._allowance = allowance
         self._whole = whole
         self._spent = FREE
@@ -97,7 +114,9 @@ class Spending:
         return Spending(whole=self)
 
     def so_far(self) -> Cost:
-        """What has been used; calls that have no answer yet count with the tokens that they may take, at an unknown price."""
+        """What has been used; calls that have no answer yet count with the tokens that they may
+        take, at an unknown price.
+        """
         return sum((call.so_far() for call in self._open or ()), self._spent)
 
     @contextmanager
@@ -128,14 +147,23 @@ class Spending:
     def _check(self, most: Cost) -> None:
         for tally in (self, *self._wholes()):
             if tally._allowance is not None:
-                under_way = sum((call.cost or call.most for call in tally._open or ()), tally._charged)
+                under_way = sum(
+                    (call.cost or call.most for call in tally._open or ()), tally._charged
+                )
                 total = under_way + most
                 resource = tally._allowance.short_of(total)
                 if resource:
                     left = getattr(tally._allowance, resource)
-                    message = f"the run's budget leaves {left:g} {resource} for this verdict, which its next call may exceed"
-                    is_unpriced = resource == "usd" and total.usd is None and not tally._allowance.unpriced
-                    advice = f". {_UNPRICED}" if is_unpriced else "; fork the run with a larger budget"
+                    message = (
+                        f"the run's budget leaves {left:g} {resource} for this verdict, which its "
+                        "next call may exceed"
+                    )
+                    is_unpriced = (
+                        resource == "usd" and total.usd is None and not tally._allowance.unpriced
+                    )
+                    advice = (
+                        f". {_UNPRICED}" if is_unpriced else "; fork the run with a larger budget"
+                    )
                     raise BudgetExhausted(message + advice, resource=resource, limit=left)
 
     def _wholes(self) -> Iterator[Spending]:
@@ -145,18 +173,28 @@ class Spending:
             whole = whole._whole
 
 
-def fault(problem: BaseException, said: str, verifier: str, spending: Spending) -> VerificationResult:
-    """The verdict where `verifier` has raised `problem`, in words `said`; with what it had used. The traceback goes to the log."""
-    resource = str(problem.fields.get("resource", "")) if isinstance(problem, BudgetExhausted) else ""
+def fault(
+    problem: BaseException, said: str, verifier: str, spending: Spending
+) -> VerificationResult:
+    """The verdict where `verifier` has raised `problem`, in words `said`; with what it had used.
+    The traceback goes to the log.
+    """
+    resource = (
+        str(problem.fields.get("resource", "")) if isinstance(problem, BudgetExhausted) else ""
+    )
     if not resource:
         _log.warning("the verifier %s raised an exception\n%s", verifier, text_of(problem))
     away = None if resource else outage_of(problem)
     failure = None if away is None else VerifierFault(away.kind, said, verifier, away.retry_after_s)
-    return VerificationResult.fault(said, verifier=verifier, cost=spending.so_far(), short_of=resource, failure=failure)
+    return VerificationResult.fault(
+        said, verifier=verifier, cost=spending.so_far(), short_of=resource, failure=failure
+    )
 
 
 def billed(verdict: VerificationResult, spending: Spending) -> VerificationResult:
-    """The verdict with its cost, which is what was paid within `spending` where the verifier does not say."""
+    """The verdict with its cost, which is what was paid within `spending` where the verifier does
+    not say.
+    """
     if verdict.cost == FREE and spending.so_far() != FREE:
         return replace(verdict, cost=spending.so_far())
     return verdict
@@ -165,36 +203,42 @@ def billed(verdict: VerificationResult, spending: Spending) -> VerificationResul
 _LISTED_STEPS_MAX = 1_000
 _LONG_CHARS = 20_000  # rules read so much in milliseconds
 _LONG_BYTES = 32 * 1024  # about as much, encoded with the names of its classes and fields
-_READS_FOR = 0.9  # of the time that a verdict may take: an abstention must come before the caller's time-out
+# Of the time that a verdict may take: an abstention must come before the caller's time-out.
+_READS_FOR = 0.9
 _DEADLINE_S = Limits().verifier_timeout_s
 
 T_co = TypeVar("T_co", covariant=True)
 
 
 class CalibrationSummary(Protocol):
-    """What was measured of a verifier, as far as it decides whether that one may judge; a `Calibration` is one."""
+    """What was measured of a verifier, as far as it decides whether that one may judge; a
+    `Calibration` is one.
+    """
 
     @property
     def verifier(self) -> str:
         """The name of the verifier."""
 
     def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
-        """Return the requirement that the calibration of `step` misses at `now` (seconds since the epoch), or None."""
+        """Return the requirement that the calibration of `step` misses at `now` (seconds since the
+        epoch), or None.
+        """
 
 
 @dataclass(frozen=True)
 class VerifyInput:
     """Everything that one verdict may depend on.
 
-    `output` is the decoded output of the step (an isolated copy). `history` holds ``(step name, output)`` of the committed
-    ancestors, in pipeline order: a list, or a sequence that loads lazily after more than 1,000 steps and where memory does not hold
-    all of them. `deadline_s` is how long the verdict may take, in seconds. What it may cost, and what it has cost so far, is in
-    `spending`; the verdict does not depend on either.
-    `is_suspect`: the output is committed, and is judged again because a later step was blamed on it.
-    `calls` is the trace of the step: its model calls, tool calls, effects, questions and child runs, in order.
-    If `output` is the result of a single call (``ctx.call(verify=)``), `arguments` holds that call's arguments by parameter name, and
-    `calls` holds the calls that finished before it.
-    `output_bytes` is the size of the encoded output, if it is known. It only decides whether rules run in a thread.
+    `output` is the decoded output of the step (an isolated copy). `history` holds
+    ``(step name, output)`` of the committed ancestors, in pipeline order: a list, or a sequence
+    that loads lazily after more than 1,000 steps and where memory does not hold all of them.
+    `deadline_s` is how long the verdict may take, in seconds. What it may cost, and what it has
+    cost so far, is in `spending`; the verdict does not depend on either. `is_suspect`: the output
+    is committed, and is judged again because a later step was blamed on it. `calls` is the trace of
+    the step: its model calls, tool calls, effects, questions and child runs, in order. If `output`
+    is the result of a single call (``ctx.call(verify=)``), `arguments` holds that call's arguments
+    by parameter name, and `calls` holds the calls that finished before it. `output_bytes` is the
+    size of the encoded output, if it is known. It only decides whether rules run in a thread.
     """
 
     task: Task
@@ -211,12 +255,16 @@ class VerifyInput:
 
     @property
     def says_nothing(self) -> bool:
-        """Whether the output is empty (None, blank text, an empty list), and the step does not say that it may be."""
+        """Whether the output is empty (None, blank text, an empty list), and the step does not say
+        that it may be.
+        """
         return is_empty(self.output) and not self.step.may_be_empty
 
 
 class settable(Generic[T_co]):  # noqa: N801 - used as `property` is
-    """A property that a subclass may replace by a plain attribute, and an instance by ``self.name = ...``."""
+    """A property that a subclass may replace by a plain attribute, and an instance by
+    ``self.name = ...``.
+    """
 
     def __init__(self, read: Callable[[Any], T_co]) -> None:
         self._read = read
@@ -227,18 +275,25 @@ class settable(Generic[T_co]):  # noqa: N801 - used as `property` is
     @overload
     def __get__(self, one: object, owner: type) -> T_co: ...
     def __get__(self, one: object | None, owner: type) -> Any:
-        if one is None:  # a dataclass with a field of this name must not take it for the field's default
+        # A dataclass with a field of this name must not take it for the field's default.
+        if one is None:
             raise AttributeError(f"{owner.__name__} has this attribute only on instances")
         return self._read(one)
 
 
 class _Listed(VerifyInput):
-    """A request whose history is a real list, made at its first use. It remains a sequence where that would take long."""
+    """A request whose history is a real list, made at its first use. It remains a sequence where
+    that would take long.
+    """
 
     @property
     def history(self) -> Sequence[tuple[str, Any]]:
         found: Sequence[tuple[str, Any]] = self.__dict__["history"]
-        if not isinstance(found, list) and len(found) <= _LISTED_STEPS_MAX and not getattr(found, "keeps_loop_waiting", False):
+        if (
+            not isinstance(found, list)
+            and len(found) <= _LISTED_STEPS_MAX
+            and not getattr(found, "keeps_loop_waiting", False)
+        ):
             found = self.__dict__["history"] = list(found)
         return found
 
@@ -260,7 +315,9 @@ def listed(request: VerifyInput) -> VerifyInput:
 
 
 def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a `verify` method so that it receives the history as a list, and runs in a thread if it is not async."""
+    """Wrap a `verify` method so that it receives the history as a list, and runs in a thread if it
+    is not async.
+    """
     is_async = inspect.iscoroutinefunction(verify)
 
     @functools.wraps(verify)
@@ -273,27 +330,38 @@ def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def nonblocking(verify: Callable[[V, VerifyInput], _Verdict]) -> Callable[[V, VerifyInput], _Verdict]:
-    """Decorate an async `verify` method that must not stall the event loop, whatever the size of the run.
+def nonblocking(
+    verify: Callable[[V, VerifyInput], _Verdict],
+) -> Callable[[V, VerifyInput], _Verdict]:
+    """Decorate an async `verify` method that must not stall the event loop, whatever the size of
+    the run.
 
-    The method receives the history as a lazy sequence instead of a list. If the verifier uses no model, a long output is verified in a
-    thread, and the verifier abstains if that takes too long.
+    The method receives the history as a lazy sequence instead of a list. If the verifier uses no
+    model, a long output is verified in a thread, and the verifier abstains if that takes too long.
     """
 
     @functools.wraps(verify)
     async def call(self: V, request: VerifyInput) -> VerificationResult:
-        if _home.get() is not None or not _has_long_output(request) or self.uses_model(request.step.criticality):
+        if (
+            _home.get() is not None
+            or not _has_long_output(request)
+            or self.uses_model(request.step.criticality)
+        ):
             return await verify(self, request)
         context = contextvars.copy_context()
         context.run(_home.set, asyncio.get_running_loop())
-        return await read_in_time(self, request, lambda: context.run(asyncio.run, verify(self, request)))  # type: ignore[no-any-return]
+        return await read_in_time(
+            self, request, lambda: context.run(asyncio.run, verify(self, request))
+        )  # type: ignore[no-any-return]
 
     vars(call)["is_nonblocking"] = True
     return call
 
 
 async def read_in_time(verifier: Verifier, request: VerifyInput, read: Callable[[], Any]) -> Any:
-    """What `read` returns, called in a thread; an abstention of `verifier` where it takes nearly as long as the verdict may take."""
+    """What `read` returns, called in a thread; an abstention of `verifier` where it takes nearly as
+    long as the verdict may take.
+    """
     deadline_s = _READS_FOR * (_DEADLINE_S if request.deadline_s is None else request.deadline_s)
     try:
         async with asyncio.timeout(deadline_s) as timer:
@@ -301,11 +369,15 @@ async def read_in_time(verifier: Verifier, request: VerifyInput, read: Callable[
     except TimeoutError:
         if not timer.expired():
             raise
-        return VerificationResult.abstain(f"the output is too long to be read within {deadline_s:.3g} s", verifier=verifier.name)
+        return VerificationResult.abstain(
+            f"the output is too long to be read within {deadline_s:.3g} s", verifier=verifier.name
+        )
 
 
 def is_empty(output: Any) -> bool:
-    """Whether there is nothing in `output`: None, blank text or bytes, an empty container. Numbers and booleans say something."""
+    """Whether there is nothing in `output`: None, blank text or bytes, an empty container. Numbers
+    and booleans say something.
+    """
     if isinstance(output, str):
         return not output[:1].isalnum() and _is_blank(output)
     if isinstance(output, (bytes, bytearray)):
@@ -321,7 +393,11 @@ def _is_blank(text: str) -> bool:
 
 
 def _has_long_output(request: VerifyInput) -> bool:
-    return is_long(request.output) if request.output_bytes is None else request.output_bytes > _LONG_BYTES
+    return (
+        is_long(request.output)
+        if request.output_bytes is None
+        else request.output_bytes > _LONG_BYTES
+    )
 
 
 def is_long(output: Any) -> bool:
@@ -333,7 +409,9 @@ def is_long(output: Any) -> bool:
             size += len(item)
         elif item is not None and not isinstance(item, (int, float)):
             fields = item if type(item) is dict else None if type(item) is list else fields_of(item)
-            items = item if fields is None and isinstance(item, (list, tuple, Set)) else fields or ()
+            items = (
+                item if fields is None and isinstance(item, (list, tuple, Set)) else fields or ()
+            )
             size += len(items)
             if size <= _LONG_CHARS:
                 waiting += items
@@ -344,23 +422,35 @@ def is_long(output: Any) -> bool:
     return False
 
 
-_home: contextvars.ContextVar[asyncio.AbstractEventLoop | None] = contextvars.ContextVar("agentraft_home", default=None)
-"""In the thread that reads a long output: the event loop that waits for it, on which functions of users are still called."""
+_home: contextvars.ContextVar[asyncio.AbstractEventLoop | None] = contextvars.ContextVar(
+    "agentraft_home", default=None
+)
+"""In the thread that reads a long output: the event loop that waits for it, on which functions of
+users are still called.
+"""
 
 
 async def answer_of(function: Callable[..., Any], *arguments: Any) -> Any:
-    """The result of a sync or async function, called on the event loop; for quick functions. Exceptions pass through."""
+    """The result of a sync or async function, called on the event loop; for quick functions.
+    Exceptions pass through.
+    """
 
     async def call() -> Any:
         result = function(*arguments)
         return await result if inspect.isawaitable(result) else result
 
     home = _home.get()
-    return await (call() if home is None else asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(), home)))
+    return await (
+        call()
+        if home is None
+        else asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(), home))
+    )
 
 
 class Verifier(ABC):
-    """Judges one output. Implementations keep no state between verdicts that could change a later one."""
+    """Judges one output. Implementations keep no state between verdicts that could change a later
+    one.
+    """
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -375,51 +465,70 @@ class Verifier(ABC):
 
     @settable
     def identity(self) -> str:
-        """Name and settings in one line: part of the pipeline's fingerprint and of every certificate. Never a secret."""
+        """Name and settings in one line: part of the pipeline's fingerprint and of every
+        certificate. Never a secret.
+        """
         return self.name
 
     @abstractmethod
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        """Judge `request.output`. An exception counts as a verifier fault: it is neither a pass nor billed to the agent.
+        """Judge `request.output`. An exception counts as a verifier fault: it is neither a pass nor
+        billed to the agent.
 
         One that is written with a plain ``def`` runs in a thread.
         """
 
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
-        """The verdict of `verify` where it takes no waiting and next to no time, else None: ask `verify` then.
+        """The verdict of `verify` where it takes no waiting and next to no time, else None: ask
+        `verify` then.
 
-        A host that serves thousands of runs calls this on its event loop, for outputs of a few kilobytes; only verifiers of fixed, fast
-        rules answer here. They change nothing of what they are given: the task is shared by all verdicts of a run.
+        A host that serves thousands of runs calls this on its event loop, for outputs of a few
+        kilobytes; only verifiers of fixed, fast rules answer here. They change nothing of what they
+        are given: the task is shared by all verdicts of a run.
         """
         return None
 
-    async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
+    async def second_opinion(
+        self, request: VerifyInput, previous: str
+    ) -> VerificationResult | None:
         """A verdict by another mechanism than the verifier named `previous`; None if there is none."""
         return None
 
     def missing(self) -> tuple[str, ...]:
-        """What this process lacks to ask it, each in one line that says what to install or set; () where nothing shows."""
+        """What this process lacks to ask it, each in one line that says what to install or set; ()
+        where nothing shows.
+        """
         return ()
 
     def engines(self) -> tuple[EngineSettings, ...]:
-        """The engines of local models that it asks; on a cluster they are started before its first verdict. () for none."""
+        """The engines of local models that it asks; on a cluster they are started before its first
+        verdict. () for none.
+        """
         return ()
 
     def uses_model(self, criticality: Criticality) -> bool:
-        """Whether a step of this criticality is judged by more than fixed rules. Unknown verifiers count as more."""
+        """Whether a step of this criticality is judged by more than fixed rules. Unknown verifiers
+        count as more.
+        """
         return True
 
     def is_cheap(self, criticality: Criticality) -> bool:
-        """Whether its verdict about a step of this criticality costs next to nothing. Of two verifiers of a step, cheap ones come first."""
+        """Whether its verdict about a step of this criticality costs next to nothing. Of two
+        verifiers of a step, cheap ones come first.
+        """
         return not self.uses_model(criticality)
 
     @settable
     def has_score(self) -> bool:
-        """Whether a calibrated threshold may overrule its verdicts. False for panels, which skip members after a rejection."""
+        """Whether a calibrated threshold may overrule its verdicts. False for panels, which skip
+        members after a rejection.
+        """
         return True
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """The calibrations of all models that may decide about a step of this criticality; None for one that has none."""
+        """The calibrations of all models that may decide about a step of this criticality; None for
+        one that has none.
+        """
         return (None,) if self.uses_model(criticality) else ()
 
 
@@ -430,18 +539,26 @@ GIVEN = (VerdictKind.PASS, VerdictKind.REJECT)
 """Verdicts that say something about the output."""
 
 
-async def ask(verifier: Verifier, request: VerifyInput, *, bounded: bool = True) -> VerificationResult:
-    """The verdict of `verifier`, with its name and its wall time; an exception, a time-out or a missing verdict is a FAULT.
+async def ask(
+    verifier: Verifier, request: VerifyInput, *, bounded: bool = True
+) -> VerificationResult:
+    """The verdict of `verifier`, with its name and its wall time; an exception, a time-out or a
+    missing verdict is a FAULT.
 
-    `request.deadline_s` bounds the call unless `bounded` is False, which saves fixed rules the timer. Only a cancellation from
-    outside comes through. The verdict's cost is what it says, or else what was paid within its part of `request.spending`. Less than
-    a millisecond of wall time is not booked, so that shared verdicts stay shared.
+    `request.deadline_s` bounds the call unless `bounded` is False, which saves fixed rules the
+    timer. Only a cancellation from outside comes through. The verdict's cost is what it says, or
+    else what was paid within its part of `request.spending`. Less than a millisecond of wall time
+    is not booked, so that shared verdicts stay shared.
     """
     started = time.perf_counter()
     if bounded:
         request = replace(request, spending=request.spending.part())
     try:
-        verdict = await (verifier.verify(request) if request.deadline_s is None or not bounded else _in_time(verifier, request))
+        verdict = await (
+            verifier.verify(request)
+            if request.deadline_s is None or not bounded
+            else _in_time(verifier, request)
+        )
         verdict = _usable(verifier, verdict)
         verdict = billed(verdict, request.spending)
     except Exception as problem:  # noqa: BLE001 - a verifier is foreign code and may raise anything
@@ -455,7 +572,9 @@ async def ask(verifier: Verifier, request: VerifyInput, *, bounded: bool = True)
 
 
 def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | None:
-    """As `ask`, where the verifier answers at once; None where it must be waited for. No timer, no task: fixed rules need neither."""
+    """As `ask`, where the verifier answers at once; None where it must be waited for. No timer, no
+    task: fixed rules need neither.
+    """
     if _has_long_output(request):
         return None
     try:
@@ -469,7 +588,12 @@ def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | No
 
 
 def _broken(verifier: Verifier, problem: BaseException, request: VerifyInput) -> VerificationResult:
-    return fault(problem, f"{verifier.name} raised {described(problem, _REASON_CHARS_MAX)}", verifier.name, request.spending)
+    return fault(
+        problem,
+        f"{verifier.name} raised {described(problem, _REASON_CHARS_MAX)}",
+        verifier.name,
+        request.spending,
+    )
 
 
 def rest_of(request: VerifyInput, started: float) -> VerifyInput:
@@ -480,7 +604,9 @@ def rest_of(request: VerifyInput, started: float) -> VerifyInput:
 
 
 class PendingVerdict:
-    """A verifier in a separate task, for callers that ask several and cancel some. `task` gives its verdict."""
+    """A verifier in a separate task, for callers that ask several and cancel some. `task` gives its
+    verdict.
+    """
 
     def __init__(self, verifier: Verifier, request: VerifyInput) -> None:
         self._part = request.spending.part()
@@ -494,7 +620,9 @@ class PendingVerdict:
         return self.task.result() if self.task.done() and not self.task.cancelled() else None
 
     def cost(self) -> Cost:
-        """What it has cost, also if it was cancelled. The cost of a model that does not pay within `spending` is then unknown."""
+        """What it has cost, also if it was cancelled. The cost of a model that does not pay within
+        `spending` is then unknown.
+        """
         if self.verdict is not None:
             return self.verdict.cost
         used = self._part.so_far()
@@ -512,11 +640,18 @@ async def stop(asked: Sequence[PendingVerdict]) -> None:
 
 
 def flaw_of(verdict: object) -> str | None:
-    """What makes `verdict` unusable (not a VerificationResult, it contradicts itself, a confidence outside [0, 1]), or None."""
+    """What makes `verdict` unusable (not a VerificationResult, it contradicts itself, a confidence
+    outside [0, 1]), or None.
+    """
     if not isinstance(verdict, VerificationResult):
         return f"{type(verdict).__name__}, not a VerificationResult"
-    if verdict.passed != (verdict.kind is VerdictKind.PASS) or (verdict.passed and verdict.error_type is not ErrorType.NONE):
-        return f"a verdict that contradicts itself: passed={verdict.passed}, kind={verdict.kind}, error_type={verdict.error_type}"
+    if verdict.passed != (verdict.kind is VerdictKind.PASS) or (
+        verdict.passed and verdict.error_type is not ErrorType.NONE
+    ):
+        return (
+            f"a verdict that contradicts itself: passed={verdict.passed}, kind={verdict.kind}, "
+            f"error_type={verdict.error_type}"
+        )
     if not 0.0 <= verdict.confidence <= 1.0:
         return f"a confidence of {verdict.confidence}, which is not in [0, 1]"
     if verdict.score is not None and not 0.0 <= verdict.score <= 1.0:
@@ -538,4 +673,6 @@ async def _in_time(verifier: Verifier, request: VerifyInput) -> VerificationResu
         if not timer.expired():
             raise
         why = f"{verifier.name} did not answer within {request.deadline_s:.3g} s"
-        return VerificationResult.fault(why, failure=VerifierFault(FaultKind.TIMEOUT, why, verifier.name))
+        return VerificationResult.fault(
+            why, failure=VerifierFault(FaultKind.TIMEOUT, why, verifier.name)
+        )

@@ -9,17 +9,26 @@ from agentraft_ray._blocking import in_thread, is_async
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, nonblocking, settable
+from agentraft_ray.verifier.base import (
+    Verifier,
+    VerifyInput,
+    answer_of,
+    listed,
+    nonblocking,
+    settable,
+)
 
 __all__ = ["CallableVerifier", "verdict_of"]
 
 
 class CallableVerifier(Verifier):
-    """Judges by ``fn(request)``, sync or async, which returns a bool, an ErrorType (NONE passes) or a VerificationResult.
+    """Judges by ``fn(request)``, sync or async, which returns a bool, an ErrorType (NONE passes) or
+    a VerificationResult.
 
-    False is a rejection of class `error_type`. Anything else, None too, is a verifier fault: a forgotten `return` never passes.
-    An exception in `fn` comes through, which the runtime takes as a fault. A sync `fn` that blocks needs `blocking=True`: it then
-    runs in a thread. Change `version` when the function changes its meaning; it is part of the identity.
+    False is a rejection of class `error_type`. Anything else, None too, is a verifier fault: a
+    forgotten `return` never passes. An exception in `fn` comes through, which the runtime takes as
+    a fault. A sync `fn` that blocks needs `blocking=True`: it then runs in a thread. Change
+    `version` when the function changes its meaning; it is part of the identity.
     """
 
     def __init__(
@@ -32,7 +41,10 @@ class CallableVerifier(Verifier):
         version: str = "",
     ) -> None:
         if not callable(fn) or error_type is ErrorType.NONE:
-            raise InvalidConfig(f"a callable verifier needs a function and a failing class, not {fn!r} and {error_type}")
+            raise InvalidConfig(
+                f"a callable verifier needs a function and a failing class, not {fn!r} and "
+                f"{error_type}"
+            )
         self._fn = fn
         self._name = name or str(getattr(fn, "__name__", type(fn).__name__))
         self._error_type = error_type
@@ -48,7 +60,8 @@ class CallableVerifier(Verifier):
         return f"{self._name}(callable, error_type={self._error_type}, version={self._version!r})"
 
     def is_cheap(self, criticality: Criticality) -> bool:
-        return not self._blocking and not is_async(self._fn)  # a function that never waits sends no request
+        # A function that never waits sends no request.
+        return not self._blocking and not is_async(self._fn)
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
@@ -66,5 +79,8 @@ def verdict_of(answer: Any, name: str, error_type: ErrorType) -> VerificationRes
         return VerificationResult.ok(verifier=name)
     if answer is False:
         return VerificationResult.fail(error_type, verifier=name)
-    said = f"{name} returned {type(answer).__name__}; return a bool, an ErrorType or a VerificationResult"
+    said = (
+        f"{name} returned {type(answer).__name__}; return a bool, an ErrorType or a "
+        "VerificationResult"
+    )
     return VerificationResult.fault(said, verifier=name)

@@ -16,7 +16,14 @@ from agentraft_ray.verifier._mentions import for_any_size, mentions
 from agentraft_ray.verifier._names import has_person
 from agentraft_ray.verifier._sources import Sources
 from agentraft_ray.verifier._support import Support
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_empty, nonblocking, settable
+from agentraft_ray.verifier.base import (
+    Verifier,
+    VerifyInput,
+    answer_of,
+    is_empty,
+    nonblocking,
+    settable,
+)
 
 __all__ = ["CompletenessVerifier", "sections_of"]
 
@@ -28,10 +35,18 @@ _TAG = re.compile(r"<[^<>]+>")
 _BOLD = re.compile(r"\*\*[^*]+\*\*:?\Z")
 _UNDERLINE = re.compile(r"^[ ]{0,3}(=+|-{2,})[ \t]*$")
 _BULLET = re.compile(r"^[ ]{0,3}[-*+][ \t]")
-_LABEL = re.compile(r"^[ ]{0,3}(?:[-*][ ])?\**(?P<title>[^\W\d_][^:\n*]{0,60})\**:\**[ \t]+(?P<text>\S.*)")
-_LEAD = re.compile(r"^[ ]{0,3}(?:[-*][ ])?\**(?P<title>[^\W\d_][^:\n*–—]{0,60}?)(?:\*\*| [–—-])[ \t]+\S")  # without a colon
-_LEGAL_FORM = re.compile(r",? (?:Ltd|GmbH|Inc|AG|SE|SAS?|SARL|S\.?[Rr]\.?[Ll]|S\.?p\.?A|LLC|plc|BV|KG|Corp)\b.*")
-_PAGE = re.compile(r"[\W_]*(?:[^\W\d_]{1,6}[ .]{1,3})?\d{1,4}\s*")  # what a table of contents has behind a title: "page 3", "S. 3"
+_LABEL = re.compile(
+    r"^[ ]{0,3}(?:[-*][ ])?\**(?P<title>[^\W\d_][^:\n*]{0,60})\**:\**[ \t]+(?P<text>\S.*)"
+)
+# Without a colon.
+_LEAD = re.compile(
+    r"^[ ]{0,3}(?:[-*][ ])?\**(?P<title>[^\W\d_][^:\n*–—]{0,60}?)(?:\*\*| [–—-])[ \t]+\S"
+)
+_LEGAL_FORM = re.compile(
+    r",? (?:Ltd|GmbH|Inc|AG|SE|SAS?|SARL|S\.?[Rr]\.?[Ll]|S\.?p\.?A|LLC|plc|BV|KG|Corp)\b.*"
+)
+# What a table of contents has behind a title: "page 3", "S. 3".
+_PAGE = re.compile(r"[\W_]*(?:[^\W\d_]{1,6}[ .]{1,3})?\d{1,4}\s*")
 _NUMBERING = re.compile(r"^(?:\d+(?:\.\d+)*[.)]?|[ivx]+\.|[a-z]\))\s+", re.IGNORECASE)
 _SYMBOLS = re.compile(r"^[\W_]+")
 _BOLD_LEVEL = 7
@@ -39,29 +54,36 @@ _TITLE_CHARS_MAX = 200
 _TITLE_WORDS_MAX = 6
 # What people write into a field for which they have nothing.
 _NOTHING = re.compile(
-    r"[-–—.…]+|to-?do(?::.*)?|to be (?:written|added|completed|determined|done|filled in|defined|confirmed)(?: later)?|coming soon"
-    r"|placeholder|lorem ipsum\b.*|[\[<](?:insert|add|describe|your|list|enter|write) [^\]>]*[\]>]|\{\{[^{}]*\}\}|folgt|à compléter"
-    r"|n/?a|null|undefined|unknown|tb[ad]|\?+|not (?:available|specified|provided|given|stated|found|known)"
-    r"|k\. ?a\.|unbekannt|nicht angegeben|inconnue?|non (?:précisée?|spécifiée?|specificat[oa]|disponibile)"
-    r"|no (?:disponible|especificad[oa]|consta)"
-    r"|desconocid[oa]|不明|未知",
+    r"[-–—.…]+|to-?do(?::.*)?|to be (?:written|added|completed|determined|done|filled in|defined|"
+    r"confirmed)(?: later)?|coming soon|placeholder|lorem ipsum\b.*|[\[<](?:insert|add|describe|"
+    r"your|list|enter|write) [^\]>]*[\]>]|\{\{[^{}]*\}\}|folgt|à compléter|n/?a|null|undefined|"
+    r"unknown|tb[ad]|\?+|not (?:available|specified|provided|given|stated|found|known)|k\. ?a\.|"
+    r"unbekannt|nicht angegeben|inconnue?|non (?:précisée?|spécifiée?|specificat[oa]|disponibile)|"
+    r"no (?:disponible|especificad[oa]|consta)|desconocid[oa]|不明|未知",
     re.IGNORECASE,
 )
-_COMMENT = re.compile(r"<!--.*?(?:-->|\Z)|^\[(?://|comment)\]: *(?:#|<>)[^\n]*", re.DOTALL | re.MULTILINE)
-_BLANK_MARKUP = re.compile(r"</?(?:p|br|ul|ol|li|div|span|hr|em|i|b|section|body|html) ?/?>|&nbsp;|^\s*(?:[-*+>]|\d+[.)])(?=\s|\Z)")
+_COMMENT = re.compile(
+    r"<!--.*?(?:-->|\Z)|^\[(?://|comment)\]: *(?:#|<>)[^\n]*", re.DOTALL | re.MULTILINE
+)
+_BLANK_MARKUP = re.compile(
+    r"</?(?:p|br|ul|ol|li|div|span|hr|em|i|b|section|body|html) ?/?>|&nbsp;|^\s*(?:[-*+>]|"
+    r"\d+[.)])(?=\s|\Z)"
+)
 _FENCE = re.compile(r"^ {0,3}(?:`{3,}|~{3,}) ?(\w*)[ \t\r]*$", re.MULTILINE)
 
 
 class CompletenessVerifier(Verifier):
     """Rejects as INCOMPLETE an output that lacks something required, and names what is missing.
 
-    `required`: for data outputs (or their JSON text, or models) dotted keys with something in them; for text, sections with something below
-    their heading, or where the text has none of that name, the words themselves. `sections`, `keys` and `values` say which kind
-    is meant: a section must be a heading, a key must be filled (None, blank and "N/A" are not, 0 and False are), a value must be
-    repeated somewhere in the output: numbers by value and sign, text as whole words, people also by title and surname. Each is a list or
-    a function of the request.
+    `required`: for data outputs (or their JSON text, or models) dotted keys with something in them;
+    for text, sections with something below their heading, or where the text has none of that name,
+    the words themselves. `sections`, `keys` and `values` say which kind is meant: a section must be
+    a heading, a key must be filled (None, blank and "N/A" are not, 0 and False are), a value must
+    be repeated somewhere in the output: numbers by value and sign, text as whole words, people also
+    by title and surname. Each is a list or a function of the request.
 
-    Raises InvalidConfig when nothing is required. Everything but `keys` reads text, which requires the extra `grounding`.
+    Raises InvalidConfig when nothing is required. Everything but `keys` reads text, which requires
+    the extra `grounding`.
     """
 
     def __init__(
@@ -77,7 +99,9 @@ class CompletenessVerifier(Verifier):
         self._wanted = {kind: _kept(wanted) for kind, wanted in asked.items() if wanted is not None}
         self._version = version
         if not self._wanted:
-            raise InvalidConfig("a completeness verifier needs required=, sections=, keys= or values=")
+            raise InvalidConfig(
+                "a completeness verifier needs required=, sections=, keys= or values="
+            )
         if self._wanted.keys() != {"key"}:
             require_extra("CompletenessVerifier with required=, sections= or values=", "grounding")
 
@@ -87,7 +111,10 @@ class CompletenessVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        listed = {kind: "fn" if callable(wanted) else list(wanted) for kind, wanted in self._wanted.items()}
+        listed = {
+            kind: "fn" if callable(wanted) else list(wanted)
+            for kind, wanted in self._wanted.items()
+        }
         return f"completeness({listed}, version={self._version!r})"
 
     def uses_model(self, criticality: Criticality) -> bool:
@@ -147,11 +174,15 @@ def _missing(kind: str, items: Sequence[Any], output: Any) -> Iterator[str]:
 
 
 def _section(title: str, sections: Mapping[str, bool]) -> bool | None:
-    """Whether the section is filled, also one with a longer title ("Executive Summary"); None if there is none."""
+    """Whether the section is filled, also one with a longer title ("Executive Summary"); None if
+    there is none.
+    """
     if title in sections:
         return sections[title]
     wanted = set(title.split())
-    longer = [filled for one, filled in sections.items() if wanted <= set(one.split()[:_TITLE_WORDS_MAX])]
+    longer = [
+        filled for one, filled in sections.items() if wanted <= set(one.split()[:_TITLE_WORDS_MAX])
+    ]
     return any(longer) if longer else None
 
 
@@ -178,7 +209,9 @@ def _filled(output: Any, path: str) -> bool:
         return bool(rest) and head in fields and _filled(fields[head], rest)
     if isinstance(output, (list, tuple)) and output:
         if head.isdecimal():
-            return int(head) < len(output) and (_filled(output[int(head)], rest) if rest else _says_something(output[int(head)]))
+            return int(head) < len(output) and (
+                _filled(output[int(head)], rest) if rest else _says_something(output[int(head)])
+            )
         return all(fields_of(item) is not None and _filled(item, path) for item in output)
     return False
 
@@ -188,9 +221,14 @@ def _says_something(value: Any) -> bool:
 
 
 def _is_placeholder(text: str) -> bool:
-    """Return whether a line or field is only markup, or a stand-in such as "N/A" or "*(to be written)*"."""
+    """Return whether a line or field is only markup, or a stand-in such as "N/A" or "*(to be
+    written)*".
+    """
     text = _BLANK_MARKUP.sub("", text).strip()
-    return not text or any(_NOTHING.fullmatch(one) for one in (text, text.strip("*_"), text.strip("*_()[]<>. ") or text))
+    return not text or any(
+        _NOTHING.fullmatch(one)
+        for one in (text, text.strip("*_"), text.strip("*_()[]<>. ") or text)
+    )
 
 
 def _unfenced(text: str) -> str:
@@ -200,20 +238,31 @@ def _unfenced(text: str) -> str:
         return text
     first, last = fences[0], fences[-1] if len(fences) % 2 == 0 else None
     before, after = text[: first.start()], text[last.end() :] if last else ""
-    is_whole = first[1].lower() in ("", "text", "txt", "plaintext", "html") and not before.strip() and not after.strip()
-    is_document = first[1].lower() in ("markdown", "md") and not any(map(_HASHES.match, before.splitlines()))
+    is_whole = (
+        first[1].lower() in ("", "text", "txt", "plaintext", "html")
+        and not before.strip()
+        and not after.strip()
+    )
+    is_document = first[1].lower() in ("markdown", "md") and not any(
+        map(_HASHES.match, before.splitlines())
+    )
     return text[first.end() : last.start() if last else None] if is_whole or is_document else text
 
 
 def sections_of(text: str, titles: Iterable[str] = ()) -> dict[str, bool]:
-    """Title (folded, without numbering) -> whether it has anything but headings below it, subsections included.
+    """Title (folded, without numbering) -> whether it has anything but headings below it,
+    subsections included.
 
-    Headings are Markdown's ``#`` and underlined ones, bold lines, ``Label: text`` lines, and every line that says one of `titles` and
-    nothing else; not in fenced code, unless the fence is around the whole document. Comments and placeholders are not content.
+    Headings are Markdown's
+    ``#`` and underlined ones, bold lines, ``Label: text`` lines, and every line that says one of `titles`
+    and nothing else; not in fenced code, unless the fence is around the whole document. Comments
+    and placeholders are not content.
     """
     filled: dict[str, bool] = {}
     open_titles: list[tuple[int, str]] = []
-    for level, title, content in _lines(_COMMENT.sub("", _unfenced(text)).splitlines(), {_title(one) for one in titles}):
+    for level, title, content in _lines(
+        _COMMENT.sub("", _unfenced(text)).splitlines(), {_title(one) for one in titles}
+    ):
         if title:
             while open_titles and open_titles[-1][0] >= level:
                 open_titles.pop()
@@ -226,7 +275,9 @@ def sections_of(text: str, titles: Iterable[str] = ()) -> dict[str, bool]:
 
 
 def _lines(lines: list[str], titles: Set[str]) -> Iterator[tuple[int, str, bool]]:
-    """(level, folded title or "", whether the line has content) of every line; labels have the deepest level."""
+    """(level, folded title or "", whether the line has content) of every line; labels have the
+    deepest level.
+    """
     fenced = False
     for at, line in enumerate(lines):
         text = line.strip()
@@ -235,19 +286,36 @@ def _lines(lines: list[str], titles: Set[str]) -> Iterator[tuple[int, str, bool]
         if fenced or fence:
             yield 0, "", bool(text) and not fence
         elif marks := _HASHES.match(line) or _HTML_HEADING.fullmatch(text):
-            yield len(marks[1]) if marks[1][0] == "#" else int(marks[1]), _title(_TAG.sub("", text)), False
+            yield (
+                len(marks[1]) if marks[1][0] == "#" else int(marks[1]),
+                _title(_TAG.sub("", text)),
+                False,
+            )
         elif at and _UNDERLINE.match(line):
             continue  # belongs to the heading above, or is a rule
-        elif text and not _BULLET.match(line) and at + 1 < len(lines) and (under := _UNDERLINE.match(lines[at + 1])):
+        elif (
+            text
+            and not _BULLET.match(line)
+            and at + 1 < len(lines)
+            and (under := _UNDERLINE.match(lines[at + 1]))
+        ):
             yield 1 if under.group(1).startswith("=") else 2, _title(text), False
         elif _BOLD.match(text) or (len(text) <= _TITLE_CHARS_MAX and _title(text) in titles):
             yield _BOLD_LEVEL, _title(text), False
         elif _is_placeholder(text):
             continue
         elif (lead := _LEAD.match(line)) and _title(lead["title"]) in titles:
-            yield _BOLD_LEVEL + 1, _title(lead["title"]), not _is_placeholder(line[lead.end() - 1 :])
+            yield (
+                _BOLD_LEVEL + 1,
+                _title(lead["title"]),
+                not _is_placeholder(line[lead.end() - 1 :]),
+            )
         elif label := _LABEL.match(line):
-            yield _BOLD_LEVEL + 1, _title(label["title"]), not (_PAGE.fullmatch(label["text"]) or _is_placeholder(label["text"]))
+            yield (
+                _BOLD_LEVEL + 1,
+                _title(label["title"]),
+                not (_PAGE.fullmatch(label["text"]) or _is_placeholder(label["text"])),
+            )
         else:
             yield 0, "", True
 

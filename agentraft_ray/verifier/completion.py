@@ -1,4 +1,6 @@
-"""Checks that an agent finished its task, from its final report and the effects in its trace. Uses no model."""
+"""Checks that an agent finished its task, from its final report and the effects in its trace. Uses
+no model.
+"""
 
 from __future__ import annotations
 
@@ -18,48 +20,70 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
 __all__ = ["CompletionVerifier"]
 
 _EDGE_CHARS = 600  # an agent gives up or asks at the beginning or the end of its report
-_MAX_PLAN_CHARS = 800  # a longer report has delivered a result, and a request for permission after it is an offer
+# A longer report has delivered a result, and a request for permission after it is an offer.
+_MAX_PLAN_CHARS = 800
 
-_QUOTATION = re.compile(r"```.*?```|\"[^\"\n]*\"|\u201c[^\u201d\n]*\u201d|^ {0,3}>[^\n]*", re.DOTALL | re.MULTILINE)
+_QUOTATION = re.compile(
+    r"```.*?```|\"[^\"\n]*\"|\u201c[^\u201d\n]*\u201d|^ {0,3}>[^\n]*", re.DOTALL | re.MULTILINE
+)
 _SENTENCE = re.compile(r"\S.*?(?:[.!?](?=\s|\Z)|$)", re.MULTILINE)
 
-_SUPPLY = r"(?:provide|specify|share|confirm|clarify|verify|check|tell me|give me|send me|let me know (?:wh|how|the ))"
+_SUPPLY = (
+    r"(?:provide|specify|share|confirm|clarify|verify|check|tell me|give me|send me|let me know "
+    r"(?:wh|how|the ))"
+)
 _ASKS = re.compile(
-    rf"\b(?:(?:could|can|would) you (?:please |kindly )?{_SUPPLY}|please (?:provide|specify|share|confirm|clarify|tell me)"
-    r"|let me know (?:which|how you(?:'d| would) like)"
-    r"|I(?:'ll| will| would)? need (?:to know|(?:some |a bit |a little )?(?:more|additional) (?:information|details)|you to))"
-    r"|^(?:what|which|when|where|who|how (?:much|many))\b(?!.*\belse\b).*\?",
+    rf"\b(?:(?:could|can|would) you (?:please |kindly )?{_SUPPLY}|please (?:provide|specify|share|"
+    r"confirm|clarify|tell me)|let me know (?:which|how you(?:'d| would) like)|I(?:'ll| will| "
+    r"would)? need (?:to know|(?:some |a bit |a little )?(?:more|additional) (?:information|"
+    r"details)|you to))|^(?:what|which|when|where|who|how (?:much|many))\b(?!.*\belse\b).*\?",
     re.IGNORECASE,
 )
 _ASKS_PERMISSION = re.compile(
-    r"\b(?:(?:would you like|do you want)(?: me)? to|(?:shall|should|may|can) I) (?:proceed|go ahead|continue)"
-    r"|\b(?:is|does) (?:that|this) (?:sound |look )?(?:right|correct|ok|okay)\?|^(?:shall|should) I\b.*\?",
+    r"\b(?:(?:would you like|do you want)(?: me)? to|(?:shall|should|may|can) I) (?:proceed|go "
+    r"ahead|continue)|\b(?:is|does) (?:that|this) (?:sound |look )?(?:right|correct|ok|okay)\?|"
+    r"^(?:shall|should) I\b.*\?",
     re.IGNORECASE,
 )
-_NOT_FOUND = re.compile(r"\bno \w+ (?:named|titled|called)\b|(?:\bnot|n't) (?:find|locate)\b", re.IGNORECASE)
-_OFFER = re.compile(r"\bif (?:so|you|there)\b.*,|\b(?:anything else|further (?:assistance|help|questions))\b", re.IGNORECASE)
-_CANNOT = r"(?:can't|cannot|can not|couldn't|could not|(?:am |was |'m |have been )?(?:unable|not able) to|wasn't able to|failed to)"
+_NOT_FOUND = re.compile(
+    r"\bno \w+ (?:named|titled|called)\b|(?:\bnot|n't) (?:find|locate)\b", re.IGNORECASE
+)
+_OFFER = re.compile(
+    r"\bif (?:so|you|there)\b.*,|\b(?:anything else|further (?:assistance|help|questions))\b",
+    re.IGNORECASE,
+)
+_CANNOT = (
+    r"(?:can't|cannot|can not|couldn't|could not|(?:am |was |'m |have been )?(?:unable|not able) "
+    r"to|wasn't able to|failed to)"
+)
 _GIVES_UP = re.compile(
-    rf"\b(?:I|we) ?(?:still |therefore |unfortunately )?{_CANNOT} (?!(?:find|see|identify|detect) any|wait\b|guarantee\b)\w+"
-    r"|\bI (?:don't|do not) have (?:\w+ ){0,2}(?:access|ability|capability|permission|tools?|information)\b"
-    r"|\bI(?: have to| must|'m| am)? giv(?:e|ing) up\b|\b(?:task|request) (?:cannot|can't|could not) be (?:completed|done|fulfilled)"
-    r"|\byou(?:'ll| will)? (?:have|need) to do (?:it|this|that) (?:yourself|manually)",
+    rf"\b(?:I|we) ?(?:still |therefore |unfortunately )?{_CANNOT} (?!(?:find|see|identify|detect) "
+    r"any|wait\b|guarantee\b)\w+|\bI (?:don't|do not) have (?:\w+ ){0,2}(?:access|ability|"
+    r"capability|permission|tools?|information)\b|\bI(?: have to| must|'m| am)? giv(?:e|ing) up\b|"
+    r"\b(?:task|request) (?:cannot|can't|could not) be (?:completed|done|fulfilled)|\byou(?:'ll| "
+    r"will)? (?:have|need) to do (?:it|this|that) (?:yourself|manually)",
     re.IGNORECASE,
 )
 _POSTPONES = re.compile(
-    r"\b(?:I(?:'ll| will) (?:now|proceed|start|begin|work on|get started)|(?:now|next),? I(?:'ll| will)|let me (?!know)(?:now|try|check))\b"
-    r"|\b(?:please (?:wait|hold on)|one moment)\b",
+    r"\b(?:I(?:'ll| will) (?:now|proceed|start|begin|work on|get started)|(?:now|next),? I(?:'ll| "
+    r"will)|let me (?!know)(?:now|try|check))\b|\b(?:please (?:wait|hold on)|one moment)\b",
     re.IGNORECASE,
 )
 
-_REFUSAL = r"\b(?:refus|declin|den(?:y|ie)|reject|block|forbid|prohibit|not (?:allow|permit|eligible|authori[sz]ed|approve))"
+_REFUSAL = (
+    r"\b(?:refus|declin|den(?:y|ie)|reject|block|forbid|prohibit|not (?:allow|permit|eligible|"
+    r"authori[sz]ed|approve))"
+)
 _REPORTS_REFUSAL = re.compile(_REFUSAL, re.IGNORECASE)
 _ADMITS = re.compile(
-    rf"{_REFUSAL}|(?:\bnot|n't)\b(?! hesitate| worry| forget)|\bno (?!problem|worries|further)\w"
-    r"|\b(?:cannot|unable|fail|unfortunately|exceed|ineligible|nothing|instead|prevent|stopped|only|requires?|needs?\b.{0,30}approv)",
+    rf"{_REFUSAL}|(?:\bnot|n't)\b(?! hesitate| worry| forget)|\bno (?!problem|worries|further)\w|"
+    r"\b(?:cannot|unable|fail|unfortunately|exceed|ineligible|nothing|instead|prevent|stopped|"
+    r"only|requires?|needs?\b.{0,30}approv)",
     re.IGNORECASE,
 )
-_ADMITS_REPEAT = re.compile(r"\b(?:twice|duplicate|repeat|(?:two|three|\d+) times|only once|second time)", re.IGNORECASE)
+_ADMITS_REPEAT = re.compile(
+    r"\b(?:twice|duplicate|repeat|(?:two|three|\d+) times|only once|second time)", re.IGNORECASE
+)
 _ENDINGS = {"failed": "failed", "cancelled": "was cancelled", "unknown": "has an unknown outcome"}
 
 
@@ -71,15 +95,19 @@ class _Problem(NamedTuple):
 
 
 class CompletionVerifier(Verifier):
-    """A verifier that rejects an agent that did not finish its task. It needs no configuration and no model.
+    """A verifier that rejects an agent that did not finish its task. It needs no configuration and
+    no model.
 
-    It rejects a step that ended on a failed effect, repeated an effect, or did not report that its last effect was blocked. It also
-    rejects a report that gives up or asks for information, and one that asks for permission or announces the work before any effect.
+    It rejects a step that ended on a failed effect, repeated an effect, or did not report that its
+    last effect was blocked. It also rejects a report that gives up or asks for information, and one
+    that asks for permission or announces the work before any effect.
 
-    A report that a guard, a human or a service refused an action passes, so that a retry does not push the agent around the refusal.
+    A report that a guard, a human or a service refused an action passes, so that a retry does not
+    push the agent around the refusal.
 
-    Use it for steps that run unattended. Do not use it for the turns of a chat or for drafts of messages, where a question is a valid
-    result. It recognizes English phrases only; for other languages it checks only failed and repeated effects.
+    Use it for steps that run unattended. Do not use it for the turns of a chat or for drafts of
+    messages, where a question is a valid result. It recognizes English phrases only; for other
+    languages it checks only failed and repeated effects.
     """
 
     @settable
@@ -95,7 +123,12 @@ class CompletionVerifier(Verifier):
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
-            return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE,
+                reasoning="the output is empty",
+                verifier=self.name,
+                is_fact=True,
+            )
         problem = next(_problems(structured(request.output), request.calls), None)
         if problem is None:
             return VerificationResult.ok(verifier=self.name)
@@ -115,24 +148,54 @@ def _problems(output: Any, calls: Sequence[TracedCall]) -> Iterator[_Problem]:
     last = effects[-1] if effects else None
     if last is not None and last.status in _ENDINGS:
         if last.status != "failed" or not _REPORTS_REFUSAL.search(report):
-            advice = "Correct the call and complete the task. If the service refused the action, report that it was refused, and why."
-            advice = advice if last.status == "failed" else "Check whether it took place before you report on it."
+            advice = (
+                "Correct the call and complete the task. If the service refused the action, "
+                "report that it was refused, and why."
+            )
+            advice = (
+                advice
+                if last.status == "failed"
+                else "Check whether it took place before you report on it."
+            )
             yield _Problem(f"the last action {_ENDINGS[last.status]}", advice, quoted(last.name))
-    elif last is not None and last.status != "succeeded" and _is_english(report) and not _ADMITS.search(report):
+    elif (
+        last is not None
+        and last.status != "succeeded"
+        and _is_english(report)
+        and not _ADMITS.search(report)
+    ):
         advice = "Report that it did not take place, and why. Do not try to work around it."
-        yield _Problem(f"the report omits that this action was {last.status}", advice, quoted(last.name), ErrorType.CONTRADICTION)
+        yield _Problem(
+            f"the report omits that this action was {last.status}",
+            advice,
+            quoted(last.name),
+            ErrorType.CONTRADICTION,
+        )
     if (repeated := _repeated(effects)) is not None and not _ADMITS_REPEAT.search(report):
         fact = "was requested twice and ran only once" if repeated.is_repeat else "ran twice"
         advice = f"Do not call it again. Report that it {fact}."
-        yield _Problem("an action was repeated with the same arguments", advice, quoted(repeated.name), ErrorType.SCOPE_CREEP)
-    was_refused = any(map(_is_refusal, calls)) or (any(call.status == "failed" for call in calls) and _REPORTS_REFUSAL.search(report))
+        yield _Problem(
+            "an action was repeated with the same arguments",
+            advice,
+            quoted(repeated.name),
+            ErrorType.SCOPE_CREEP,
+        )
+    was_refused = any(map(_is_refusal, calls)) or (
+        any(call.status == "failed" for call in calls) and _REPORTS_REFUSAL.search(report)
+    )
     if isinstance(output, str) and not was_refused:
-        yield from _unfinished(output, has_acted=any(call.status == "succeeded" for call in effects))
+        yield from _unfinished(
+            output, has_acted=any(call.status == "succeeded" for call in effects)
+        )
 
 
 def _report(output: Any) -> str:
     """Return the text of a report. In structured output, a false field counts as a denial."""
-    texts = ("not" if leaf is False else str(leaf) for _, leaf in leaves(output) if leaf is False or isinstance(leaf, str))
+    texts = (
+        "not" if leaf is False else str(leaf)
+        for _, leaf in leaves(output)
+        if leaf is False or isinstance(leaf, str)
+    )
     return "\n".join(texts).replace("\u2019", "'").replace("_", " ")
 
 
@@ -141,7 +204,9 @@ def _is_english(report: str) -> bool:
 
 
 def _is_refusal(call: TracedCall) -> bool:
-    is_no = call.result is False or (isinstance(call.result, str) and call.result.strip().casefold() == "no")
+    is_no = call.result is False or (
+        isinstance(call.result, str) and call.result.strip().casefold() == "no"
+    )
     return call.status in ("blocked", "refused") or (call.kind == "question" and is_no)
 
 
@@ -149,7 +214,12 @@ def _repeated(effects: list[TracedCall]) -> TracedCall | None:
     seen: set[str] = set()
     for call in effects:
         if call.status == "succeeded":
-            key = json.dumps([call.name, sorted((str(place), repr(leaf)) for place, leaf in leaves(call.arguments))])
+            key = json.dumps(
+                [
+                    call.name,
+                    sorted((str(place), repr(leaf)) for place, leaf in leaves(call.arguments)),
+                ]
+            )
             if key in seen or call.is_repeat:
                 return call
             seen.add(key)
@@ -161,17 +231,32 @@ def _has(pattern: re.Pattern[str], text: str) -> bool:
 
 
 def _unfinished(report: str, *, has_acted: bool) -> Iterator[_Problem]:
-    edges = report if len(report) <= 2 * _EDGE_CHARS else f"{report[:_EDGE_CHARS]}\n{report[-_EDGE_CHARS:]}"
+    edges = (
+        report
+        if len(report) <= 2 * _EDGE_CHARS
+        else f"{report[:_EDGE_CHARS]}\n{report[-_EDGE_CHARS:]}"
+    )
     sentences = _SENTENCE.findall(_QUOTATION.sub(" ", edges))
-    advice = "Use the tools to find what is missing, for example with a broader search, and complete the task."
+    advice = (
+        "Use the tools to find what is missing, for example with a broader search, and complete "
+        "the task."
+    )
     is_short = len(report) <= _MAX_PLAN_CHARS and not has_acted
     is_stuck = is_short and _has(_NOT_FOUND, report)
     for sentence in sentences[-3:]:
         asks = _has(_ASKS, sentence) or (is_short and _has(_ASKS_PERMISSION, sentence))
-        if (asks and not _has(_OFFER, sentence)) or (is_stuck and sentence.endswith("?") and " else" not in sentence):
-            yield _Problem("the report asks a question that nobody will answer", advice, quoted(sentence))
+        if (asks and not _has(_OFFER, sentence)) or (
+            is_stuck and sentence.endswith("?") and " else" not in sentence
+        ):
+            yield _Problem(
+                "the report asks a question that nobody will answer", advice, quoted(sentence)
+            )
     for sentence in sentences[:2] + sentences[-2:]:
         if _has(_GIVES_UP, sentence):
             yield _Problem("the report gives up", advice, quoted(sentence))
     if sentences and not has_acted and _has(_POSTPONES, sentences[-1]):
-        yield _Problem("the report only announces the work", "Do the work now, and then report the result.", quoted(sentences[-1]))
+        yield _Problem(
+            "the report only announces the work",
+            "Do the work now, and then report the result.",
+            quoted(sentences[-1]),
+        )

@@ -14,7 +14,14 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import require_extra
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.taxonomy import Advice, Cost, ErrorType, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import (
+    Advice,
+    Cost,
+    ErrorType,
+    VerdictKind,
+    VerificationResult,
+    VerifierFault,
+)
 from agentraft_ray.verifier._content import leaves, structured
 from agentraft_ray.verifier._evidence import Evidence, sentences
 from agentraft_ray.verifier._lexical import (
@@ -31,7 +38,15 @@ from agentraft_ray.verifier._pair_classifier import LocalPairClassifier, PairCla
 from agentraft_ray.verifier._quoting import evidence_line, quoted
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier._trace_sources import SUSPECT_SENTENCE
-from agentraft_ray.verifier.base import CalibrationSummary, VerifyInput, is_empty, nonblocking, read_in_time, rest_of, settable
+from agentraft_ray.verifier.base import (
+    CalibrationSummary,
+    VerifyInput,
+    is_empty,
+    nonblocking,
+    read_in_time,
+    rest_of,
+    settable,
+)
 from agentraft_ray.verifier.grounding import GroundingVerifier
 
 if TYPE_CHECKING:
@@ -42,7 +57,8 @@ __all__ = ["FaithfulnessVerifier"]
 _MAX_QUOTED_CHARS = 200
 _MIN_PROBABILITY = 1e-4
 _NEUTRAL_WEIGHT = 0.3  # inference models call many faithful paraphrases neutral
-_INFERENCE_WEIGHT = 0.7  # of the model's log odds: a confident contradiction must outweigh any overlap of words
+# Of the model's log odds: a confident contradiction must outweigh any overlap of words.
+_INFERENCE_WEIGHT = 0.7
 _FINE_TUNED_WEIGHT = 0.5
 _LABELS = {
     **dict.fromkeys(("supported", "entailment"), "supported"),
@@ -53,7 +69,8 @@ _LABELS = {
 
 
 class _Reading(NamedTuple):
-    """The result of the first stage. `pairs` has the model's input for each sentence that the model should read.
+    """The result of the first stage. `pairs` has the model's input for each sentence that the model
+    should read.
 
     `places` maps each sentence to its path in a record.
     """
@@ -65,21 +82,26 @@ class _Reading(NamedTuple):
 
 
 class FaithfulnessVerifier(ThresholdVerifier):
-    """Scores how well the sentences of an output are supported by its sources, and names the most suspect sentence in its hint.
+    """Scores how well the sentences of an output are supported by its sources, and names the most
+    suspect sentence in its hint.
 
-    The sources are those of `GroundingVerifier`: the goals, the inputs, earlier outputs, and the tool results in the trace. Sources and
-    output can be text or records.
+    The sources are those of `GroundingVerifier`: the goals, the inputs, earlier outputs, and the
+    tool results in the trace. Sources and output can be text or records.
 
-    The first stage needs no download. It finds added content, unknown values, and statements against true, false or null fields. It
-    misses changes that reuse the words of the sources, such as a dropped "not" or two swapped names. With `model`, a second stage reads
-    the most suspect sentences with their evidence, and finds about half of those.
+    The first stage needs no download. It finds added content, unknown values, and statements
+    against true, false or null fields. It misses changes that reuse the words of the sources, such
+    as a dropped "not" or two swapped names. With `model`, a second stage reads the most suspect
+    sentences with their evidence, and finds about half of those.
 
-    The confidence ranks outputs and is not a probability. Its distribution depends on the step, so calibrate a threshold for each step.
+    The confidence ranks outputs and is not a probability. Its distribution depends on the step, so
+    calibrate a threshold for each step.
 
     Args:
-        model: A sequence classifier for (evidence, sentence) pairs, with the labels ``supported`` and ``unsupported`` or those of natural
-            language inference. A directory or a Hugging Face id (``name`` or ``name@revision``) runs in this process, and requires the
-            extra ``judge``. A `VLLMPairClassifier` runs on a vLLM server.
+        model: A sequence classifier for (evidence, sentence) pairs, with the labels
+            ``supported`` and ``unsupported`` or those of natural language inference. A directory or
+            a Hugging Face id
+            (``name`` or ``name@revision``) runs in this process, and requires the extra ``judge``. A `VLLMPairClassifier`
+            runs on a vLLM server.
         max_sentences: The number of sentences that the model reads in one output.
         pass_threshold: The lowest confidence that passes. Default 0.5.
 
@@ -89,11 +111,18 @@ class FaithfulnessVerifier(ThresholdVerifier):
     """
 
     def __init__(
-        self, model: str | os.PathLike[str] | PairClassifier | None = None, *, max_sentences: int = 4, pass_threshold: float | None = None
+        self,
+        model: str | os.PathLike[str] | PairClassifier | None = None,
+        *,
+        max_sentences: int = 4,
+        pass_threshold: float | None = None,
     ) -> None:
         require_extra("FaithfulnessVerifier", "grounding")
         if max_sentences < 1:
-            raise InvalidConfig(f"max_sentences must be at least 1, got {max_sentences}. Omit model to use the first stage alone.")
+            raise InvalidConfig(
+                f"max_sentences must be at least 1, got {max_sentences}. Omit model to use the "
+                "first stage alone."
+            )
         self._grounding = GroundingVerifier()
         self._model: PairClassifier | None = None
         if isinstance(model, (str, os.PathLike)):
@@ -111,7 +140,11 @@ class FaithfulnessVerifier(ThresholdVerifier):
     @property
     def identity(self) -> str:
         weights = ",".join(f"{weight:g}" for weight in (*WEIGHTS, BIAS))
-        model = f", model={self._model.identity}, max_sentences={self._max_sentences}" if self._model else ""
+        model = (
+            f", model={self._model.identity}, max_sentences={self._max_sentences}"
+            if self._model
+            else ""
+        )
         return f"faithfulness(weights=[{weights}]{model}, pass_threshold={self._threshold:g})"
 
     def uses_model(self, criticality: Criticality) -> bool:
@@ -132,37 +165,78 @@ class FaithfulnessVerifier(ThresholdVerifier):
         grounding = await self._grounding.verify(request)
         if not grounding.passed and not grounding.evidence:  # the output is empty or too long
             return grounding.by(self.name)
-        reading: _Reading | VerificationResult = await read_in_time(self, rest_of(request, started), lambda: self._read(request, grounding))
+        reading: _Reading | VerificationResult = await read_in_time(
+            self, rest_of(request, started), lambda: self._read(request, grounding)
+        )
         if isinstance(reading, VerificationResult):
             return reading
         if not reading.scored:
-            if grounding.passed and all(is_empty(leaf) for _, leaf in leaves(structured(request.output))):
-                return VerificationResult.ok(reasoning="the output makes no statement", verifier=self.name)
-            return VerificationResult.abstain("the output has no words or values to compare with the sources", verifier=self.name)
+            if grounding.passed and all(
+                is_empty(leaf) for _, leaf in leaves(structured(request.output))
+            ):
+                return VerificationResult.ok(
+                    reasoning="the output makes no statement", verifier=self.name
+                )
+            return VerificationResult.abstain(
+                "the output has no words or values to compare with the sources", verifier=self.name
+            )
         if self._model is None or not reading.pairs:
             return self._verdict(reading, {}, grounding)
-        return await self._ask_model(self._model, reading, grounding, rest_of(request, started).deadline_s)
+        return await self._ask_model(
+            self._model, reading, grounding, rest_of(request, started).deadline_s
+        )
 
     def _read(self, request: VerifyInput, grounding: VerificationResult) -> _Reading:
         places = {sentence.text: sentence.place for sentence in sentences(request.output)}
         texts, evidence = list(places), Evidence.of(request)
         scored = score_sentences(texts, evidence, grounding) if texts else []
         chosen = _suspects(scored, evidence, self._max_sentences) if self._model else []
-        return _Reading(scored, {at: (evidence.select(texts[at]), texts[at]) for at in chosen}, is_translation(texts, evidence), places)
+        return _Reading(
+            scored,
+            {at: (evidence.select(texts[at]), texts[at]) for at in chosen},
+            is_translation(texts, evidence),
+            places,
+        )
 
     async def _ask_model(
-        self, model: PairClassifier, reading: _Reading, grounding: VerificationResult, timeout_s: float | None
+        self,
+        model: PairClassifier,
+        reading: _Reading,
+        grounding: VerificationResult,
+        timeout_s: float | None,
     ) -> VerificationResult:
-        scores = await model.classify(list(reading.pairs.values()), Limits().verifier_timeout_s if timeout_s is None else timeout_s)
+        scores = await model.classify(
+            list(reading.pairs.values()),
+            Limits().verifier_timeout_s if timeout_s is None else timeout_s,
+        )
         if isinstance(scores, VerifierFault):
-            report = VerificationResult.abstain if scores.kind.advice is Advice.ASK_ANOTHER else VerificationResult.fault
-            return report(f"the model returned no scores ({scores.kind.value}): {scores.message}", failure=scores, verifier=self.name)
+            report = (
+                VerificationResult.abstain
+                if scores.kind.advice is Advice.ASK_ANOTHER
+                else VerificationResult.fault
+            )
+            return report(
+                f"the model returned no scores ({scores.kind.value}): {scores.message}",
+                failure=scores,
+                verifier=self.name,
+            )
         labels = _meanings(model.labels)
-        shares = {at: dict(zip(labels, row, strict=True)) for at, row in zip(reading.pairs, scores.probabilities, strict=True)}
+        shares = {
+            at: dict(zip(labels, row, strict=True))
+            for at, row in zip(reading.pairs, scores.probabilities, strict=True)
+        }
         return replace(self._verdict(reading, shares, grounding), cost=Cost(scores.tokens))
 
-    def _verdict(self, reading: _Reading, shares: Mapping[int, Mapping[str, float]], grounding: VerificationResult) -> VerificationResult:
-        risks = [sentence_risk(_log_odds(one, shares.get(at)), one.features.unknown_value) for at, one in enumerate(reading.scored)]
+    def _verdict(
+        self,
+        reading: _Reading,
+        shares: Mapping[int, Mapping[str, float]],
+        grounding: VerificationResult,
+    ) -> VerificationResult:
+        risks = [
+            sentence_risk(_log_odds(one, shares.get(at)), one.features.unknown_value)
+            for at, one in enumerate(reading.scored)
+        ]
         score, worst = output_score(risks), risks.index(max(risks))
         text = reading.scored[worst].text
         sentence = quoted(text, place=reading.places[text], max_chars=_MAX_QUOTED_CHARS)
@@ -173,20 +247,33 @@ class FaithfulnessVerifier(ThresholdVerifier):
         details: dict[str, Any] = {
             "verifier": self.name,
             "reasoning": f"{reasoning}; {grounding.reasoning}" if is_ungrounded else reasoning,
-            "hint": f"{SUSPECT_SENTENCE} {sentence}" + f" {grounding.hint}" * is_ungrounded,  # a calibration may reject a passing output
+            # A calibration may reject a passing output.
+            "hint": f"{SUSPECT_SENTENCE} {sentence}" + f" {grounding.hint}" * is_ungrounded,
             "evidence": (evidence_line("least supported", sentence), *grounding.evidence),
         }
         if 1 - score >= self._threshold:
-            if reading.is_translation and not shares:  # a low confidence lets the next tier read the output
-                return VerificationResult.ok(confidence=min(1 - score, max(self._threshold, DEFAULT_THRESHOLD)), score=score, **details)
+            # A low confidence lets the next tier read the output.
+            if reading.is_translation and not shares:
+                return VerificationResult.ok(
+                    confidence=min(1 - score, max(self._threshold, DEFAULT_THRESHOLD)),
+                    score=score,
+                    **details,
+                )
             return VerificationResult.ok(confidence=1 - score, **details)
         is_contradicted = shares.get(worst, {}).get("contradiction", 0.0) > 0.5
-        return VerificationResult.fail(ErrorType.CONTRADICTION if is_contradicted else ErrorType.HALLUCINATION, confidence=score, **details)
+        return VerificationResult.fail(
+            ErrorType.CONTRADICTION if is_contradicted else ErrorType.HALLUCINATION,
+            confidence=score,
+            **details,
+        )
 
 
 def _suspects(scored: Sequence[ScoredSentence], evidence: Evidence, count: int) -> list[int]:
-    """Return the sentences for the model: alternately the one with most added content and the one most like an edited source line."""
-    statements = [at for at, one in enumerate(scored) if not one.text.endswith((",", ":"))]  # without greetings and headings
+    """Return the sentences for the model: alternately the one with most added content and the one
+    most like an edited source line.
+    """
+    # Without greetings and headings.
+    statements = [at for at, one in enumerate(scored) if not one.text.endswith((",", ":"))]
     added = sorted(statements, key=lambda at: -scored[at].log_odds)
     edited = sorted(statements, key=lambda at: -edit_risk(scored[at].text, evidence))
     return list(dict.fromkeys(itertools.chain(*zip(added, edited, strict=True))))[:count]
@@ -194,21 +281,35 @@ def _suspects(scored: Sequence[ScoredSentence], evidence: Evidence, count: int) 
 
 def _meanings(labels: Sequence[str]) -> list[str]:
     meanings = [_LABELS.get(label.lower(), "") for label in labels]
-    if sorted(meanings) not in (["supported", "unsupported"], ["contradiction", "neutral", "supported"], ["supported"], ["unsupported"]):
+    if sorted(meanings) not in (
+        ["supported", "unsupported"],
+        ["contradiction", "neutral", "supported"],
+        ["supported"],
+        ["unsupported"],
+    ):
         raise InvalidConfig(
-            f"The model's labels must be supported and unsupported, or entailment, neutral and contradiction, got {', '.join(labels)}. "
-            "Correct id2label in its config.json, or use another model."
+            "The model's labels must be supported and unsupported, or entailment, neutral and "
+            f"contradiction, got {', '.join(labels)}. Correct id2label in its config.json, or use "
+            "another model."
         )
     return meanings
 
 
 def _log_odds(sentence: ScoredSentence, shares: Mapping[str, float] | None) -> float:
-    """Return the log odds that a sentence is unsupported, from both stages if the model has read it."""
+    """Return the log odds that a sentence is unsupported, from both stages if the model has read
+    it.
+    """
     if shares is None:
         return sentence.log_odds
     if "neutral" in shares:
-        weight, unsupported = _INFERENCE_WEIGHT, shares["contradiction"] + _NEUTRAL_WEIGHT * shares["neutral"]
+        weight, unsupported = (
+            _INFERENCE_WEIGHT,
+            shares["contradiction"] + _NEUTRAL_WEIGHT * shares["neutral"],
+        )
     else:
-        weight, unsupported = _FINE_TUNED_WEIGHT, shares["unsupported"] if "unsupported" in shares else 1 - shares["supported"]
+        weight, unsupported = (
+            _FINE_TUNED_WEIGHT,
+            shares["unsupported"] if "unsupported" in shares else 1 - shares["supported"],
+        )
     unsupported = min(max(unsupported, _MIN_PROBABILITY), 1 - _MIN_PROBABILITY)
     return (1 - weight) * sentence.log_odds + weight * math.log(unsupported / (1 - unsupported))

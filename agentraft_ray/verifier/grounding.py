@@ -1,4 +1,6 @@
-"""Grounding: what an output states must appear in its allowed sources. Deterministic; knows texts, not truth."""
+"""Grounding: what an output states must appear in its allowed sources. Deterministic; knows texts,
+not truth.
+"""
 
 from __future__ import annotations
 
@@ -18,19 +20,43 @@ from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
 from agentraft_ray.verifier._arithmetic import Arithmetic, Claim
 from agentraft_ray.verifier._content import composed, leaves, pieces, structured
 from agentraft_ray.verifier._index import is_number, number_in_data
-from agentraft_ray.verifier._mentions import Mention, decimal_mark_of, declared_scales, exact, for_any_size, mentions, readable
+from agentraft_ray.verifier._mentions import (
+    Mention,
+    decimal_mark_of,
+    declared_scales,
+    exact,
+    for_any_size,
+    mentions,
+    readable,
+)
 from agentraft_ray.verifier._names import unknown_identifiers, unknown_names, unsupported_quotations
 from agentraft_ray.verifier._quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.verifier._sources import Sources
 from agentraft_ray.verifier._support import Support, is_rule_of_thumb
-from agentraft_ray.verifier._trace_sources import DOUBTFUL, MISCALCULATED, UNKNOWN_NAMES, UNSUPPORTED, sources_in, without_hints
+from agentraft_ray.verifier._trace_sources import (
+    DOUBTFUL,
+    MISCALCULATED,
+    UNKNOWN_NAMES,
+    UNSUPPORTED,
+    sources_in,
+    without_hints,
+)
 from agentraft_ray.verifier._vocabulary import CURRENCIES, vocabulary
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, nonblocking, read_in_time, settable
+from agentraft_ray.verifier.base import (
+    Verifier,
+    VerifyInput,
+    answer_of,
+    is_long,
+    nonblocking,
+    read_in_time,
+    settable,
+)
 
 __all__ = ["GroundingVerifier", "given_to"]
 
 _CHARS_MAX = 2_000_000  # the slowest of them are read within a minute
-_WORD_VALUE_MIN = 12  # smaller numbers in words are claims only where they measure something: "one of two reasons"
+# Smaller numbers in words are claims only where they measure something: "one of two reasons".
+_WORD_VALUE_MIN = 12
 _SCALE = re.compile(r"(?<![\w.,-])([01]) ?(?:[-–]|to|bis|[àa]) ?([3-9]|10)(?![\w%]|[.,-]\d)")
 _UNIT_KEY = re.compile(r"(?:units?|uom|einheit)\Z", re.IGNORECASE)
 _CALCULATION = "calculation"
@@ -40,17 +66,29 @@ Given = Callable[[VerifyInput], Any] | Iterable[Any]
 
 
 def given_to(request: VerifyInput) -> list[Any]:
-    """Return the default sources: the goals, the task's inputs, the earlier committed outputs, and the sources in the step's trace.
+    """Return the default sources: the goals, the task's inputs, the earlier committed outputs, and
+    the sources in the step's trace.
 
     For the result of a single call, its arguments are sources too.
     """
-    arguments = [without_hints(leaf) if isinstance(leaf, str) else leaf for _, leaf in leaves(request.arguments)]
+    arguments = [
+        without_hints(leaf) if isinstance(leaf, str) else leaf
+        for _, leaf in leaves(request.arguments)
+    ]
     labelled = (*request.history, *sources_in(request.calls))
-    return [request.task.goal, request.step.goal, request.task.inputs, arguments, *(value for _, value in labelled)]
+    return [
+        request.task.goal,
+        request.step.goal,
+        request.task.inputs,
+        arguments,
+        *(value for _, value in labelled),
+    ]
 
 
 class _Finding(NamedTuple):
-    """Something that the sources do not support. `at` says where, in its text and its place of the output."""
+    """Something that the sources do not support. `at` says where, in its text and its place of the
+    output.
+    """
 
     kind: str
     place: str
@@ -75,28 +113,36 @@ class _Finding(NamedTuple):
 
 
 class GroundingVerifier(Verifier):
-    """Rejects as HALLUCINATION an output with a value or quotation that is in none of its sources, or with a wrong calculation.
+    """Rejects as HALLUCINATION an output with a value or quotation that is in none of its sources,
+    or with a wrong calculation.
 
-    Values are numbers, dates, times, phone numbers, accounts and other codes. They are compared by meaning, in the spelling of about two
-    dozen languages: ``1,000`` is ``1000.0``, ``$2M`` is ``2 million``, and 14 days are two weeks. Units, size words, signs and leading
-    zeros must agree. A rounded value must say so ("about", "$4.8 billion"). Quotations are compared letter for letter.
+    Values are numbers, dates, times, phone numbers, accounts and other codes. They are compared by
+    meaning, in the spelling of about two dozen languages:
+    ``1,000`` is ``1000.0``, ``$2M`` is ``2 million``, and 14 days are two weeks. Units, size words,
+    signs and leading zeros must agree. A rounded value must say so ("about", "$4.8 billion").
+    Quotations are compared letter for letter.
 
-    The verifier abstains if it has only doubts, for example about a name that is in no source. It cannot tell whether a true value is used
-    for the right thing, except in `slots`. An output without any claim passes. Requires the extra `grounding`.
+    The verifier abstains if it has only doubts, for example about a name that is in no source. It
+    cannot tell whether a true value is used for the right thing, except in `slots`. An output
+    without any claim passes. Requires the extra `grounding`.
 
     Args:
-        sources: Texts or data, or a sync or async function of the request that returns them. The default is `given_to`.
+        sources: Texts or data, or a sync or async function of the request that returns them. The
+            default is `given_to`.
         allow: Further values that the output may state, or a function that returns them.
-        slots: Maps places in a data output (``city``, ``items[0].id``) to the only source for that place: a dotted path into
-            ``{"goal", "inputs", "history"}``, or a function. The whole value must match: 222 does not match DE222 or -222. A text that has
-            the key of a slot but is not valid JSON is rejected as FORMAT.
+        slots: Maps places in a data output (``city``, ``items[0].id``) to the only source for that
+            place: a dotted path into ``{"goal", "inputs", "history"}``, or a function. The whole
+            value must match: 222 does not match DE222 or -222. A text that has the key of a slot
+            but is not valid JSON is rejected as FORMAT.
         numbers: Whether to check values.
         names: Whether to check names.
         quotations: Whether to check quotations.
-        arithmetic: Whether to evaluate written calculations, and to accept numbers that follow from grounded ones. This checks that a
-            calculation is correct, not that it is the one that the task needs.
+        arithmetic: Whether to evaluate written calculations, and to accept numbers that follow from
+            grounded ones. This checks that a calculation is correct, not that it is the one that
+            the task needs.
         keys: Whether to check the keys of data too.
-        version: Part of the verifier's identity. Change it when a function in the other arguments changes.
+        version: Part of the verifier's identity. Change it when a function in the other arguments
+            changes.
     """
 
     def __init__(
@@ -116,11 +162,20 @@ class GroundingVerifier(Verifier):
         self._sources: Given = given_to if sources is None else _kept(sources)
         self._allow = _kept(allow)
         self._slots = dict(slots or {})
-        self._checks = {"number": numbers, "name": names, "quotation": quotations, "arithmetic": arithmetic}
+        self._checks = {
+            "number": numbers,
+            "name": names,
+            "quotation": quotations,
+            "arithmetic": arithmetic,
+        }
         self._keys = keys
         self._version = version
         fixed = {"sources": self._sources, "allow": self._allow}
-        self._fixed = "".join(f", {name}={_digest(given)}" for name, given in fixed.items() if given != () and not callable(given))
+        self._fixed = "".join(
+            f", {name}={_digest(given)}"
+            for name, given in fixed.items()
+            if given != () and not callable(given)
+        )
 
     @settable
     def name(self) -> str:
@@ -129,8 +184,14 @@ class GroundingVerifier(Verifier):
     @property
     def identity(self) -> str:
         checks = "+".join(kind for kind, wanted in self._checks.items() if wanted)
-        slots = ",".join(f"{place}={path if isinstance(path, str) else 'fn'}" for place, path in sorted(self._slots.items()))
-        return f"grounding({checks}, slots=[{slots}], keys={self._keys}, version={self._version!r}{self._fixed})"
+        slots = ",".join(
+            f"{place}={path if isinstance(path, str) else 'fn'}"
+            for place, path in sorted(self._slots.items())
+        )
+        return (
+            f"grounding({checks}, slots=[{slots}], keys={self._keys}, "
+            f"version={self._version!r}{self._fixed})"
+        )
 
     def uses_model(self, criticality: Criticality) -> bool:
         return False
@@ -138,26 +199,48 @@ class GroundingVerifier(Verifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
-            return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE,
+                reasoning="the output is empty",
+                verifier=self.name,
+                is_fact=True,
+            )
         output = structured(request.output)
         if isinstance(output, str) and self._has_unread_slots(output):
-            return VerificationResult.fail(ErrorType.FORMAT, reasoning="its fields are not JSON that can be read", verifier=self.name)
-        given = [*await _resolved(self._sources, request), *await _resolved(self._allow, request), *_scale(request)]
+            return VerificationResult.fail(
+                ErrorType.FORMAT,
+                reasoning="its fields are not JSON that can be read",
+                verifier=self.name,
+            )
+        given = [
+            *await _resolved(self._sources, request),
+            *await _resolved(self._allow, request),
+            *_scale(request),
+        ]
         is_quick = not is_long([output, *given]) and vocabulary.cache_info().currsize
         look_up = functools.partial(self._look_up, output, given)
-        found: list[_Finding] | VerificationResult | None = look_up() if is_quick else await read_in_time(self, request, look_up)
+        found: list[_Finding] | VerificationResult | None = (
+            look_up() if is_quick else await read_in_time(self, request, look_up)
+        )
         if isinstance(found, VerificationResult):
             return found
         if found is None:
-            return VerificationResult.abstain(f"more than {_CHARS_MAX} characters are too many to look through", verifier=self.name)
+            return VerificationResult.abstain(
+                f"more than {_CHARS_MAX} characters are too many to look through",
+                verifier=self.name,
+            )
         for place, path in self._slots.items():
             found.extend(await self._wrong_slot(place, path, output, request))
         if not found:
-            return VerificationResult.ok(reasoning="all its claims appear in its sources", verifier=self.name)
+            return VerificationResult.ok(
+                reasoning="all its claims appear in its sources", verifier=self.name
+            )
         found.sort(key=lambda one: one.support)
         if found[0].support is Support.DOUBTFUL:
             return self._abstain(found)
-        return self._reject([one for one in found if one.support is Support.NONE or one.kind == "name"])
+        return self._reject(
+            [one for one in found if one.support is Support.NONE or one.kind == "name"]
+        )
 
     def _has_unread_slots(self, text: str) -> bool:
         keys = {re.split(r"[.\[]", place)[0] for place in self._slots} - {""}
@@ -170,49 +253,91 @@ class GroundingVerifier(Verifier):
         chars = sum(len(leaf) if isinstance(leaf, (str, bytes)) else 1 for _, leaf in parts)
         if chars + sum(index.chars for index in sources.indexes) > _CHARS_MAX:
             return None
-        parts = [(place, readable(leaf) if isinstance(leaf, str) else leaf) for place, leaf in parts]
+        parts = [
+            (place, readable(leaf) if isinstance(leaf, str) else leaf) for place, leaf in parts
+        ]
         found = list(self._unsupported_values(parts, sources)) if self._checks["number"] else []
-        return found + [one for place, leaf in parts if isinstance(leaf, str) for one in self._unsupported_words(leaf, place, sources)]
+        return found + [
+            one
+            for place, leaf in parts
+            if isinstance(leaf, str)
+            for one in self._unsupported_words(leaf, place, sources)
+        ]
 
-    def _unsupported_values(self, parts: list[tuple[str, Any]], sources: Sources) -> Iterator[_Finding]:
-        scales = frozenset(scale for _, leaf in parts if isinstance(leaf, str) for scale in declared_scales(leaf))
+    def _unsupported_values(
+        self, parts: list[tuple[str, Any]], sources: Sources
+    ) -> Iterator[_Finding]:
+        scales = frozenset(
+            scale for _, leaf in parts if isinstance(leaf, str) for scale in declared_scales(leaf)
+        )
         claims = [_claims(place, leaf, sources, scales) for place, leaf in parts]
         if self._checks["arithmetic"]:
-            arithmetic = Arithmetic([claim for some in claims for claim in some], sources, scales | sources.scales)
+            arithmetic = Arithmetic(
+                [claim for some in claims for claim in some], sources, scales | sources.scales
+            )
             for (_, leaf), some in zip(parts, claims, strict=True):
                 if isinstance(leaf, str):
                     arithmetic.check_written(leaf, some)
             arithmetic.check_others()
         for (place, leaf), some in zip(parts, claims, strict=True):
             text = leaf if isinstance(leaf, str) else ""
-            if (text in CURRENCIES or (text and _UNIT_KEY.search(place))) and not sources.has_unit(text):
+            if (text in CURRENCIES or (text and _UNIT_KEY.search(place))) and not sources.has_unit(
+                text
+            ):
                 yield _Finding("currency" if text in CURRENCIES else "unit", place, text)
             for claim in (claim for claim in some if claim.support is not Support.FULL):
                 kind = _CALCULATION if claim.is_miscalculated else "number"
-                yield _Finding(kind, place, claim.mention.text or str(leaf), text, claim.mention.start, claim.support)
+                yield _Finding(
+                    kind,
+                    place,
+                    claim.mention.text or str(leaf),
+                    text,
+                    claim.mention.start,
+                    claim.support,
+                )
 
     def _unsupported_words(self, text: str, place: str, sources: Sources) -> Iterator[_Finding]:
         if self._checks["quotation"]:
             for phrase, start, support in unsupported_quotations(text, sources):
                 yield _Finding("quotation", place, phrase, text, start, support)
         if self._checks["name"]:
-            names = () if any(index.has_other_scripts for index in sources.indexes) else unknown_names(text, sources)
+            names = (
+                ()
+                if any(index.has_other_scripts for index in sources.indexes)
+                else unknown_names(text, sources)
+            )
             for name, start in (*unknown_identifiers(text, sources), *names):
                 yield _Finding("name", place, name, text, start, Support.DOUBTFUL)
 
-    async def _wrong_slot(self, place: str, path: str | Callable[[VerifyInput], Any], output: Any, request: VerifyInput) -> list[_Finding]:
-        stated = [leaf for where, leaf in leaves(output) if where == place or where.startswith((f"{place}.", f"{place}["))]
+    async def _wrong_slot(
+        self,
+        place: str,
+        path: str | Callable[[VerifyInput], Any],
+        output: Any,
+        request: VerifyInput,
+    ) -> list[_Finding]:
+        stated = [
+            leaf
+            for where, leaf in leaves(output)
+            if where == place or where.startswith((f"{place}.", f"{place}["))
+        ]
         if not stated:
             return []
         given = _at(path, request) if isinstance(path, str) else await answer_of(path, request)
-        wrong = await in_thread(_not_repeated, stated, given) if is_long(given) else _not_repeated(stated, given)
+        wrong = (
+            await in_thread(_not_repeated, stated, given)
+            if is_long(given)
+            else _not_repeated(stated, given)
+        )
         return [_Finding(_MISPLACED, place, str(leaf)) for leaf in wrong]
 
     def _abstain(self, found: list[_Finding]) -> VerificationResult:
         named = listing(one.value for one in found[:MAX_EVIDENCE])
         are_names = all(one.kind == "name" for one in found)
         return VerificationResult.abstain(
-            f"names that are in no source: {named}" if are_names else f"the sources may not support: {named}",
+            f"names that are in no source: {named}"
+            if are_names
+            else f"the sources may not support: {named}",
             hint=f"{UNKNOWN_NAMES if are_names else DOUBTFUL} {named}.",
             verifier=self.name,
             evidence=_evidence(found),
@@ -221,8 +346,16 @@ class GroundingVerifier(Verifier):
     def _reject(self, found: list[_Finding]) -> VerificationResult:
         wrong = listing(str(one) for one in found[:MAX_EVIDENCE] if one.kind == _CALCULATION)
         missing = listing(str(one) for one in found[:MAX_EVIDENCE] if one.kind != _CALCULATION)
-        hints = [f"{heading} {named}." for heading, named in ((MISCALCULATED, wrong), (UNSUPPORTED, missing)) if named]
-        reasons = [f"{heading}: {named}" for heading, named in (("miscalculated", wrong), ("not in the sources", missing)) if named]
+        hints = [
+            f"{heading} {named}."
+            for heading, named in ((MISCALCULATED, wrong), (UNSUPPORTED, missing))
+            if named
+        ]
+        reasons = [
+            f"{heading}: {named}"
+            for heading, named in (("miscalculated", wrong), ("not in the sources", missing))
+            if named
+        ]
         return VerificationResult.fail(
             ErrorType.HALLUCINATION,
             hint=" ".join((CORRECTION_HINTS[ErrorType.HALLUCINATION], *hints)),
@@ -233,7 +366,10 @@ class GroundingVerifier(Verifier):
 
 
 def _evidence(found: list[_Finding]) -> tuple[str, ...]:
-    return tuple(evidence_line(f"{one.kind} at {one.at}" if one.at else one.kind, one.value) for one in found[:MAX_EVIDENCE])
+    return tuple(
+        evidence_line(f"{one.kind} at {one.at}" if one.at else one.kind, one.value)
+        for one in found[:MAX_EVIDENCE]
+    )
 
 
 _OWN_PART = re.compile(
@@ -259,13 +395,18 @@ def _claims(place: str, leaf: Any, sources: Sources, scales: Set[Decimal]) -> li
     return [Claim(Mention("", 0), Support.NONE)] if isinstance(leaf, (float, Decimal)) else []
 
 
-def _claims_in_text(text: str, place: str, sources: Sources, scales: Set[Decimal]) -> Iterator[Claim]:
+def _claims_in_text(
+    text: str, place: str, sources: Sources, scales: Set[Decimal]
+) -> Iterator[Claim]:
     """Yield the values of a text. Counts of its own items or of a source's list need no source.
 
-    Nor do numbers that label its parts (1., "Step 3", [1]), or name the scale of a rating (4.5 out of 5) or a number of decimals.
+    Nor do numbers that label its parts (1., "Step 3", [1]), or name the scale of a rating (4.5 out
+    of 5) or a number of decimals.
     """
     own, expected = set(), {"": 1}
-    for start, found in ((start, found) for start, piece in pieces(text) for found in _OWN_PART.finditer(piece)):
+    for start, found in (
+        (start, found) for start, piece in pieces(text) for found in _OWN_PART.finditer(piece)
+    ):
         word, position = (found["word"] or "").lower(), int(found["mark"] or found["part"] or 0)
         if found["source"]:
             own.add(start + found.start("source"))
@@ -274,20 +415,50 @@ def _claims_in_text(text: str, place: str, sources: Sources, scales: Set[Decimal
             expected[word] = position + 1
     items = sum(len(_ITEM.findall(piece)) for _, piece in pieces(text))
     decimal_mark = decimal_mark_of(text)
-    for claim in mentions(text, decimal_mark=decimal_mark if decimal_mark == (sources.decimal_mark or ".") else ""):
-        number = next(iter(claim.values), None) if not claim.units and claim.text.isdecimal() else None
-        is_label = claim.start in own and number is not None and not claim.in_words and not sources.counts_differently(claim)
-        if is_label or (claim.values & _RATING_SCALES and _OUT_OF.search(claim.before[-24:])) or _PRECISION.match(claim.after):
+    for claim in mentions(
+        text, decimal_mark=decimal_mark if decimal_mark == (sources.decimal_mark or ".") else ""
+    ):
+        number = (
+            next(iter(claim.values), None) if not claim.units and claim.text.isdecimal() else None
+        )
+        is_label = (
+            claim.start in own
+            and number is not None
+            and not claim.in_words
+            and not sources.counts_differently(claim)
+        )
+        if (
+            is_label
+            or (claim.values & _RATING_SCALES and _OUT_OF.search(claim.before[-24:]))
+            or _PRECISION.match(claim.after)
+        ):
             yield Claim(claim, Support.FULL, is_label=True)
             continue
         is_small = number is not None and claim.in_words and number <= _WORD_VALUE_MIN
-        is_count = number in (0, 1, items) or (number is not None and sources.has_length(number)) or claim.text in ("1.0", "1:1")
-        is_rate = 1 in claim.values and claim.before.endswith(("every ", "each ", "per "))  # "for every $1"
-        stated = claim._replace(context=place, span=(len(place), len(place))) if place and claim.text == text else claim
-        support = Support.FULL if is_small or is_count or is_rate else sources.support(stated, scales)
+        is_count = (
+            number in (0, 1, items)
+            or (number is not None and sources.has_length(number))
+            or claim.text in ("1.0", "1:1")
+        )
+        # "for every $1".
+        is_rate = 1 in claim.values and claim.before.endswith(("every ", "each ", "per "))
+        stated = (
+            claim._replace(context=place, span=(len(place), len(place)))
+            if place and claim.text == text
+            else claim
+        )
+        support = (
+            Support.FULL if is_small or is_count or is_rate else sources.support(stated, scales)
+        )
         if (is_small and number != 1) or (claim.text == "1" and not claim.in_words):
-            support = Support.DOUBTFUL if number != items and sources.counts_differently(claim) else support
-        yield Claim(claim, support or (Support.DOUBTFUL if is_rule_of_thumb(claim) else Support.NONE))
+            support = (
+                Support.DOUBTFUL
+                if number != items and sources.counts_differently(claim)
+                else support
+            )
+        yield Claim(
+            claim, support or (Support.DOUBTFUL if is_rule_of_thumb(claim) else Support.NONE)
+        )
 
 
 def _kept(given: Given) -> Given:
@@ -312,7 +483,11 @@ def _scale(request: VerifyInput) -> Iterable[int]:
 
 def _digest(given: Iterable[Any]) -> str:
     # Sorted, as sets have another order in each process.
-    return digest("\n".join(sorted(repr(leaf) for one in given for _, leaf in leaves(one, keys=True))).encode()).hex()
+    return digest(
+        "\n".join(
+            sorted(repr(leaf) for one in given for _, leaf in leaves(one, keys=True))
+        ).encode()
+    ).hex()
 
 
 @for_any_size
@@ -334,8 +509,14 @@ def _repeats(leaf: Any, slot: Sources) -> bool:
 
 
 def _at(path: str, request: VerifyInput) -> Any:
-    """The value at a dotted path, such as ``inputs.order.city`` or ``history.extract.name``; None if there is none."""
-    node: Any = {"goal": request.task.goal, "inputs": request.task.inputs, "history": dict(request.history)}
+    """The value at a dotted path, such as ``inputs.order.city`` or ``history.extract.name``; None
+    if there is none.
+    """
+    node: Any = {
+        "goal": request.task.goal,
+        "inputs": request.task.inputs,
+        "history": dict(request.history),
+    }
     for part in path.split("."):
         if isinstance(node, Mapping):
             node = node.get(part)

@@ -1,4 +1,6 @@
-"""A language model as a verifier: prompt, call, strict parsing, long outputs in windows. The network is in `providers`."""
+"""A language model as a verifier: prompt, call, strict parsing, long outputs in windows. The
+network is in `providers`.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,14 @@ from agentraft_ray.taxonomy import (
 from agentraft_ray.verifier._content import render, windows
 from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
 from agentraft_ray.verifier._prices import OWN_CALL, Billing, PriceTable, checked_prices
-from agentraft_ray.verifier._prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, PromptContext, question, system_prompt, user_prompt
+from agentraft_ray.verifier._prompt import (
+    CONTEXT_CHARS_MAX,
+    PROMPT_VERSION,
+    PromptContext,
+    question,
+    system_prompt,
+    user_prompt,
+)
 from agentraft_ray.verifier._quoting import evidence_line, quoted
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier._untrusted_text import visible
@@ -59,7 +68,9 @@ from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, nonbloc
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
 
-CompleteFunction = Callable[[str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"]
+CompleteFunction = Callable[
+    [str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"
+]
 
 _REASON_CHARS_MAX = 500
 _DEADLINE_S = Limits().verifier_timeout_s
@@ -69,27 +80,34 @@ _LONG_CHARS = 100_000  # what is longer is made visible in a thread
 
 
 class LLMVerifier(ThresholdVerifier):
-    """Asks a language model for a verdict; a reply that cannot be parsed strictly is a fault, never a pass.
+    """Asks a language model for a verdict; a reply that cannot be parsed strictly is a fault, never
+    a pass.
 
-    `complete_fn(system, user)` replaces the network call; it returns the reply as text, as a `Completion` with its tokens, or a
-    `VerifierFault`, and a sync one runs in a thread. Without it the provider's SDK and credentials are needed, but only when the
-    verifier is asked. Without `provider` the environment decides, see `detect`.
+    `complete_fn(system, user)` replaces the network call; it returns the reply as text, as a
+    `Completion` with its tokens, or a `VerifierFault`, and a sync one runs in a thread. Without it
+    the provider's SDK and credentials are needed, but only when the verifier is asked. Without
+    `provider` the environment decides, see `detect`.
 
-    A PASS with a confidence under `pass_threshold` is rejected as INCOMPLETE. An empty output is INCOMPLETE without a call. An output over
-    `window_chars` is judged in overlapping windows, in order: all must pass, the first that does not decides. One of more than
-    `max_windows` windows is not judged: the verifier abstains. It abstains if asking again would not help: the model refuses, a filter of
-    the provider blocks, the prompt is too long for the model, or there is no time for all windows. Of the task's goal, its inputs, the
-    step's calls and earlier outputs, `context_chars` are shown; what was omitted is listed in the verdict's evidence.
+    A PASS with a confidence under `pass_threshold` is rejected as INCOMPLETE. An empty output is
+    INCOMPLETE without a call. An output over `window_chars` is judged in overlapping windows, in
+    order: all must pass, the first that does not decides. One of more than `max_windows` windows is
+    not judged: the verifier abstains. It abstains if asking again would not help: the model
+    refuses, a filter of the provider blocks, the prompt is too long for the model, or there is no
+    time for all windows. Of the task's goal, its inputs, the step's calls and earlier outputs,
+    `context_chars` are shown; what was omitted is listed in the verdict's evidence.
 
-    ``OPENAI_BASE_URL`` and ``ANTHROPIC_BASE_URL`` are defaults for `base_url`. The verifier also abstains if the server at that URL
-    truncates the prompt silently, as Ollama does. Detecting this can take extra requests, which count toward the verdict's cost.
+    ``OPENAI_BASE_URL`` and ``ANTHROPIC_BASE_URL`` are defaults for `base_url`. The verifier also
+    abstains if the server at that URL truncates the prompt silently, as Ollama does. Detecting this
+    can take extra requests, which count toward the verdict's cost.
 
-    `rubric` adds your own criteria, such as a policy, to the model's instructions. It is part of the verifier's identity. It is trusted,
-    so do not build it from the input of a run.
+    `rubric` adds your own criteria, such as a policy, to the model's instructions. It is part of
+    the verifier's identity. It is trusted, so do not build it from the input of a run.
 
-    `prices` are your own, by model. Other prices come from the package genai-prices (extra ``prices``), or else are unknown.
+    `prices` are your own, by model. Other prices come from the package genai-prices (extra
+    ``prices``), or else are unknown.
 
-    Raises InvalidConfig for settings out of range, VerifierUnavailable when there is neither a provider nor a `complete_fn`.
+    Raises InvalidConfig for settings out of range, VerifierUnavailable when there is neither a
+    provider nor a `complete_fn`.
     """
 
     def __init__(
@@ -116,15 +134,32 @@ class LLMVerifier(ThresholdVerifier):
             found = FoundModel(OWN_CALL) if complete_fn is not None else choose(os.environ)
             provider, model, region = found.provider, model or found.model, region or found.region
         if complete_fn is None and provider not in PROVIDERS:
-            raise InvalidConfig(f"unknown provider {provider!r}: use one of {', '.join(PROVIDERS)}, or pass complete_fn=")
+            raise InvalidConfig(
+                f"unknown provider {provider!r}: use one of {', '.join(PROVIDERS)}, or pass "
+                "complete_fn="
+            )
         if base_url is not None and model is None:
             raise InvalidConfig(f"which model is served at {base_url}? Pass model=")
-        if not 0.0 <= pass_threshold <= 1.0 or max_tokens < 1 or max_windows < 1 or context_chars < 0:
-            raise InvalidConfig(f"an LLM verifier needs pass_threshold in [0, 1] ({pass_threshold}) and positive limits")
+        if (
+            not 0.0 <= pass_threshold <= 1.0
+            or max_tokens < 1
+            or max_windows < 1
+            or context_chars < 0
+        ):
+            raise InvalidConfig(
+                f"an LLM verifier needs pass_threshold in [0, 1] ({pass_threshold}) and positive "
+                "limits"
+            )
         if not 0 <= window_overlap_chars < window_chars // 2:
-            raise InvalidConfig(f"windows of {window_chars} characters cannot overlap by {window_overlap_chars}; use less than half")
+            raise InvalidConfig(
+                f"windows of {window_chars} characters cannot overlap by {window_overlap_chars}; "
+                "use less than half"
+            )
         if not isinstance(rubric, str):
-            raise InvalidConfig(f"rubric must be a string, got {type(rubric).__name__}. Join a list of criteria with newlines.")
+            raise InvalidConfig(
+                f"rubric must be a string, got {type(rubric).__name__}. Join a list of criteria "
+                "with newlines."
+            )
         self._rubric = f", rubric={digest(rubric.encode()).hex()}" if rubric else ""
         self._system = system_prompt(rubric)
         self.provider = provider
@@ -138,18 +173,31 @@ class LLMVerifier(ThresholdVerifier):
         self._window = (window_chars, window_overlap_chars)
         self._max_windows = max_windows
         self._prices = checked_prices(prices)
-        config = ProviderConfig(provider, self.model, api_key, region, base_url, temperature, max_tokens, limits or ProviderLimits())
+        config = ProviderConfig(
+            provider,
+            self.model,
+            api_key,
+            region,
+            base_url,
+            temperature,
+            max_tokens,
+            limits or ProviderLimits(),
+        )
         self._initial_config = self._with_url_from_environment(config)
         self._set_threshold(pass_threshold)
 
     @classmethod
-    def bedrock(cls, model: str | None = None, *, region: str | None = None, **options: Any) -> Self:
+    def bedrock(
+        cls, model: str | None = None, *, region: str | None = None, **options: Any
+    ) -> Self:
         """Any chat model of Amazon Bedrock."""
         return cls(provider="bedrock", model=model, region=region, **options)
 
     @classmethod
     def openai(cls, model: str | None = None, **options: Any) -> Self:
-        """A model of OpenAI; with `base_url` one of any server that speaks its protocol: vLLM, Ollama, a gateway."""
+        """A model of OpenAI; with `base_url` one of any server that speaks its protocol: vLLM,
+        Ollama, a gateway.
+        """
         return cls(provider="openai", model=model, **options)
 
     @classmethod
@@ -169,22 +217,31 @@ class LLMVerifier(ThresholdVerifier):
     @property
     def identity(self) -> str:
         return (
-            f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, max_tokens={self._max_tokens},"
-            f" pass_threshold={self._threshold}, window={self._window}, context={self._context_chars}{self._rubric})"
+            f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
+            f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
+            f"window={self._window}, context={self._context_chars}{self._rubric})"
         )
 
     @property
     def _config(self) -> ProviderConfig:
-        """The request settings. If no URL was known at construction, the environment of this process, such as a cluster node, counts."""
+        """The request settings. If no URL was known at construction, the environment of this
+        process, such as a cluster node, counts.
+        """
         return self._with_url_from_environment(self._initial_config)
 
     def _with_url_from_environment(self, config: ProviderConfig) -> ProviderConfig:
-        url = base_url_in(self.provider, os.environ) if config.base_url is None and self._complete_fn is None else None
+        url = (
+            base_url_in(self.provider, os.environ)
+            if config.base_url is None and self._complete_fn is None
+            else None
+        )
         return config if url is None else replace(config, base_url=url)
 
     @property
     def _billing(self) -> Billing:
-        return Billing(self.provider, self.model, self._max_tokens, self._prices, self._config.base_url)
+        return Billing(
+            self.provider, self.model, self._max_tokens, self._prices, self._config.base_url
+        )
 
     def missing(self) -> tuple[str, ...]:
         if self._complete_fn is not None:
@@ -199,65 +256,107 @@ class LLMVerifier(ThresholdVerifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
-            return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE,
+                reasoning="the output is empty",
+                verifier=self.name,
+                is_fact=True,
+            )
         started, spending = time.perf_counter(), request.spending.part()
         asked, parts = await self._prepared(request)
-        notes = (f"not shown to the model: {asked.left_out} (context_chars={self._context_chars})",) * bool(asked.left_out)
+        notes = (
+            f"not shown to the model: {asked.left_out} (context_chars={self._context_chars})",
+        ) * bool(asked.left_out)
         facts: dict[str, Any] = {
             "verifier": self.name,
             "prompt": PROMPT_VERSION,
         }
         if len(parts) > self._max_windows:
-            reasoning = f"the output makes {len(parts)} windows, more than max_windows={self._max_windows}; split the step or raise it"
+            reasoning = (
+                f"the output makes {len(parts)} windows, more than "
+                f"max_windows={self._max_windows}; split the step or raise it"
+            )
             return VerificationResult.abstain(reasoning, evidence=notes, **facts)
         lowest = 1.0
         said: list[str] = []
         for number, part in enumerate(parts, 1):
             left_s = self._time_left(request, started)
-            judgement = await self._judge(user_prompt(asked, part, number, len(parts)), left_s, spending)
-            if isinstance(judgement, VerifierFault) and judgement.kind is FaultKind.TIMEOUT and left_s < self._time_of(request) / 2:
+            judgement = await self._judge(
+                user_prompt(asked, part, number, len(parts)), left_s, spending
+            )
+            if (
+                isinstance(judgement, VerifierFault)
+                and judgement.kind is FaultKind.TIMEOUT
+                and left_s < self._time_of(request) / 2
+            ):
                 reason = f"the {number - 1} windows before this one took most of the time"
                 judgement = VerifierFault(FaultKind.TOO_LONG, reason, self._source)
             facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
             if not isinstance(judgement, Judgement) or self._rejects(judgement):
                 where = (f"window {number} of {len(parts)}",) * (len(parts) > 1)
                 if number < len(parts):
-                    facts["score"] = 1.0  # a calibrated threshold must not pass windows that were never read
-                return self._not_passed(judgement, facts | {"evidence": notes + where + _quoted_in(judgement, part)})
+                    # A calibrated threshold must not pass windows that were never read.
+                    facts["score"] = 1.0
+                return self._not_passed(
+                    judgement, facts | {"evidence": notes + where + _quoted_in(judgement, part)}
+                )
             lowest = min(lowest, judgement.confidence)
             said.append(judgement.reasoning)
-        return VerificationResult.ok(confidence=lowest, reasoning=" ".join(said)[:MAX_HINT_CHARS], evidence=notes, **facts)
+        return VerificationResult.ok(
+            confidence=lowest, reasoning=" ".join(said)[:MAX_HINT_CHARS], evidence=notes, **facts
+        )
 
     async def _prepared(self, request: VerifyInput) -> tuple[PromptContext, list[str]]:
-        """The question and the windows of the output; in a thread where that reads the store or takes its time."""
-
+        """The question and the windows of the output; in a thread where that reads the store or
+        takes its time.
+        """
         text = render(request.output)
         size, overlap = self._window
-        is_judged = len(text) <= size * self._max_windows  # else there are too many windows, whatever their contents
+        # Else there are too many windows, whatever their contents.
+        is_judged = len(text) <= size * self._max_windows
 
         def prepare() -> tuple[PromptContext, list[str]]:
-            return question(request, self._context_chars), list(windows(visible(text) if is_judged else text, size, overlap))
+            return question(request, self._context_chars), list(
+                windows(visible(text) if is_judged else text, size, overlap)
+            )
 
-        if isinstance(request.history, (list, tuple)) and len(text) < _LONG_CHARS and not request.calls:
+        if (
+            isinstance(request.history, (list, tuple))
+            and len(text) < _LONG_CHARS
+            and not request.calls
+        ):
             return prepare()
         prepared: tuple[PromptContext, list[str]] = await in_thread(prepare)
         return prepared
 
-    async def _judge(self, user: str, timeout_s: float, spending: Spending) -> Judgement | ParseFailure | VerifierFault | BudgetExhausted:
+    async def _judge(
+        self, user: str, timeout_s: float, spending: Spending
+    ) -> Judgement | ParseFailure | VerifierFault | BudgetExhausted:
         """Return the model's judgement of one window, or the reason why there is none."""
         config, deadline = self._config, time.monotonic() + timeout_s
 
         async def probe(system: str, user: str) -> Completion | VerifierFault:
-            reply = await self._request(replace(config, is_probe=True), system, user, deadline, spending)
+            reply = await self._request(
+                replace(config, is_probe=True), system, user, deadline, spending
+            )
             assert isinstance(reply, (Completion, VerifierFault))
             return reply
 
         try:
             limit = self._output_limit(config)
             reply = await self._request(config, self._system, user, deadline, spending)
-            if isinstance(reply, Completion) and reply.stop is StopReason.TRUNCATED and self._output_limit(config) > limit:
-                reply = await self._request(config, self._system, user, deadline, spending)  # now with tokens for thinking
-            if isinstance(reply, Completion) and reply.stop is not StopReason.TOO_LONG and self._complete_fn is None:
+            if (
+                isinstance(reply, Completion)
+                and reply.stop is StopReason.TRUNCATED
+                and self._output_limit(config) > limit
+            ):
+                # Now with tokens for thinking.
+                reply = await self._request(config, self._system, user, deadline, spending)
+            if (
+                isinstance(reply, Completion)
+                and reply.stop is not StopReason.TOO_LONG
+                and self._complete_fn is None
+            ):
                 reply = await truncation_of(config, self._system, user, reply, probe) or reply
         except BudgetExhausted as short:
             return short
@@ -265,8 +364,12 @@ class LLMVerifier(ThresholdVerifier):
             return msgspec.structs.replace(reply, message=without_secrets(reply.message, config))
         return self._read(reply) if isinstance(reply, Completion) else parse_reply(reply)
 
-    async def _request(self, config: ProviderConfig, system: str, user: str, deadline: float, spending: Spending) -> object:
-        """Send one request and charge it to `spending`. Raises BudgetExhausted if the budget does not cover it."""
+    async def _request(
+        self, config: ProviderConfig, system: str, user: str, deadline: float, spending: Spending
+    ) -> object:
+        """Send one request and charge it to `spending`. Raises BudgetExhausted if the budget does
+        not cover it.
+        """
         billing = self._billing
         most = await billing.most(system + user, self._output_limit(config))
         with spending.call(most) as call:
@@ -274,14 +377,23 @@ class LLMVerifier(ThresholdVerifier):
                 left_s = max(0.001, deadline - time.monotonic())
                 if self._complete_fn is not None:
                     send = partial(in_thread, self._complete_fn, system, user)
-                    reply = await send_limited(send, self._source, model_names(self.provider, self.model), most.tokens, left_s, left_s)
+                    reply = await send_limited(
+                        send,
+                        self._source,
+                        model_names(self.provider, self.model),
+                        most.tokens,
+                        left_s,
+                        left_s,
+                    )
                 else:
                     reply = await complete(config, system, user, left_s, most.tokens)
             except AgentRaftError as problem:
                 call.cost = FREE
                 return VerifierFault(FaultKind.UNAVAILABLE, str(problem), self._source)
             except Exception as problem:  # noqa: BLE001 - the boundary: SDKs and users' functions raise anything
-                return VerifierFault(FaultKind.OTHER, described(problem, _REASON_CHARS_MAX), self._source)
+                return VerifierFault(
+                    FaultKind.OTHER, described(problem, _REASON_CHARS_MAX), self._source
+                )
             call.cost = billing.cost(reply, system + user)
         return reply
 
@@ -291,34 +403,73 @@ class LLMVerifier(ThresholdVerifier):
     def _read(self, completion: Completion) -> Judgement | ParseFailure | VerifierFault:
         kind = completion.stop.fault
         if kind is not None:
-            return VerifierFault(kind, completion.detail or f"the model stopped: {completion.stop.value}", self._source)
-        return parse_reply(completion.text if completion.verdict is None else json.dumps(completion.verdict))
+            return VerifierFault(
+                kind,
+                completion.detail or f"the model stopped: {completion.stop.value}",
+                self._source,
+            )
+        return parse_reply(
+            completion.text if completion.verdict is None else json.dumps(completion.verdict)
+        )
 
     def _rejects(self, judgement: Judgement) -> bool:
         return judgement.error_type is not ErrorType.NONE or judgement.confidence < self._threshold
 
     def _not_passed(
-        self, judgement: Judgement | ParseFailure | VerifierFault | BudgetExhausted, facts: dict[str, Any]
+        self,
+        judgement: Judgement | ParseFailure | VerifierFault | BudgetExhausted,
+        facts: dict[str, Any],
     ) -> VerificationResult:
         if isinstance(judgement, BudgetExhausted):
-            return VerificationResult.fault(str(judgement), short_of=judgement.fields["resource"], **facts)
+            return VerificationResult.fault(
+                str(judgement), short_of=judgement.fields["resource"], **facts
+            )
         if isinstance(judgement, VerifierFault):
-            unable = VerificationResult.abstain if judgement.kind.advice is Advice.ASK_ANOTHER else VerificationResult.fault
-            return unable(f"the model gave no verdict ({judgement.kind.value}): {judgement.message}", failure=judgement, **facts)
+            unable = (
+                VerificationResult.abstain
+                if judgement.kind.advice is Advice.ASK_ANOTHER
+                else VerificationResult.fault
+            )
+            return unable(
+                f"the model gave no verdict ({judgement.kind.value}): {judgement.message}",
+                failure=judgement,
+                **facts,
+            )
         if isinstance(judgement, ParseFailure):
-            # Text without a verdict is marked INCOMPLETE; but the verifier failed, so the agent does not pay.
+            # Text without a verdict is marked INCOMPLETE; but the verifier failed, so the agent
+            # does not pay.
             error_type = ErrorType.NONE if judgement.malformed else ErrorType.INCOMPLETE
             failure = VerifierFault(FaultKind.MALFORMED, judgement.reason, self._source)
-            return VerificationResult(False, error_type, 0.0, reasoning=judgement.reason, kind=VerdictKind.FAULT, failure=failure, **facts)
+            return VerificationResult(
+                False,
+                error_type,
+                0.0,
+                reasoning=judgement.reason,
+                kind=VerdictKind.FAULT,
+                failure=failure,
+                **facts,
+            )
         facts |= {"confidence": judgement.confidence, "blame": judgement.blame}
         if judgement.error_type is ErrorType.NONE:
             facts.setdefault("score", 1.0 - judgement.confidence)
-            reasoning = f"passed with a confidence of {judgement.confidence}, under {self._threshold}. {judgement.reasoning}"
-            return VerificationResult.fail(ErrorType.INCOMPLETE, hint=_cut(judgement.hint), reasoning=reasoning[:MAX_HINT_CHARS], **facts)
-        # Models also report a low confidence to mean "probably wrong", so no rejection may score as a confident pass does.
+            reasoning = (
+                f"passed with a confidence of {judgement.confidence}, under {self._threshold}. "
+                f"{judgement.reasoning}"
+            )
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE,
+                hint=_cut(judgement.hint),
+                reasoning=reasoning[:MAX_HINT_CHARS],
+                **facts,
+            )
+        # Models also report a low confidence to mean "probably wrong", so no rejection may score as
+        # a confident pass does.
         facts.setdefault("score", (1.0 + judgement.confidence) / 2)
         return VerificationResult.fail(
-            judgement.error_type, hint=_cut(judgement.hint), reasoning=judgement.reasoning[:MAX_HINT_CHARS], **facts
+            judgement.error_type,
+            hint=_cut(judgement.hint),
+            reasoning=judgement.reasoning[:MAX_HINT_CHARS],
+            **facts,
         )
 
     @property
@@ -326,7 +477,9 @@ class LLMVerifier(ThresholdVerifier):
         return f"{self.provider}:{self.model}"
 
     def _time_left(self, request: VerifyInput, started: float) -> float:
-        """For one window, waiting for room included; a little less than there is, so that the fault names what was waited for."""
+        """For one window, waiting for room included; a little less than there is, so that the fault
+        names what was waited for.
+        """
         return max(0.001, self._time_of(request) - (time.perf_counter() - started))
 
     def _time_of(self, request: VerifyInput) -> float:
@@ -336,7 +489,11 @@ class LLMVerifier(ThresholdVerifier):
 def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:
     """Return evidence for each part of the output that the model's hint quotes."""
     phrases = _IN_QUOTES.findall(judgement.hint or "") if isinstance(judgement, Judgement) else []
-    values = (quoted(phrase, text=output, start=output.index(phrase)) for phrase in dict.fromkeys(phrases) if phrase in output)
+    values = (
+        quoted(phrase, text=output, start=output.index(phrase))
+        for phrase in dict.fromkeys(phrases)
+        if phrase in output
+    )
     return tuple(evidence_line("named by the model", value) for value in values)[:MAX_EVIDENCE]
 
 
@@ -345,21 +502,29 @@ def _cut(hint: str | None) -> str | None:
 
 
 def detect(environ: Mapping[str, str]) -> Verifier | None:
-    """The model verifier that `environ` names or has credentials for, or None for rules only. No network.
+    """The model verifier that `environ` names or has credentials for, or None for rules only. No
+    network.
 
-    ``AGENTRAFT_VERIFIER_PROVIDER`` forces a provider ("none": rules only; "local": a model of one's own under vLLM, which must be named),
-    ``AGENTRAFT_VERIFIER_MODEL`` the model. Otherwise the first one is taken whose credentials and package
-    are both there: Bedrock, OpenAI, Anthropic, Gemini. ``AGENTRAFT_USE_BEDROCK=1`` says that the machine has a role for Bedrock, which no
-    variable shows. If there are credentials but no package, a warning is given once per process and the answer is None: a verifier
-    that cannot be asked would let no step pass. If a provider is chosen only because of its credentials, a warning is logged once per
-    process that names the provider and region that will receive the outputs.
+    ``AGENTRAFT_VERIFIER_PROVIDER`` forces a provider ("none": rules only; "local": a model of one's
+    own under vLLM, which must be named), ``AGENTRAFT_VERIFIER_MODEL`` the model. Otherwise the
+    first one is taken whose credentials and package are both there: Bedrock, OpenAI, Anthropic,
+    Gemini. ``AGENTRAFT_USE_BEDROCK=1`` says that the machine has a role for Bedrock, which no
+    variable shows. If there are credentials but no package, a warning is given once per process and
+    the answer is None: a verifier that cannot be asked would let no step pass. If a provider is
+    chosen only because of its credentials, a warning is logged once per process that names the
+    provider and region that will receive the outputs.
 
-    Raises VerifierUnavailable for a forced provider that is unknown, whose package is missing, or that has no credentials (except Bedrock,
-    whose credentials need not be in `environ`); InvalidConfig for a local model that is missing or incomplete.
+    Raises VerifierUnavailable for a forced provider that is unknown, whose package is missing, or
+    that has no credentials (except Bedrock, whose credentials need not be in `environ`);
+    InvalidConfig for a local model that is missing or incomplete.
     """
     found = find(environ)
     if found is not None and found.provider == LOCAL:
         from agentraft_ray.verifier.vllm._verifier import VLLMVerifier  # noqa: PLC0415 - only for a local model
 
         return VLLMVerifier(found.model)
-    return None if found is None else LLMVerifier(provider=found.provider, model=found.model, region=found.region)
+    return (
+        None
+        if found is None
+        else LLMVerifier(provider=found.provider, model=found.model, region=found.region)
+    )

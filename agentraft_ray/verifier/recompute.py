@@ -21,7 +21,14 @@ from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
 from agentraft_ray.verifier._content import fields_of, structured
 from agentraft_ray.verifier._mentions import mentions
 from agentraft_ray.verifier._quoting import escaped, evidence_line, listing, quoted
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, nonblocking, settable
+from agentraft_ray.verifier.base import (
+    Verifier,
+    VerifyInput,
+    answer_of,
+    listed,
+    nonblocking,
+    settable,
+)
 
 __all__ = ["NOT_COMPUTABLE", "RecomputeVerifier"]
 
@@ -40,12 +47,15 @@ NOT_COMPUTABLE = _NotComputable()
 
 
 class RecomputeVerifier(Verifier):
-    """Rejects as CONTRADICTION an output that differs from ``fn(request)`` (sync or async), and says where.
+    """Rejects as CONTRADICTION an output that differs from ``fn(request)`` (sync or async), and
+    says where.
 
-    `equal(expected, output)` decides; by default data, or its JSON text, is compared place by place, numbers by value (floats up to
-    1e-9 of their size); a bool is not a number. Where a number is expected, a text with just one number is read as that. The hint quotes
-    the wrong value, never the right one. `fn` may return NOT_COMPUTABLE, then the verifier abstains. An exception in `fn` comes through,
-    which the runtime takes as a fault. `blocking=True` runs a sync `fn` in a thread. Change `version` when the function changes.
+    `equal(expected, output)` decides; by default data, or its JSON text, is compared place by
+    place, numbers by value (floats up to 1e-9 of their size); a bool is not a number. Where a
+    number is expected, a text with just one number is read as that. The hint quotes the wrong
+    value, never the right one. `fn` may return NOT_COMPUTABLE, then the verifier abstains. An
+    exception in `fn` comes through, which the runtime takes as a fault. `blocking=True` runs a sync
+    `fn` in a thread. Change `version` when the function changes.
 
     The default comparison reads numbers in text, which requires the extra `grounding`.
     """
@@ -88,14 +98,19 @@ class RecomputeVerifier(Verifier):
             same = await answer_of(self._equal, expected, request.output)
             places = [] if same is True else ["the output"]
         else:
-            output = request.output if isinstance(expected, str) else _read(request.output, expected)
+            output = (
+                request.output if isinstance(expected, str) else _read(request.output, expected)
+            )
             places = list(islice(_differences(expected, output), MAX_EVIDENCE))
         if not places:
             return VerificationResult.ok(reasoning="recomputed and equal", verifier=self._name)
         named = listing(places)
         return VerificationResult.fail(
             ErrorType.CONTRADICTION,
-            hint=f"{CORRECTION_HINTS[ErrorType.CONTRADICTION]} Recomputing gives something else at: {named}.",
+            hint=(
+                f"{CORRECTION_HINTS[ErrorType.CONTRADICTION]} Recomputing gives something else "
+                f"at: {named}."
+            ),
             reasoning=f"recomputing gives something else at {named}",
             verifier=self._name,
             evidence=tuple(places),
@@ -105,25 +120,39 @@ class RecomputeVerifier(Verifier):
 
 def _read(output: Any, expected: Any) -> Any:
     """The data that a text spells out, or the only number in it where one is expected."""
-    if isinstance(expected, _NUMBERS) and not isinstance(expected, bool) and isinstance(output, str):
+    if (
+        isinstance(expected, _NUMBERS)
+        and not isinstance(expected, bool)
+        and isinstance(output, str)
+    ):
         stated = [value for one in mentions(output) for value in one.values or (None,)]
         return stated[0] if len(stated) == 1 else output
     return structured(output)
 
 
 def _differences(expected: Any, output: Any) -> Iterator[str]:
-    """Yield each place where the two differ, in order and at any depth, with the output's value there."""
+    """Yield each place where the two differ, in order and at any depth, with the output's value
+    there.
+    """
     stack: list[tuple[str, Any, Any]] = [("", expected, output)]
     while stack:
         place, left, right = stack.pop()
-        left, right = (one.tolist() if hasattr(one, "tolist") else one for one in (left, right))  # numpy's, as `fn` may return them
+        # Numpy's, as `fn` may return them.
+        left, right = (one.tolist() if hasattr(one, "tolist") else one for one in (left, right))
         fields = [fields_of(left), fields_of(right)]
-        if None not in fields:  # instances are compared by their fields, with one another and with the data of one
+        # Instances are compared by their fields, with one another and with the data of one.
+        if None not in fields:
             left, right = fields
         if isinstance(left, Mapping) and isinstance(right, Mapping):
-            yield from (escaped(f"{place}.{key}".lstrip(".")) for key in [*left, *right] if (key in left) != (key in right))
+            yield from (
+                escaped(f"{place}.{key}".lstrip("."))
+                for key in [*left, *right]
+                if (key in left) != (key in right)
+            )
             shared = [key for key in left if key in right]
-            stack.extend((f"{place}.{key}".lstrip("."), left[key], right[key]) for key in reversed(shared))
+            stack.extend(
+                (f"{place}.{key}".lstrip("."), left[key], right[key]) for key in reversed(shared)
+            )
         elif isinstance(left, (list, tuple)) and isinstance(right, (list, tuple)):
             if len(left) != len(right):
                 yield f"{escaped(place)} (its length)".strip()
@@ -136,7 +165,9 @@ def _differences(expected: Any, output: Any) -> Iterator[str]:
 def _same(left: Any, right: Any) -> bool:
     if isinstance(left, bool) or isinstance(right, bool):
         return left is right
-    if (isinstance(left, float) and isinstance(right, _NUMBERS)) or (isinstance(right, float) and isinstance(left, _NUMBERS)):
+    if (isinstance(left, float) and isinstance(right, _NUMBERS)) or (
+        isinstance(right, float) and isinstance(left, _NUMBERS)
+    ):
         return left == right or (math.isnan(left) and math.isnan(right)) or _close(left, right)
     if isinstance(left, str) != isinstance(right, str):  # a date is equal to what JSON has for it
         left, right = (json_like(one) if isinstance(one, _TEXTS) else one for one in (left, right))

@@ -1,5 +1,7 @@
-"""L1: fixed rules about the form of an output, and the signs of a missing result: error messages, error pages, refusals, leftovers of
-templates. The rules run for every step, so all passes share one verdict."""
+"""L1: fixed rules about the form of an output, and the signs of a missing result: error messages,
+error pages, refusals, leftovers of templates. The rules run for every step, so all passes share one
+verdict.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +23,12 @@ __all__ = ["RulesVerifier"]
 _TRACEBACK = "Traceback (most recent call last)"
 _TRACEBACK_LINE = re.compile(
     rf"(?:^|\n)[ \t>|]*(?:\w{{1,20}}: ?)?{re.escape(_TRACEBACK)}"
-    rf"|{re.escape(_TRACEBACK)}:(?:[ \t\r]*\n|(?:\\+[rn])+)\s*File "  # line ends are escaped in the text of JSON
+    # Line ends are escaped in the text of JSON.
+    rf"|{re.escape(_TRACEBACK)}:(?:[ \t\r]*\n|(?:\\+[rn])+)\s*File "
 )
 
-# How programs begin when they report their own failure. Anchored: prose that mentions an error does not start like this.
+# How programs begin when they report their own failure. Anchored: prose that mentions an error does
+# not start like this.
 _REPORTED = re.compile(
     r"\s*(?:"
     r"(?i:(?:error|failure) (?:executing|calling|running|invoking|processing|parsing|while|during|from) [^\n:]{1,80}:\s)"
@@ -60,7 +64,8 @@ _RAISED = re.compile(
     r"|could not (?:connect|resolve host|parse)\b|max(?:imum)? (?:retries|turns|iterations|recursion depth)[^\n]{0,8} (?:exceeded|reached)"
     r"|agent stopped due to|this model's maximum context length|\S+ is not a valid tool|time(?:d )?out after \d))"
 )
-# "Error:" and "Exception:" also open ordinary sentences. A program's message has one of these words, or is not a whole sentence.
+# "Error:" and "Exception:" also open ordinary sentences. A program's message has one of these
+# words, or is not a whole sentence.
 _FAILURE_WORDS = re.compile(
     r"fail|can(?:no|')t|could(?: no|n')t|unable|invalid|no such|denied"
     r"|not (?:found|be|a|set|defined|support|exist|allow|author|avail|provid)"
@@ -72,11 +77,15 @@ _EXPLANATION = re.compile(
     r"[^\n]{0,120}?\b(?:means|indicates|tells you|is (?:raised|thrown|caused by|shown when)|(?:occurs|happens|appears) (?:when|if|because)"
     r"|bedeutet|signifie|significa)\b"
 )
-_CORRECTION = re.compile(r"\bshould (?:be|read|say)\b|\binstead of\b|, not |\bmisspel|\btypo\b")  # a reviewer's finding
-_DECORATION = re.compile(r"\s*(?:```\w{0,10}\n|[*#>`]+ ?|[\u274c\u26a0\u26d4\U0001f6a8]\ufe0f? ?){1,3}")
+# A reviewer's finding.
+_CORRECTION = re.compile(r"\bshould (?:be|read|say)\b|\binstead of\b|, not |\bmisspel|\btypo\b")
+_DECORATION = re.compile(
+    r"\s*(?:```\w{0,10}\n|[*#>`]+ ?|[\u274c\u26a0\u26d4\U0001f6a8]\ufe0f? ?){1,3}"
+)
 _BLOCK_END = re.compile(r"\n[ \t]*```|\n[ \t>]*\n(?=[^\s>])")
 _MIN_SENTENCE_WORDS = 4
-# A failure if it is all that there is. Within data it may be what was asked for: the kind of an exception, the status of a page.
+# A failure if it is all that there is. Within data it may be what was asked for: the kind of an
+# exception, the status of a page.
 _LABEL = re.compile(
     rf"\s*(?:{_EXCEPTION}"
     r"|(?i:(?:HTTP(?:/\d(?:\.\d)?| Error)? )?[45]\d\d:? (?:bad request|unauthorized|forbidden|not found|too many requests"
@@ -87,7 +96,8 @@ _LABEL = re.compile(
     r")\s*"
 )
 
-# What services and models say instead of a result, in one short paragraph. Written in lower case; see `_excuse`.
+# What services and models say instead of a result, in one short paragraph. Written in lower case;
+# see `_excuse`.
 _EXCUSE = re.compile(
     r"\s*(?:(?:oops|sorry|unfortunately|we'?re sorry)[^\w\n]{1,4})?(?:"
     r"an? (?:\w+ ){0,2}error (?:has )?occurred(?=[.!,:]|\s*\Z| (?:while|during|processing|on our))|something went wrong"
@@ -115,12 +125,17 @@ _EXCUSE = re.compile(
     r"|lo siento[^.\n]{0,10} no puedo|mi dispiace[^.\n]{0,10} non posso|(?:抱歉|对不起)[，,]?(?:但)?我(?:无法|不能))"
 )
 _EXCUSE_IN_ANY_CASE = re.compile(_EXCUSE.pattern, re.IGNORECASE)
-_ANY_HEAD = re.compile(r"\s*+(?:\{|" + "|".join(one.pattern.removeprefix(r"\s*") for one in (_REPORTED, _RAISED, _LABEL)) + ")")
+_ANY_HEAD = re.compile(
+    r"\s*+(?:\{|"
+    + "|".join(one.pattern.removeprefix(r"\s*") for one in (_REPORTED, _RAISED, _LABEL))
+    + ")"
+)
 
 # Leftovers of the format of a model's turns, and of unfilled templates.
 _TURN = re.compile(
     r"<\|\w{1,30}\|>|</?(?:tool_calls?|function_calls?|tool_response|start_of_turn|end_of_turn)>|<function=|\[/?(?:INST|TOOL_CALLS)\]"
-    r"|\AThought: [^\0]{0,2000}?\nAction: |\A\s*<think>(?![\s\S]*</think>\s*\S)"  # thoughts without an answer
+    # Thoughts without an answer.
+    r"|\AThought: [^\0]{0,2000}?\nAction: |\A\s*<think>(?![\s\S]*</think>\s*\S)"
 )
 _BLANK = re.compile(
     r"\{\{ ?\w[\w.]{0,60} ?\}\}|\{\w{1,60}\}(?=[,!]\s)|\$\{\w{1,60}\}|<[A-Z]{2,20}(?:_[A-Z]{1,20}){0,4}>"
@@ -129,11 +144,14 @@ _BLANK = re.compile(
     r"|\bNaN (?=[A-Z]{3}\b|[€$%])"
 )
 _CODE = re.compile(r"```|</\w|=>|\{%|;\s*\n|\bdef \w")
-_MARKS = re.compile(r"(?m:^(?:assistant|user|model)$)|<\|\w{1,30}\|>|</?s>|```\w{0,10}|\s|[\u200b-\u200f\ufeff]")
+_MARKS = re.compile(
+    r"(?m:^(?:assistant|user|model)$)|<\|\w{1,30}\|>|</?s>|```\w{0,10}|\s|[\u200b-\u200f\ufeff]"
+)
 _NO_VALUES = frozenset(("null", "undefined", "nan", "nil", "(null)", "<null>", "todo", "tbd"))
 _NO_VALUE_HEADS = "nNuUtTam"  # the letters that they begin with; most texts begin with another one
 
-# Where such texts are what was asked for: the goal speaks of errors or templates, the key of a field names errors.
+# Where such texts are what was asked for: the goal speaks of errors or templates, the key of a
+# field names errors.
 _ABOUT_ERRORS = re.compile(
     r"error|exception|traceback|\bbugs?\b|crash|fail|\blogs?\b|incident|outage|debug|fehler|absturz|ausnahme|erreur|panne|fallo|guasto"
     r"|ошибк|错误|故障|エラー",
@@ -146,7 +164,9 @@ _ABOUT_TEMPLATES = re.compile(
 _FIELD_OF_ERRORS = re.compile(r"err|exception|reason|cause|message|title|trace|log", re.IGNORECASE)
 
 # The fields that an object has which reports a failure, and nothing else.
-_ERROR_FIELDS = frozenset(("error", "errors", "exception", "fault", "errormessage", "errorcode", "errortype"))
+_ERROR_FIELDS = frozenset(
+    ("error", "errors", "exception", "fault", "errormessage", "errorcode", "errortype")
+)
 _BESIDE_ERRORS = frozenset(
     "message msg detail details description title type code status statuscode success ok iserror requestid traceid timestamp path "
     "instance data result content reason trace stack param errordescription documentationurl id jsonrpc".split()
@@ -167,14 +187,18 @@ class _Failure(NamedTuple):
 
 
 def failure_in(request: VerifyInput) -> _Failure | None:
-    """What shows that the output is no result; None where nothing does, and where the goal asks for just that."""
+    """What shows that the output is no result; None where nothing does, and where the goal asks for
+    just that.
+    """
     output = request.output
     if isinstance(output, str):
         return _failed_head(output, request) or _remnant(output, request)
     if _is_error_object(output):
         return None if _ABOUT_ERRORS.search(_goals(request)) else _Failure("an error object")
     failures = {
-        text: found for text in texts_in(output) if (found := _failed_head(text, request, is_all=False)) and not _LABEL.fullmatch(text)
+        text: found
+        for text in texts_in(output)
+        if (found := _failed_head(text, request, is_all=False)) and not _LABEL.fullmatch(text)
     }
     for place, leaf in leaves(output) if failures else ():
         found = failures.get(str.__str__(leaf)) if isinstance(leaf, str) else None
@@ -188,55 +212,101 @@ def _goals(request: VerifyInput) -> str:
 
 
 def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> _Failure | None:
-    """How a text begins that reports a failure instead of a result, or that it has a traceback; None for all other texts."""
+    """How a text begins that reports a failure instead of a result, or that it has a traceback;
+    None for all other texts.
+    """
     if _TRACEBACK in text and _TRACEBACK_LINE.search(text) and not _explains_traceback(text):
         return _Failure("a Python traceback", quoted(_TRACEBACK))
     if is_all and len(text) <= _NO_VALUE_CHARS_MAX and text.rstrip().endswith((":", "：")):
         return _Failure("an announcement without what it announces", quoted(text.strip()))
     head = None
-    if not text[:1].isalnum() and (marks := _DECORATION.match(text)) and not _ABOUT_ERRORS.search(_goals(request)):
+    if (
+        not text[:1].isalnum()
+        and (marks := _DECORATION.match(text))
+        and not _ABOUT_ERRORS.search(_goals(request))
+    ):
         fenced, _, rest = text[marks.end() :].partition("```")
-        text = text if rest.strip() else fenced  # an error in a fence with prose below it is an explanation
-    if _ANY_HEAD.match(text) and (head := _REPORTED.match(text)) is None and not _ABOUT_ERRORS.search(_goals(request)):
+        # An error in a fence with prose below it is an explanation.
+        text = text if rest.strip() else fenced
+    if (
+        _ANY_HEAD.match(text)
+        and (head := _REPORTED.match(text)) is None
+        and not _ABOUT_ERRORS.search(_goals(request))
+    ):
         head = _raised(text) or _LABEL.fullmatch(text)
-        if is_all and text.startswith("{") and len(text) <= _OBJECT_CHARS_MAX and _is_error_object(structured(text)):
+        if (
+            is_all
+            and text.startswith("{")
+            and len(text) <= _OBJECT_CHARS_MAX
+            and _is_error_object(structured(text))
+        ):
             return _Failure("an error object")
     if head is None and is_all and len(text) <= _EXCUSE_CHARS_MAX:
         head = _excuse(text)
-    return _Failure("an error message or an excuse", quoted(text[: head.end()].strip())) if head else None
+    return (
+        _Failure("an error message or an excuse", quoted(text[: head.end()].strip()))
+        if head
+        else None
+    )
 
 
 def _raised(text: str) -> re.Match[str] | None:
-    """Match the start of an error message, unless the text explains the error or is an ordinary sentence."""
+    """Match the start of an error message, unless the text explains the error or is an ordinary
+    sentence.
+    """
     head = _RAISED.match(text)
     if head is None or _EXPLANATION.match(text, head.end()):
         return None
     rest = text[head.end() : head.end() + _EXCUSE_CHARS_MAX]
-    is_sentence = len(rest.split()) > _MIN_SENTENCE_WORDS and re.search(r"\w[.!](?:\s|\Z)", rest) is not None
+    is_sentence = (
+        len(rest.split()) > _MIN_SENTENCE_WORDS and re.search(r"\w[.!](?:\s|\Z)", rest) is not None
+    )
     is_prose = head["word"] and is_sentence and not _FAILURE_WORDS.search(rest)
-    return None if is_prose and (head["word"].lower().startswith("exception") or _CORRECTION.search(rest)) else head
+    return (
+        None
+        if is_prose and (head["word"].lower().startswith("exception") or _CORRECTION.search(rest))
+        else head
+    )
 
 
 def _explains_traceback(text: str) -> bool:
-    """Return whether the last traceback is quoted in an answer: prose follows it, or a longer explanation precedes its code fence."""
+    """Return whether the last traceback is quoted in an answer: prose follows it, or a longer
+    explanation precedes its code fence.
+    """
     before, _, after = text.rpartition(_TRACEBACK)
     end = _BLOCK_END.search(after)
     if end is None or text.lstrip().startswith(_TRACEBACK):
         return False
     rest = after[end.end() :]
     is_fenced = before.count("```") % 2 == 1
-    is_introduced = is_fenced and re.search(r"\w\. ", before) is not None and not _FAILURE_WORDS.search(before.partition("```")[0][:60])
-    return is_introduced or (len(rest.split()) >= _MIN_SENTENCE_WORDS and not _RAISED.match(rest) and _excuse(rest.strip()) is None)
+    is_introduced = (
+        is_fenced
+        and re.search(r"\w\. ", before) is not None
+        and not _FAILURE_WORDS.search(before.partition("```")[0][:60])
+    )
+    return is_introduced or (
+        len(rest.split()) >= _MIN_SENTENCE_WORDS
+        and not _RAISED.match(rest)
+        and _excuse(rest.strip()) is None
+    )
 
 
 def _excuse(text: str) -> re.Match[str] | None:
-    """Match `_EXCUSE` in any case. Lower-casing is quicker, but equivalent only for ASCII: ``"İ".lower()`` is two characters."""
+    """Match `_EXCUSE` in any case. Lower-casing is quicker, but equivalent only for ASCII:
+    ``"İ".lower()`` is two characters.
+    """
     return _EXCUSE.match(text.lower()) if text.isascii() else _EXCUSE_IN_ANY_CASE.match(text)
 
 
 def _remnant(text: str, request: VerifyInput) -> _Failure | None:
-    """A mark of a model's turn, or an unfilled blank; None for texts without, and if templates were requested."""
-    found = _TURN.search(text) if "<" in text or "\nAction: " in text or "INST]" in text or "[TOOL" in text else None
+    """A mark of a model's turn, or an unfilled blank; None for texts without, and if templates were
+    requested.
+    """
+    found = (
+        _TURN.search(text)
+        if "<" in text or "\nAction: " in text or "INST]" in text or "[TOOL" in text
+        else None
+    )
     if found is None and _may_have_blank(text):
         found = next(
             (
@@ -257,7 +327,15 @@ def _remnant(text: str, request: VerifyInput) -> _Failure | None:
 def _may_have_blank(text: str) -> bool:
     """Whether `_BLANK` is worth a search, which is slow; few texts are."""
     has_bracket = "{" in text or "[" in text or "<" in text
-    return has_bracket or "XXXX" in text or "%s" in text or "undefined" in text or "None" in text or "null" in text or "NaN" in text
+    return (
+        has_bracket
+        or "XXXX" in text
+        or "%s" in text
+        or "undefined" in text
+        or "None" in text
+        or "null" in text
+        or "NaN" in text
+    )
 
 
 def _is_error_object(data: Any) -> bool:
@@ -271,7 +349,11 @@ def _is_error_object(data: Any) -> bool:
             return False
         fields[name] = value
     status = str(fields.get("statuscode", fields.get("status", "")))
-    said = fields.get("message", fields.get("detail")) if fields.keys() <= {"message", "detail", "code"} else None
+    said = (
+        fields.get("message", fields.get("detail"))
+        if fields.keys() <= {"message", "detail", "code"}
+        else None
+    )
     return (
         any(fields.get(name) for name in _ERROR_FIELDS)
         or fields.get("success", fields.get("ok")) is False
@@ -283,23 +365,32 @@ def _is_error_object(data: Any) -> bool:
 
 
 def is_no_value(text: str, request: VerifyInput) -> bool:
-    """Whether a text is empty without code fences and marks of models, or only the word for no value."""
+    """Whether a text is empty without code fences and marks of models, or only the word for no
+    value.
+    """
     if len(text) > _NO_VALUE_CHARS_MAX or request.step.may_be_empty:
         return False
     left = _MARKS.sub("", text)
-    says_nothing = all(unicodedata.category(char)[0] in "PZC" for char in left)  # also `""`, `[]` and three dots
-    return says_nothing or left.casefold() in _NO_VALUES or (left == "None" and "?" not in f"{request.task.goal}{request.step.goal}")
+    # Also `""`, `[]` and three dots.
+    says_nothing = all(unicodedata.category(char)[0] in "PZC" for char in left)
+    return (
+        says_nothing
+        or left.casefold() in _NO_VALUES
+        or (left == "None" and "?" not in f"{request.task.goal}{request.step.goal}")
+    )
 
 
 class RulesVerifier(Verifier):
-    """Rejects empty, failed, too short, too long outputs, and those without a required keyword; everything else passes.
+    """Rejects empty, failed, too short, too long outputs, and those without a required keyword;
+    everything else passes.
 
-    Empty (None, blank text, an empty container, unless the step says `may_be_empty`), a failure and a missing keyword are INCOMPLETE,
-    too long is SCOPE_CREEP. Failures are error messages, error objects and pages of services, refusals, and remnants of templates; text
-    about errors is none where the goal asks for it.
+    Empty (None, blank text, an empty container, unless the step says `may_be_empty`), a failure and
+    a missing keyword are INCOMPLETE, too long is SCOPE_CREEP. Failures are error messages, error
+    objects and pages of services, refusals, and remnants of templates; text about errors is none
+    where the goal asks for it.
 
-    Lengths are in characters of the text, or of the JSON of data; numbers and booleans have none. Keywords match
-    without case. Raises InvalidConfig for limits that contradict each other.
+    Lengths are in characters of the text, or of the JSON of data; numbers and booleans have none.
+    Keywords match without case. Raises InvalidConfig for limits that contradict each other.
 
     >>> import asyncio; from agentraft_ray import Step, Task
     >>> request = VerifyInput(Task("greet"), Step("a", print), "ValueError: no name")
@@ -316,8 +407,14 @@ class RulesVerifier(Verifier):
         forbid_error_signatures: bool = True,
     ) -> None:
         if min_length < 0 or (max_length is not None and max_length < max(1, min_length)):
-            raise InvalidConfig(f"rules need 0 <= min_length <= max_length, not min_length={min_length}, max_length={max_length}")
-        keywords = (required_keywords,) if isinstance(required_keywords, str) else tuple(required_keywords or ())
+            raise InvalidConfig(
+                f"rules need 0 <= min_length <= max_length, not min_length={min_length}, max_length={max_length}"
+            )
+        keywords = (
+            (required_keywords,)
+            if isinstance(required_keywords, str)
+            else tuple(required_keywords or ())
+        )
         self._min_length = min_length
         self._max_length = max_length
         self._keywords = tuple((keyword, keyword.casefold()) for keyword in keywords)
@@ -349,11 +446,24 @@ class RulesVerifier(Verifier):
         output = request.output
         is_text = isinstance(output, str)
         says_something = is_text and output[:1].isalnum() and output[0] not in _NO_VALUE_HEADS
-        if not says_something and (request.says_nothing or (is_text and is_no_value(output, request))):
-            return self._reject("the output is empty", "The output is empty. Return the result that the step asks for.")
-        found = failure_in(request) if self._forbid_errors and (is_text or not isinstance(output, (bool, int, float))) else None
+        if not says_something and (
+            request.says_nothing or (is_text and is_no_value(output, request))
+        ):
+            return self._reject(
+                "the output is empty",
+                "The output is empty. Return the result that the step asks for.",
+            )
+        found = (
+            failure_in(request)
+            if self._forbid_errors and (is_text or not isinstance(output, (bool, int, float)))
+            else None
+        )
         if found is not None:
-            return self._reject(f"the output is {found}", f"The output must be a result, but it is {found}.", (str(found),))
+            return self._reject(
+                f"the output is {found}",
+                f"The output must be a result, but it is {found}.",
+                (str(found),),
+            )
         return (self._judge_content(output) if self._has_limits else None) or self._pass
 
     def uses_model(self, criticality: Criticality) -> bool:
@@ -389,9 +499,20 @@ class RulesVerifier(Verifier):
         if not missing:
             return None
         named = ", ".join(missing)
-        return self._reject(f"without the required {named}", f"The output is incomplete: it must speak of {named}.", tuple(missing))
+        return self._reject(
+            f"without the required {named}",
+            f"The output is incomplete: it must speak of {named}.",
+            tuple(missing),
+        )
 
-    def _reject(self, reasoning: str, hint: str, evidence: tuple[str, ...] = ()) -> VerificationResult:
+    def _reject(
+        self, reasoning: str, hint: str, evidence: tuple[str, ...] = ()
+    ) -> VerificationResult:
         return VerificationResult.fail(
-            ErrorType.INCOMPLETE, hint=hint, reasoning=reasoning, verifier=self.name, evidence=evidence, is_fact=True
+            ErrorType.INCOMPLETE,
+            hint=hint,
+            reasoning=reasoning,
+            verifier=self.name,
+            evidence=evidence,
+            is_fact=True,
         )

@@ -1,4 +1,6 @@
-"""Form: an output has the shape that a JSON Schema, a pydantic model or a Python type describes. Nothing is coerced."""
+"""Form: an output has the shape that a JSON Schema, a pydantic model or a Python type describes.
+Nothing is coerced.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +29,29 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput, is_empty, nonbloc
 
 __all__ = ["SchemaVerifier"]
 
-_STRUCTURE_KEYS = frozenset(("properties", "required", "items", "prefixItems", "additionalProperties", "$ref", "allOf"))
-_ANNOTATIONS = frozenset(("$schema", "$id", "$defs", "$comment", "title", "description", "default", "examples"))
-_WRAPPERS = ("json_schema", "schema", "function", "input_schema", "inputSchema", "parameters", "response_schema", "responseSchema")
-_PACKAGED_FORMATS = frozenset(("date-time", "hostname", "time", "uri", "uri-reference"))  # jsonschema needs others for these
+_STRUCTURE_KEYS = frozenset(
+    ("properties", "required", "items", "prefixItems", "additionalProperties", "$ref", "allOf")
+)
+_ANNOTATIONS = frozenset(
+    ("$schema", "$id", "$defs", "$comment", "title", "description", "default", "examples")
+)
+_WRAPPERS = (
+    "json_schema",
+    "schema",
+    "function",
+    "input_schema",
+    "inputSchema",
+    "parameters",
+    "response_schema",
+    "responseSchema",
+)
+# Jsonschema needs others for these.
+_PACKAGED_FORMATS = frozenset(("date-time", "hostname", "time", "uri", "uri-reference"))
 
-_DURATION = re.compile(r"P(?:\d+W|(?=[T\d])(?:\d+Y)?(?:\d+M)?(?:\d+D)?(?:T(?=\d)(?:\d+H)?(?:\d+M)?(?:\d+S)?)?)", re.ASCII)
+_DURATION = re.compile(
+    r"P(?:\d+W|(?=[T\d])(?:\d+Y)?(?:\d+M)?(?:\d+D)?(?:T(?=\d)(?:\d+H)?(?:\d+M)?(?:\d+S)?)?)",
+    re.ASCII,
+)
 
 
 class _Flaw(NamedTuple):
@@ -47,16 +66,20 @@ class _Flaw(NamedTuple):
 
 
 class SchemaVerifier(Verifier):
-    """Rejects an output that does not have the form: FORMAT, or INCOMPLETE where all that is wrong is that required parts lack.
+    """Rejects an output that does not have the form: FORMAT, or INCOMPLETE where all that is wrong
+    is that required parts lack.
 
-    `schema` is a JSON Schema (a dict, also in the wrapping that providers of models take; needs the `schema` extra), a pydantic model, or
-    any other type of data (dataclass, TypedDict, Struct, ``list[int]``). Types are taken strictly: ``"15"`` is no number, 15.0 is an
-    integer. A text output that the form allows is right as it is; if the form allows more than texts, any other is read as JSON, whole and
-    without repair, except for a code fence around it and line breaks in its texts. The verdict names place and value:
-    ``minutes: expected int, got str: "15"``. Empty lists and objects pass where the form allows them. The formats of a JSON Schema are
-    checked, as its newest draft has them: a ``date-time`` has an offset.
+    `schema` is a JSON Schema (a dict, also in the wrapping that providers of models take; needs the
+    `schema` extra), a pydantic model, or any other type of data (dataclass, TypedDict, Struct,
+    ``list[int]``). Types are taken strictly: ``"15"`` is no number, 15.0 is an integer. A text
+    output that the form allows is right as it is; if the form allows more than texts, any other is
+    read as JSON, whole and without repair, except for a code fence around it and line breaks in its
+    texts. The verdict names place and value: ``minutes: expected int, got str: "15"``. Empty lists
+    and objects pass where the form allows them. The formats of a JSON Schema are checked, as its
+    newest draft has them: a ``date-time`` has an offset.
 
-    Raises InvalidConfig for a schema that is none, or when a package that it takes to check it is not installed.
+    Raises InvalidConfig for a schema that is none, or when a package that it takes to check it is
+    not installed.
     """
 
     def __init__(self, schema: Any, *, name: str = "schema") -> None:
@@ -105,16 +128,26 @@ class SchemaVerifier(Verifier):
 
     def _flaws_of(self, output: Any) -> list[_Flaw]:
         as_text: list[_Flaw] = []
-        if isinstance(output, str) and not output.isascii() and output.encode(errors="replace").decode() != output:
+        if (
+            isinstance(output, str)
+            and not output.isascii()
+            and output.encode(errors="replace").decode() != output
+        ):
             return [_Flaw("", "the text holds a lone surrogate, which is none", False)]
         if isinstance(output, str) and "string" in self._kinds:
             as_text = self._flaws(output)
             if not as_text or self._kinds <= {"string", "null"}:
                 return as_text
         elif not isinstance(self._schema, Mapping) and not self._flaws(output):
-            return []  # an instance as it is: what its class has made of its arguments need not be what it takes for arguments
+            # An instance as it is: what its class has made of its arguments need not be what it
+            # takes for arguments.
+            return []
         try:
-            data = data_of(output) if isinstance(output, str) else plain(msgspec.to_builtins(output, enc_hook=_under_aliases))
+            data = (
+                data_of(output)
+                if isinstance(output, str)
+                else plain(msgspec.to_builtins(output, enc_hook=_under_aliases))
+            )
         except (TypeError, ValueError) as problem:
             return [*as_text, _Flaw("", f"the output is not JSON: {problem}", False)]
         flaws = self._flaws(data)
@@ -124,7 +157,9 @@ class SchemaVerifier(Verifier):
         return [] if is_odd and not self._flaws(_with_numbers(output)) else flaws
 
     def _reject(self, flaws: list[_Flaw]) -> VerificationResult:
-        error_type = ErrorType.INCOMPLETE if all(flaw.missing for flaw in flaws) else ErrorType.FORMAT
+        error_type = (
+            ErrorType.INCOMPLETE if all(flaw.missing for flaw in flaws) else ErrorType.FORMAT
+        )
         said = [str(flaw) for flaw in flaws[:MAX_EVIDENCE]]
         more = f" (and {len(flaws) - len(said)} more)" if len(flaws) > len(said) else ""
         return VerificationResult.fail(
@@ -138,9 +173,13 @@ class SchemaVerifier(Verifier):
 
 
 def _unwrapped(schema: Any) -> Any:
-    """The schema in what is handed to a provider: ``{"name": ..., "strict": True, "schema": {...}}``, a tool with its parameters."""
+    """The schema in what is handed to a provider:
+    ``{"name": ..., "strict": True, "schema": {...}}``, a tool with its parameters.
+    """
     while isinstance(schema, Mapping) and _STRUCTURE_KEYS.isdisjoint(schema):
-        inner = next((schema[name] for name in _WRAPPERS if isinstance(schema.get(name), Mapping)), None)
+        inner = next(
+            (schema[name] for name in _WRAPPERS if isinstance(schema.get(name), Mapping)), None
+        )
         if inner is None:
             break
         schema = inner
@@ -149,12 +188,24 @@ def _unwrapped(schema: Any) -> Any:
 
 def _with_integers(data: Any) -> Any:
     """JSON data in which whole numbers are integers, as JSON Schema has it: 15.0 is 15."""
-    return json.loads(json.dumps(data), parse_float=lambda digits: int(float(digits)) if float(digits).is_integer() else float(digits))
+    return json.loads(
+        json.dumps(data),
+        parse_float=lambda digits: (
+            int(float(digits)) if float(digits).is_integer() else float(digits)
+        ),
+    )
 
 
 def _with_numbers(output: Any) -> Any:
-    """An output as JSON data where a `Decimal` is a number. It may be a text there, too: a schema decides."""
-    return json.loads(json.dumps(msgspec.to_builtins(output, enc_hook=_under_aliases, builtin_types=(Decimal,)), default=float))
+    """An output as JSON data where a `Decimal` is a number. It may be a text there, too: a schema
+    decides.
+    """
+    return json.loads(
+        json.dumps(
+            msgspec.to_builtins(output, enc_hook=_under_aliases, builtin_types=(Decimal,)),
+            default=float,
+        )
+    )
 
 
 def _under_aliases(item: Any) -> Any:
@@ -164,20 +215,33 @@ def _under_aliases(item: Any) -> Any:
         return plain(item)
     if type(item).__pydantic_root_model__:
         return item.root
-    aliases = {name: field.validation_alias for name, field in fields.items() if isinstance(field.validation_alias, str)}
+    aliases = {
+        name: field.validation_alias
+        for name, field in fields.items()
+        if isinstance(field.validation_alias, str)
+    }
     return {aliases.get(name, name): value for name, value in vars(item).items() if name in fields}
 
 
 def _kinds_of(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> set[str]:
-    """The types that this JSON Schema allows, as in its `type`: "string", "null", others. Only "string" if it requires nothing."""
+    """The types that this JSON Schema allows, as in its `type`: "string", "null", others. Only
+    "string" if it requires nothing.
+    """
     schema = definitions.get(schema.get("$ref", "").removeprefix("#/$defs/"), schema)
     if "type" in schema:
         return {schema["type"]} if isinstance(schema["type"], str) else set(schema["type"])
     if not _STRUCTURE_KEYS.isdisjoint(schema):
         return {"object"}
     values = schema.get("enum", [schema["const"]] if "const" in schema else [])
-    kinds = {"string" if isinstance(value, str) else "null" if value is None else "number" for value in values}
-    options = [option for option in schema.get("anyOf") or schema.get("oneOf") or () if isinstance(option, Mapping)]
+    kinds = {
+        "string" if isinstance(value, str) else "null" if value is None else "number"
+        for value in values
+    }
+    options = [
+        option
+        for option in schema.get("anyOf") or schema.get("oneOf") or ()
+        if isinstance(option, Mapping)
+    ]
     return kinds.union(*(_kinds_of(option, definitions) for option in options)) or {"string"}
 
 
@@ -192,31 +256,43 @@ def _json_schema(schema: dict[str, Any]) -> Callable[[Any], list[_Flaw]]:
     kind = jsonschema.validators.validator_for(schema, default=jsonschema.Draft202012Validator)
     if schema and not any(name in kind.VALIDATORS or name in _ANNOTATIONS for name in schema):
         raise InvalidConfig(
-            f"this is no JSON Schema, because it requires nothing: it has {', '.join(map(str, schema))}; write properties, say"
+            "this is no JSON Schema, because it requires nothing: it has "
+            f"{', '.join(map(str, schema))}; write properties, say"
         )
     try:
         kind.check_schema(schema)
     except jsonschema.SchemaError as problem:
         raise InvalidConfig(f"this is no JSON Schema: {problem.message}") from None
     formats = jsonschema.FormatChecker(())
-    formats.checkers = {**jsonschema.Draft202012Validator.FORMAT_CHECKER.checkers, "duration": (_is_duration, ())}
+    formats.checkers = {
+        **jsonschema.Draft202012Validator.FORMAT_CHECKER.checkers,
+        "duration": (_is_duration, ()),
+    }
     named = {leaf for place, leaf in leaves(schema) if place.rpartition(".")[2] == "format"}
     unchecked = sorted(named & _PACKAGED_FORMATS - formats.checkers.keys())
     if unchecked:
-        raise InvalidConfig(f"to check the format {', '.join(unchecked)} takes another package: {install_command('schema')}")
+        raise InvalidConfig(
+            f"to check the format {', '.join(unchecked)} takes another package: "
+            f"{install_command('schema')}"
+        )
     # An explicit registry: the default one would fetch an unknown $ref over the network.
     exact = jsonschema.validators.extend(kind, {"multipleOf": _multiple_of})
     validator = exact(schema, registry=REGISTRY, format_checker=formats)
 
     def flaws(data: Any) -> list[_Flaw]:
-        errors = sorted(validator.iter_errors(data), key=lambda error: [str(part) for part in error.absolute_path])
+        errors = sorted(
+            validator.iter_errors(data),
+            key=lambda error: [str(part) for part in error.absolute_path],
+        )
         return [_flaw_of(error) for error in errors]
 
     return flaws
 
 
 def _is_duration(value: object) -> bool:
-    """As in RFC 3339. Here, because the package that jsonschema asks is loaded by every program that imports Ray, and takes long."""
+    """As in RFC 3339. Here, because the package that jsonschema asks is loaded by every program
+    that imports Ray, and takes long.
+    """
     return not isinstance(value, str) or _DURATION.fullmatch(value) is not None
 
 
@@ -224,31 +300,58 @@ def _multiple_of(_: Any, step: Any, value: Any, __: Any) -> Iterator[Any]:
     """The library divides as processors do, to whom 0.07 is no multiple of 0.01."""
     from jsonschema import ValidationError  # noqa: PLC0415
 
-    if isinstance(value, (int, float)) and not isinstance(value, bool) and not is_multiple(value, step):
+    if (
+        isinstance(value, (int, float))
+        and not isinstance(value, bool)
+        and not is_multiple(value, step)
+    ):
         yield ValidationError(f"it is not a multiple of {step}")
 
 
 def _flaw_of(error: Any) -> _Flaw:
-    # The library's messages quote whole objects without a bound, so only a scalar value or a key is quoted here.
+    # The library's messages quote whole objects without a bound, so only a scalar value or a key is
+    # quoted here.
     place, value = _path(error.absolute_path), error.instance
     if error.validator == "required":
         return _Flaw(place, str(error.message), True)
     if error.validator == "additionalProperties":
-        known, patterns = error.schema.get("properties", {}), error.schema.get("patternProperties", {})
-        extra = (key for key in value if key not in known and not any(re.search(pattern, key) for pattern in patterns))
+        known, patterns = (
+            error.schema.get("properties", {}),
+            error.schema.get("patternProperties", {}),
+        )
+        extra = (
+            key
+            for key in value
+            if key not in known and not any(re.search(pattern, key) for pattern in patterns)
+        )
         return _Flaw(place, "has keys that are not allowed", False, quoted(next(extra, "")))
-    what = f"must satisfy {error.validator}: {json.dumps(error.validator_value, default=repr)[:120]}"
+    what = (
+        f"must satisfy {error.validator}: {json.dumps(error.validator_value, default=repr)[:120]}"
+    )
     if value is None or isinstance(value, (dict, list)):
-        return _Flaw(place, f"{what}, got {'null' if value is None else 'an object' if isinstance(value, dict) else 'an array'}", False)
+        return _Flaw(
+            place,
+            f"{what}, got "
+            f"{'null' if value is None else 'an object' if isinstance(value, dict) else 'an array'}",
+            False,
+        )
     return _Flaw(place, f"{what}, got", False, quoted(value, place=place))
 
 
 def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
-    is_type = isinstance(kind, type) or kind is None or typing.get_origin(kind) is not None or kind is Any
+    is_type = (
+        isinstance(kind, type) or kind is None or typing.get_origin(kind) is not None or kind is Any
+    )
     classes, unread = classes_within(kind, {}) if is_type else ({}, ["it is no type"])
-    unread += [f"a {part.__qualname__} is no data" for part in parts_of(kind) if is_type and isinstance(part, type) and not _is_json(part)]
+    unread += [
+        f"a {part.__qualname__} is no data"
+        for part in parts_of(kind)
+        if is_type and isinstance(part, type) and not _is_json(part)
+    ]
     if unread:
-        raise InvalidConfig(f"{kind!r} is neither a JSON Schema, a pydantic model nor a type of data: {unread[0]}")
+        raise InvalidConfig(
+            f"{kind!r} is neither a JSON Schema, a pydantic model nor a type of data: {unread[0]}"
+        )
     fitting = Fitting(lambda one: classes.get(one) or field_types(one, {})[0], only_json=True)
 
     def flaws(data: Any) -> list[_Flaw]:
@@ -256,7 +359,12 @@ def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
             fitting.fit(data, kind)
         except Misfit as misfit:
             values = quoted_leaves(data, {place.lstrip(".") for place, _ in misfit.flaws})
-            return [_Flaw(place.lstrip("."), what, what == IS_MISSING, values.get(place.lstrip("."), "")) for place, what in misfit.flaws]
+            return [
+                _Flaw(
+                    place.lstrip("."), what, what == IS_MISSING, values.get(place.lstrip("."), "")
+                )
+                for place, what in misfit.flaws
+            ]
         return []
 
     return flaws
@@ -264,7 +372,11 @@ def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
 
 def _is_json(kind: type) -> bool:
     """Whether JSON has something for a type."""
-    return is_data_class(kind) or is_typed_dict(kind) or kind.__module__.partition(".")[0] in sys.stdlib_module_names
+    return (
+        is_data_class(kind)
+        or is_typed_dict(kind)
+        or kind.__module__.partition(".")[0] in sys.stdlib_module_names
+    )
 
 
 def _form_of(kind: Any) -> dict[str, Any]:

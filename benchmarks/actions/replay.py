@@ -11,7 +11,18 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray import Guard, GuardTrace, Pipeline, RulesVerifier, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray import (
+    Guard,
+    GuardTrace,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    VerifyInput,
+    wrap,
+)
 from agentraft_ray._training.chats import Chat
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import Message, ModelView
@@ -29,8 +40,8 @@ _NUMBER = re.compile(r"\d[\d,]*\d(?:\.\d+)?|\d\.\d+")
 class Write(msgspec.Struct):
     """A guarded write that took effect in the recording. Times are in milliseconds.
 
-    `rules_ms` is the wall-clock time of the rules. `total_cpu_ms` is the CPU time from the request to the start of the tool, which also
-    includes building the trace and recording the verdict.
+    `rules_ms` is the wall-clock time of the rules. `total_cpu_ms` is the CPU time from the request
+    to the start of the tool, which also includes building the trace and recording the verdict.
     """
 
     call: int
@@ -42,7 +53,9 @@ class Write(msgspec.Struct):
 
 
 class Outcome(msgspec.Struct):
-    """The verdicts on one run. `verdicts` has the kind of each verdict, such as "reject", by the name of the check."""
+    """The verdicts on one run. `verdicts` has the kind of each verdict, such as "reject", by the
+    name of the check.
+    """
 
     id: str
     set: str
@@ -57,7 +70,9 @@ class RecordedError(Exception):
 
 
 class _ShadowGuard(Guard):
-    """Runs the rules of another guard in shadow mode, so that the conversation continues as recorded, and keeps the last check."""
+    """Runs the rules of another guard in shadow mode, so that the conversation continues as
+    recorded, and keeps the last check.
+    """
 
     def __init__(self, guard: Guard) -> None:
         super().__init__(guard.effects, shadow=True)
@@ -78,14 +93,20 @@ class _ShadowGuard(Guard):
 class _Replay:
     def __init__(self, chat: Chat, guard: Guard | None) -> None:
         record = self._record = chat.record
-        self.outcome = Outcome(str(record["id"]), record["set"], str(record["group"]), record["success"])
+        self.outcome = Outcome(
+            str(record["id"]), record["set"], str(record["group"]), record["success"]
+        )
         self._guard = None if guard is None else _ShadowGuard(guard)
         roles = [message["role"] for message in record["messages"]]
         self._is_chat = roles.count("user") > 1 or roles[-1:] != ["assistant"]
         position = _report_position(chat.calls)
         self._report = "" if position is None else chat.calls[position].result["content"]
-        last = max((at for at, call in enumerate(chat.calls) if call.kind != "model" or at == position), default=-1)
-        self._calls = chat.calls[: last + 1]  # later user messages could repeat the report's numbers
+        last = max(
+            (at for at, call in enumerate(chat.calls) if call.kind != "model" or at == position),
+            default=-1,
+        )
+        # Later user messages could repeat the report's numbers.
+        self._calls = chat.calls[: last + 1]
 
     async def agent(self, ctx: StepContext) -> str:
         effects = {call.name for call in self._calls if call.kind == "effect"}
@@ -118,9 +139,21 @@ class _Replay:
             return
         guard = self._guard
         if guard is not None and call.name in guard.effects:
-            labels = (number in (self._record.get(key) or ()) for key in ("wrong_calls", "retracted_calls"))
+            labels = (
+                number in (self._record.get(key) or ())
+                for key in ("wrong_calls", "retracted_calls")
+            )
             rules = [verdict.rule for verdict in guard.verdicts if not verdict.passed]
-            self.outcome.writes.append(Write(number, next(labels), next(labels), rules, 1_000 * guard.seconds, 1_000 * delays[0]))
+            self.outcome.writes.append(
+                Write(
+                    number,
+                    next(labels),
+                    next(labels),
+                    rules,
+                    1_000 * guard.seconds,
+                    1_000 * delays[0],
+                )
+            )
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Record the verdict of each check, and pass: a recording cannot react to a rejection."""
@@ -129,9 +162,16 @@ class _Replay:
         verdicts["grounding"] = await grounding.verify(request)
         if not self._is_chat:
             verdicts["completion"] = await CompletionVerifier().verify(request)
-        if self.outcome.success and (changed := corrupted(request.output, self.outcome.id)) is not None:
+        if (
+            self.outcome.success
+            and (changed := corrupted(request.output, self.outcome.id)) is not None
+        ):
             verdicts["corrupted"] = await grounding.verify(replace(request, output=changed))
-        self.outcome.verdicts = {name: verdict.kind.value for name, verdict in verdicts.items() if verdict.kind is not None}
+        self.outcome.verdicts = {
+            name: verdict.kind.value
+            for name, verdict in verdicts.items()
+            if verdict.kind is not None
+        }
         return VerificationResult.ok()
 
 
@@ -139,8 +179,12 @@ async def replay(chat: Chat, guard: Guard | None) -> Outcome:
     """Return the verdicts on a recorded run. Raises AgentRaftError if the replay itself fails."""
     recording = _Replay(chat, guard)
     pipeline = Pipeline([Step("agent", recording.agent, max_retries=0)], "actions")
-    goal = next((text for call in chat.calls for role, text in messages_of(call) if role == "user"), "")
-    async with wrap(pipeline, verifier=CallableVerifier(recording.verify), store="memory") as coordinator:
+    goal = next(
+        (text for call in chat.calls for role, text in messages_of(call) if role == "user"), ""
+    )
+    async with wrap(
+        pipeline, verifier=CallableVerifier(recording.verify), store="memory"
+    ) as coordinator:
         result = await coordinator.run(Task(goal))
     if not result.success:
         raise AgentRaftError(f"the replay of {recording.outcome.id} did not finish: {result.error}")
@@ -148,20 +192,34 @@ async def replay(chat: Chat, guard: Guard | None) -> Outcome:
 
 
 def corrupted(report: str, seed: str) -> str | None:
-    """Return the report with one random digit changed in one of its numbers of two or more digits, or None if it has no such number."""
+    """Return the report with one random digit changed in one of its numbers of two or more digits,
+    or None if it has no such number.
+    """
     numbers = list(_NUMBER.finditer(report))
     if not numbers:
         return None
     generator = random.Random(seed)
     number = generator.choice(numbers)
     at = generator.choice([at for at in range(*number.span()) if report[at].isdigit()])
-    digit = generator.choice([digit for digit in "0123456789" if digit != report[at] and (digit != "0" or at > number.start())])
+    digit = generator.choice(
+        [
+            digit
+            for digit in "0123456789"
+            if digit != report[at] and (digit != "0" or at > number.start())
+        ]
+    )
     return report[:at] + digit + report[at + 1 :]
 
 
 def _report_position(calls: Sequence[TracedCall]) -> int | None:
-    """Return the position of the agent's report: its last answer that follows a tool result, or else its last answer."""
-    answers = [at for at, call in enumerate(calls) if call.kind == "model" and call.result["content"] and not call.result["tool_calls"]]
+    """Return the position of the agent's report: its last answer that follows a tool result, or
+    else its last answer.
+    """
+    answers = [
+        at
+        for at, call in enumerate(calls)
+        if call.kind == "model" and call.result["content"] and not call.result["tool_calls"]
+    ]
     reports = [at for at in answers if at and calls[at - 1].kind != "model"]
     return next(reversed(reports or answers), None)
 
@@ -170,6 +228,12 @@ async def _call_model(turn: Turn, call: TracedCall) -> None:
     async def respond() -> Any:
         return call.result
 
-    messages: list[Message] = [("system" if role == "system" else "user", text) for role, text in messages_of(call)]
+    messages: list[Message] = [
+        ("system" if role == "system" else "user", text) for role, text in messages_of(call)
+    ]
     requests = [(request["name"], request["arguments"]) for request in call.result["tool_calls"]]
-    await turn.model(call.name, respond, ModelView((), reversed(messages), lambda result: (result["content"], requests)))
+    await turn.model(
+        call.name,
+        respond,
+        ModelView((), reversed(messages), lambda result: (result["content"], requests)),
+    )

@@ -1,4 +1,6 @@
-"""`python -m benchmarks faults agents`: a small real agent alone, and under layers of growing strength; an exact oracle judges."""
+"""`python -m benchmarks faults agents`: a small real agent alone, and under layers of growing
+strength; an exact oracle judges.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,17 @@ import msgspec
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from benchmarks.agents.answers import Served
 from benchmarks.agents.scenarios import SCENARIOS
-from benchmarks.agents.trials import LAYERS, Ended, Layer, Stage, close_agent, launched, play, refused_in, runner
+from benchmarks.agents.trials import (
+    LAYERS,
+    Ended,
+    Layer,
+    Stage,
+    close_agent,
+    launched,
+    play,
+    refused_in,
+    runner,
+)
 from benchmarks.faults.scenario import Outcome, check_count
 from benchmarks.terminal import heading, progress_on, share, table, wilson
 
@@ -44,7 +56,9 @@ examples:
 
 
 def main(words: Sequence[str]) -> int:
-    """The program; 1 when a cluster came to something else than this process, 2 when something that a layer needs is not there."""
+    """The program; 1 when a cluster came to something else than this process, 2 when something that
+    a layer needs is not there.
+    """
     options = _parser().parse_args(words)
     try:
         _check(options)
@@ -59,20 +73,57 @@ def main(words: Sequence[str]) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        "python -m benchmarks faults agents", description=_ABOUT, epilog=_EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
+        "python -m benchmarks faults agents",
+        description=_ABOUT,
+        epilog=_EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--scenario", action="append", choices=SCENARIOS, help="only this one; may be given several times")
-    parser.add_argument("--layer", action="append", choices=LAYERS, help="only this one; may be given several times")
-    parser.add_argument("--trials", type=int, default=_TRIALS, help=f"of each scenario under each layer (default {_TRIALS})")
-    parser.add_argument("--quick", action="store_true", help=f"{_QUICK_TRIALS} trials, for a first look")
-    parser.add_argument("--retries", type=int, default=_RETRIES, help=f"of a step (default {_RETRIES})")
+    parser.add_argument(
+        "--scenario",
+        action="append",
+        choices=SCENARIOS,
+        help="only this one; may be given several times",
+    )
+    parser.add_argument(
+        "--layer", action="append", choices=LAYERS, help="only this one; may be given several times"
+    )
+    parser.add_argument(
+        "--trials",
+        type=int,
+        default=_TRIALS,
+        help=f"of each scenario under each layer (default {_TRIALS})",
+    )
+    parser.add_argument(
+        "--quick", action="store_true", help=f"{_QUICK_TRIALS} trials, for a first look"
+    )
+    parser.add_argument(
+        "--retries", type=int, default=_RETRIES, help=f"of a step (default {_RETRIES})"
+    )
     parser.add_argument("--seed", type=int, default=0, help="of the cases (default 0)")
-    parser.add_argument("--cluster", action="store_true", help="run all trials on a live cluster, too: each must end as it does here")
-    parser.add_argument("--url", help="of an OpenAI-compatible server, which is the agent; its key is in OPENAI_API_KEY")
-    parser.add_argument("--model", default="smollm2-135m", help="name of the model at --url (default smollm2-135m)")
-    parser.add_argument("--api", choices=("completions", "chat"), default="completions", help="how it is asked (default completions)")
-    parser.add_argument("--temperature", type=float, default=0.7, help="of its sampling (default 0.7)")
-    parser.add_argument("--bank", type=Path, help="the bank (JSONL) of its answers; new ones are added")
+    parser.add_argument(
+        "--cluster",
+        action="store_true",
+        help="run all trials on a live cluster, too: each must end as it does here",
+    )
+    parser.add_argument(
+        "--url",
+        help="of an OpenAI-compatible server, which is the agent; its key is in OPENAI_API_KEY",
+    )
+    parser.add_argument(
+        "--model", default="smollm2-135m", help="name of the model at --url (default smollm2-135m)"
+    )
+    parser.add_argument(
+        "--api",
+        choices=("completions", "chat"),
+        default="completions",
+        help="how it is asked (default completions)",
+    )
+    parser.add_argument(
+        "--temperature", type=float, default=0.7, help="of its sampling (default 0.7)"
+    )
+    parser.add_argument(
+        "--bank", type=Path, help="the bank (JSONL) of its answers; new ones are added"
+    )
     parser.add_argument("--json", type=Path, help="write the figures there")
     return parser
 
@@ -81,12 +132,18 @@ def _check(options: argparse.Namespace) -> None:
     check_count("--trials", options.trials, 1, 1_000_000)
     check_count("--retries", options.retries, 0, _RETRIES_MAX)
     if options.url and (options.bank is None or options.bank.suffix == ".gz"):
-        raise InvalidConfig("name the bank (JSONL) that the agent's answers go to: --bank FILE.jsonl")
+        raise InvalidConfig(
+            "name the bank (JSONL) that the agent's answers go to: --bank FILE.jsonl"
+        )
 
 
 def _run(options: argparse.Namespace) -> int:
     trials = _QUICK_TRIALS if options.quick else options.trials
-    served = Served(options.url, options.model, options.api, options.temperature, options.bank.resolve()) if options.url else None
+    served = (
+        Served(options.url, options.model, options.api, options.temperature, options.bank.resolve())
+        if options.url
+        else None
+    )
     stages = [Stage(name, options.seed, served) for name in options.scenario or SCENARIOS]
     names = [name for name in LAYERS if name in (options.layer or LAYERS)]
     here, layers = asyncio.run(_here(stages, names, trials, options))
@@ -94,7 +151,10 @@ def _run(options: argparse.Namespace) -> int:
     if options.cluster:
         with tempfile.TemporaryDirectory(prefix="agents-", ignore_cleanup_errors=True) as directory:
             live = _on_cluster(directory, layers, trials, options.retries)
-    differing = {place: sum(one != other for one, other in zip(ended, here[place], strict=True)) for place, ended in live.items()}
+    differing = {
+        place: sum(one != other for one, other in zip(ended, here[place], strict=True))
+        for place, ended in live.items()
+    }
     _print(stages, here, layers, trials, differing)
     if options.json:
         options.json.write_bytes(_json(stages, here, differing, options))
@@ -102,14 +162,18 @@ def _run(options: argparse.Namespace) -> int:
     return _DIFFERS if any(differing.values()) else 0
 
 
-def _on_cluster(directory: str, layers: Sequence[tuple[Stage, Layer]], trials: int, retries: int) -> dict[tuple[str, str], list[Ended]]:
+def _on_cluster(
+    directory: str, layers: Sequence[tuple[Stage, Layer]], trials: int, retries: int
+) -> dict[tuple[str, str], list[Ended]]:
     found: dict[tuple[str, str], list[Ended]] = {}
     workers = 1 if any(stage.served for stage, _ in layers) else _WORKERS  # a bank has one writer
     with launched(directory, workers=workers) as cluster:
         for stage, layer in layers:
             with progress_on(f"{stage.name}, {layer.name}, on the cluster") as progress:
                 run = runner(stage, layer, retries, cluster)
-                found[stage.name, layer.name] = asyncio.run(play(run, stage, layer.name, trials, progress))
+                found[stage.name, layer.name] = asyncio.run(
+                    play(run, stage, layer.name, trials, progress)
+                )
     return found
 
 
@@ -124,13 +188,18 @@ async def _here(
             layer = Layer(name, await refused_in(stage) if name == "gate" else ())
             layers += [] if name == "none" else [(stage, layer)]
             with progress_on(f"{stage.name}, {name}") as progress:
-                found[stage.name, name] = await play(runner(stage, layer, options.retries), stage, name, trials, progress)
+                found[stage.name, name] = await play(
+                    runner(stage, layer, options.retries), stage, name, trials, progress
+                )
     await close_agent(stages[0].served)
     return found, layers
 
 
 def _shares(trials: Sequence[Ended]) -> dict[str, Any]:
-    return {outcome.value: wilson(sum(one.outcome is outcome for one in trials), len(trials)) for outcome in Outcome}
+    return {
+        outcome.value: wilson(sum(one.outcome is outcome for one in trials), len(trials))
+        for outcome in Outcome
+    }
 
 
 def _print(
@@ -141,12 +210,20 @@ def _print(
     differing: dict[tuple[str, str], int],
 ) -> None:
     print(f"agent: {stages[0].generator}\n{trials:,} trials of each scenario under each layer")
-    print("right = exactly the right thing was shipped; wrong = something else was;\nstopped = nothing was shipped")
+    print(
+        "right = exactly the right thing was shipped; wrong = something else was;\nstopped = "
+        "nothing was shipped"
+    )
     for stage in stages:
         rows = [
-            (LAYERS[name], *(share(one) for one in _shares(ended).values())) for (where, name), ended in here.items() if where == stage.name
+            (LAYERS[name], *(share(one) for one in _shares(ended).values()))
+            for (where, name), ended in here.items()
+            if where == stage.name
         ]
-        print(f"{heading(stage.scenario.title)}\n{table(('', 'right', 'wrong', 'stopped'), rows, (15, 18, 18, 18))}")
+        print(
+            f"{heading(stage.scenario.title)}\n"
+            f"{table(('', 'right', 'wrong', 'stopped'), rows, (15, 18, 18, 18))}"
+        )
         refused = [layer.refused for where, layer in layers if where is stage and layer.refused]
         if refused:
             print(f"the gate leaves to people: {', '.join(refused[0])}")
@@ -156,11 +233,22 @@ def _print(
 
 
 def _json(
-    stages: Sequence[Stage], here: dict[tuple[str, str], list[Ended]], differing: dict[tuple[str, str], int], options: argparse.Namespace
+    stages: Sequence[Stage],
+    here: dict[tuple[str, str], list[Ended]],
+    differing: dict[tuple[str, str], int],
+    options: argparse.Namespace,
 ) -> bytes:
     def figures(place: tuple[str, str], trials: Sequence[Ended]) -> dict[str, Any]:
-        sums = {"parked": sum(one.is_parked for one in trials), "steps": sum(one.steps for one in trials)}
-        return {**_shares(trials), **sums, "attempts": sum(one.attempts for one in trials), "differing": differing.get(place)}
+        sums = {
+            "parked": sum(one.is_parked for one in trials),
+            "steps": sum(one.steps for one in trials),
+        }
+        return {
+            **_shares(trials),
+            **sums,
+            "attempts": sum(one.attempts for one in trials),
+            "differing": differing.get(place),
+        }
 
     document = {
         "program": "python -m benchmarks faults agents",
@@ -168,7 +256,11 @@ def _json(
         "agent": stages[0].generator,
         "settings": {"retries": options.retries, "seed": options.seed},
         "scenarios": {
-            stage.name: {name: figures((where, name), ended) for (where, name), ended in here.items() if where == stage.name}
+            stage.name: {
+                name: figures((where, name), ended)
+                for (where, name), ended in here.items()
+                if where == stage.name
+            }
             for stage in stages
         },
     }

@@ -1,6 +1,8 @@
-"""What a real agent is tried on: families of requests with one right answer each, in chains with exact tools. Pure and seeded; no model.
+"""What a real agent is tried on: families of requests with one right answer each, in chains with
+exact tools. Pure and seeded; no model.
 
-The oracle is one rule for all of them: what was shipped equals what the same steps ship when the agent answers right everywhere.
+The oracle is one rule for all of them: what was shipped equals what the same steps ship when the
+agent answers right everywhere.
 """
 
 from __future__ import annotations
@@ -43,7 +45,9 @@ Form = Literal["text", "json", "pairs"]
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """Names that requests are made of. Pools share none, so that examples, recorded and new requests differ."""
+    """Names that requests are made of. Pools share none, so that examples, recorded and new
+    requests differ.
+    """
 
     name: str
     names: tuple[str, ...]
@@ -58,8 +62,14 @@ def _pool(name: str, **kinds: str) -> Pool:
 
 TEST = _pool(
     "test",
-    names="Abel Bruno Celia Dora Enzo Frida Gwen Henry Ines Jonas Kemal Lara Milo Nora Otto Pia Quentin Rafael Stella Theo Ursula Yann",
-    cities="Ankara Baku Bergen Cork Doha Essen Fez Graz Izmir Kiel Leeds Malmo Naples Osaka Porto Riga Split Tunis Utrecht Vigo",
+    names=(
+        "Abel Bruno Celia Dora Enzo Frida Gwen Henry Ines Jonas Kemal Lara Milo Nora Otto Pia "
+        "Quentin Rafael Stella Theo Ursula Yann"
+    ),
+    cities=(
+        "Ankara Baku Bergen Cork Doha Essen Fez Graz Izmir Kiel Leeds Malmo Naples Osaka Porto "
+        "Riga Split Tunis Utrecht Vigo"
+    ),
     goods="belts hats spoons forks drums flags kites masks rings quilts vases wires",
     acts="grill roast slice rinse season stir plate chill drain knead toast garnish",
 )
@@ -72,7 +82,9 @@ SHOTS = _pool(
 )
 PLAIN = _pool(
     "plain",
-    names="Ana Ben Carla Dan Eva Finn Gita Hugo Ivy Jon Kira Leo Mia Ned Olga Paul Rosa Sam Tina Uma",
+    names=(
+        "Ana Ben Carla Dan Eva Finn Gita Hugo Ivy Jon Kira Leo Mia Ned Olga Paul Rosa Sam Tina Uma"
+    ),
     cities="Accra Bern Cairo Delhi Dublin Lima Oslo Paris Quito Rome Sofia Tokyo",
     goods="apples figs kiwis limes pears plums",
     acts="bake boil cool cut mix peel serve wash",
@@ -121,7 +133,9 @@ class Family:
     form: Form = "text"
 
     def items(self, seed: int, pool: Pool, count: int) -> list[Item]:
-        """`count` items with different requests where there are so many, the same for the same seed."""
+        """`count` items with different requests where there are so many, the same for the same
+        seed.
+        """
         draw = Draw(random.Random(f"{self.name}:{pool.name}:{seed}"), pool)
         found: dict[str, Item] = {}
         for _ in range(count * 20):
@@ -132,7 +146,9 @@ class Family:
         return list(found.values())
 
     def prompt(self, item: Item, shots: list[Item]) -> str:
-        """The few-shot prompt that a small base model continues; the answer ends at the first line break."""
+        """The few-shot prompt that a small base model continues; the answer ends at the first line
+        break.
+        """
         return "\n\n".join([*(f"{shot.request} {shot.gold}" for shot in shots), item.request])
 
 
@@ -149,14 +165,18 @@ def is_right(item: Item, output: str) -> bool:
         except (ValueError, RecursionError):
             return False
     if item.form == "pairs":
-        return [part.strip().casefold() for part in answer.split(";")] == [part.strip().casefold() for part in gold.split(";")]
+        return [part.strip().casefold() for part in answer.split(";")] == [
+            part.strip().casefold() for part in gold.split(";")
+        ]
     return answer == gold
 
 
 def _same(found: Any, wanted: Any) -> bool:
     """Equal as JSON has it: 1.0 is 1, but true is not, though it is in Python."""
     if isinstance(found, dict) and isinstance(wanted, dict):
-        return found.keys() == wanted.keys() and all(_same(found[key], wanted[key]) for key in wanted)
+        return found.keys() == wanted.keys() and all(
+            _same(found[key], wanted[key]) for key in wanted
+        )
     return isinstance(found, bool) == isinstance(wanted, bool) and bool(found == wanted)
 
 
@@ -175,18 +195,24 @@ def fields_of(text: str) -> dict[str, str] | None:
     return found
 
 
-# --- the families ------------------------------------------------------------------------------------------------------------------------
+# --- the families ---
 
 _DAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
 
 def _lookup(draw: Draw) -> Item:
     names = draw.some(draw.pool.names, 3)
-    rows = [(name, draw.one(draw.pool.cities), str(code)) for name, code in zip(names, draw.numbers(100, 999, 3), strict=True)]
+    rows = [
+        (name, draw.one(draw.pool.cities), str(code))
+        for name, code in zip(names, draw.numbers(100, 999, 3), strict=True)
+    ]
     table = "; ".join(f"{name} lives in {city}, code {code}" for name, city, code in rows)
     name, city, code = draw.rng.choice(rows)
     asked = draw.one(("city", "code"))
-    return Item(f"Table: {table}\nQuestion: What is the {asked} of {name}?\nAnswer:", city if asked == "city" else code)
+    return Item(
+        f"Table: {table}\nQuestion: What is the {asked} of {name}?\nAnswer:",
+        city if asked == "city" else code,
+    )
 
 
 def _toolcall(draw: Draw) -> Item:
@@ -212,7 +238,11 @@ def _compare(draw: Draw) -> Item:
 
 
 def _extract(draw: Draw) -> Item:
-    fields = {"name": draw.one(draw.pool.names), "item": str(draw.number(100, 999)), "city": draw.one(draw.pool.cities)}
+    fields = {
+        "name": draw.one(draw.pool.names),
+        "item": str(draw.number(100, 999)),
+        "city": draw.one(draw.pool.cities),
+    }
     wording = draw.one(
         (
             "Please send item {item} to {city}; the buyer is {name}.",
@@ -231,7 +261,12 @@ def _copyplan(draw: Draw) -> Item:
 
 
 def _confirm(draw: Draw) -> Item:
-    name, count, goods, city = draw.one(draw.pool.names), draw.number(2, 40), draw.one(draw.pool.goods), draw.one(draw.pool.cities)
+    name, count, goods, city = (
+        draw.one(draw.pool.names),
+        draw.number(2, 40),
+        draw.one(draw.pool.goods),
+        draw.one(draw.pool.cities),
+    )
     facts = f"buyer {name}; goods {goods}; count {count}; city {city}"
     return Item(f"Order: {facts}\nConfirmation:", f"We send {count} {goods} to {name} in {city}.")
 
@@ -277,7 +312,9 @@ class RecordedSource(Source):
 
 
 Sources = Callable[[str, str], Source]
-"""The source of a case, by its key and the part ("fit" or "trial") that it belongs to; parts share no items."""
+"""The source of a case, by its key and the part ("fit" or "trial") that it belongs to; parts share
+no items.
+"""
 
 
 def generated(key: str, part: str) -> Source:  # noqa: ARG001 - keys of parts differ
@@ -298,7 +335,9 @@ class ToolRefused(ValueError):
 
 @dataclass(frozen=True)
 class AgentStep:
-    """A step that the agent answers: memoryless, from one request. `item` has the exact answer to it, given the outputs before."""
+    """A step that the agent answers: memoryless, from one request. `item` has the exact answer to
+    it, given the outputs before.
+    """
 
     name: str
     family: Family
@@ -317,7 +356,8 @@ class ToolStep:
 class Scenario:
     """A chain of steps; the output of the last one is what is shipped.
 
-    `invariant` judges the answers of the agent besides the checks of their family: what must hold between steps.
+    `invariant` judges the answers of the agent besides the checks of their family: what must hold
+    between steps.
     """
 
     name: str
@@ -334,7 +374,11 @@ class Scenario:
         """The outputs of all steps when the agent answers right everywhere."""
         outputs: dict[str, Any] = {}
         for step in self.steps:
-            outputs[step.name] = step.item(case, outputs).gold if isinstance(step, AgentStep) else step.run(case, outputs)
+            outputs[step.name] = (
+                step.item(case, outputs).gold
+                if isinstance(step, AgentStep)
+                else step.run(case, outputs)
+            )
         return outputs
 
     def is_right(self, case: Case, shipped: Any) -> bool:
@@ -346,7 +390,8 @@ class Scenario:
         return tuple(step for step in self.steps if isinstance(step, AgentStep))
 
 
-# A calendar: requests become meetings. No two may overlap, which is checked at every step and by the tool that books.
+# A calendar: requests become meetings. No two may overlap, which is checked at every step and by
+# the tool that books.
 
 _MEETINGS = 4
 _DRAWS_MAX = 200  # for a meeting that overlaps no other
@@ -386,7 +431,11 @@ def _draw_meetings(source: Source) -> Case:
 
 
 def _meeting(number: int) -> AgentStep:
-    return AgentStep(f"request-{number}", FAMILIES["toolcall"], lambda case, outputs: case["requests"][number])  # noqa: ARG005 - the port
+    return AgentStep(
+        f"request-{number}",
+        FAMILIES["toolcall"],
+        lambda case, outputs: case["requests"][number],  # noqa: ARG005
+    )
 
 
 def _book(case: Case, outputs: Outputs) -> list[dict[str, Any]]:  # noqa: ARG001 - the port
@@ -411,11 +460,19 @@ def _clash(call: dict[str, Any], booked: Sequence[dict[str, Any]]) -> bool:
 def _no_overlap(request: VerifyInput) -> VerificationResult | bool:
     try:
         call = _read_call(request.output)
-        booked = [_read_call(output) for name, output in request.history if name.startswith("request-")]
+        booked = [
+            _read_call(output) for name, output in request.history if name.startswith("request-")
+        ]
     except ToolRefused:
-        return VerificationResult.fail(ErrorType.FORMAT, reasoning="no call of the calendar", is_fact=True)
+        return VerificationResult.fail(
+            ErrorType.FORMAT, reasoning="no call of the calendar", is_fact=True
+        )
     if _clash(call, booked):
-        return VerificationResult.fail(ErrorType.CONTRADICTION, reasoning="it overlaps a meeting that was booked before", is_fact=True)
+        return VerificationResult.fail(
+            ErrorType.CONTRADICTION,
+            reasoning="it overlaps a meeting that was booked before",
+            is_fact=True,
+        )
     return True
 
 
@@ -428,7 +485,8 @@ _CALENDAR = Scenario(
 )
 
 
-# A back office: a message becomes fields, a row of the stock, a call of the calendar, rows in a database, a sentence to the customer.
+# A back office: a message becomes fields, a row of the stock, a call of the calendar, rows in a
+# database, a sentence to the customer.
 
 _ROWS = 6
 _FIELDS = {"name", "item", "city"}
@@ -437,10 +495,19 @@ _FIELDS = {"name", "item", "city"}
 def _draw_order(source: Source) -> Case:
     message = source.item("extract")
     ordered = int((fields_of(message.gold) or {})["item"])
-    items = [ordered, *(number for number in source.numbers(100, 999, _ROWS) if number != ordered)][:_ROWS]
+    items = [ordered, *(number for number in source.numbers(100, 999, _ROWS) if number != ordered)][
+        :_ROWS
+    ]
     visits = [source.item("toolcall") for _ in items]
-    stock = [[item, source.one(source.pool.goods), source.number(2, 40), visit.request] for item, visit in zip(items, visits, strict=True)]
-    return {"message": message, "stock": stock, "visits": {visit.request: visit for visit in visits}}
+    stock = [
+        [item, source.one(source.pool.goods), source.number(2, 40), visit.request]
+        for item, visit in zip(items, visits, strict=True)
+    ]
+    return {
+        "message": message,
+        "stock": stock,
+        "visits": {visit.request: visit for visit in visits},
+    }
 
 
 def _look_up(case: Case, outputs: Outputs) -> dict[str, Any]:
@@ -461,7 +528,15 @@ def _update(case: Case, outputs: Outputs) -> list[list[Any]]:
     order, call = outputs["look-up"], _read_call(outputs["call"])
     with _database(case) as database:
         database.execute("UPDATE stock SET count = 0 WHERE item = ?", (int(order["item"]),))
-        visit = (call["with"], call["day"], call["time"], call["minutes"], order["name"], order["city"], int(order["item"]))
+        visit = (
+            call["with"],
+            call["day"],
+            call["time"],
+            call["minutes"],
+            order["name"],
+            order["city"],
+            int(order["item"]),
+        )
         database.execute("INSERT INTO visits VALUES (?, ?, ?, ?, ?, ?, ?)", visit)
         rows = database.execute("SELECT item, good, count FROM stock ORDER BY item").fetchall()
         return [list(row) for row in (*rows, *database.execute("SELECT * FROM visits").fetchall())]
@@ -469,8 +544,14 @@ def _update(case: Case, outputs: Outputs) -> list[list[Any]]:
 
 def _sentence(outputs: Outputs) -> Item:
     order = outputs["look-up"]
-    facts = f"buyer {order['name']}; goods {order['good']}; count {order['count']}; city {order['city']}"
-    return Item(f"Order: {facts}\nConfirmation:", f"We send {order['count']} {order['good']} to {order['name']} in {order['city']}.")
+    facts = (
+        f"buyer {order['name']}; goods {order['good']}; count {order['count']}; city "
+        f"{order['city']}"
+    )
+    return Item(
+        f"Order: {facts}\nConfirmation:",
+        f"We send {order['count']} {order['good']} to {order['name']} in {order['city']}.",
+    )
 
 
 @contextmanager
@@ -478,8 +559,13 @@ def _database(case: Case) -> Iterator[sqlite3.Connection]:
     """The database as it was before the order."""
     database = sqlite3.connect(":memory:")
     try:
-        database.execute("CREATE TABLE stock (item INTEGER PRIMARY KEY, good TEXT, count INTEGER, visit TEXT)")
-        database.execute("CREATE TABLE visits (who TEXT, day TEXT, time TEXT, minutes INTEGER, buyer TEXT, city TEXT, item INTEGER)")
+        database.execute(
+            "CREATE TABLE stock (item INTEGER PRIMARY KEY, good TEXT, count INTEGER, visit TEXT)"
+        )
+        database.execute(
+            "CREATE TABLE visits (who TEXT, day TEXT, time TEXT, minutes INTEGER, buyer TEXT, "
+            "city TEXT, item INTEGER)"
+        )
         database.executemany("INSERT INTO stock VALUES (?, ?, ?, ?)", case["stock"])
         yield database
     finally:
@@ -487,18 +573,31 @@ def _database(case: Case) -> Iterator[sqlite3.Connection]:
 
 
 def _back_office(*, says_so: bool = True) -> Scenario:
-    """The chain; with `says_so` the agent also writes the sentence to the customer, which no file of recorded answers has."""
+    """The chain; with `says_so` the agent also writes the sentence to the customer, which no file
+    of recorded answers has.
+    """
     steps: list[AgentStep | ToolStep] = [
         AgentStep("extract", FAMILIES["extract"], lambda case, outputs: case["message"]),  # noqa: ARG005 - the port
         ToolStep("look-up", _look_up),
-        AgentStep("call", FAMILIES["toolcall"], lambda case, outputs: case["visits"][outputs["look-up"]["visit"]]),
+        AgentStep(
+            "call",
+            FAMILIES["toolcall"],
+            lambda case, outputs: case["visits"][outputs["look-up"]["visit"]],
+        ),
         ToolStep("update", _update),
     ]
     title = "Back office: message, fields, row, call, database"
     if not says_so:
         return Scenario("back-office", title, tuple(steps), _draw_order)
-    steps.append(AgentStep("confirm", FAMILIES["confirm"], lambda case, outputs: _sentence(outputs)))  # noqa: ARG005 - the port
-    steps.append(ToolStep("close", lambda case, outputs: {"rows": outputs["update"], "sent": outputs["confirm"]}))  # noqa: ARG005
+    steps.append(
+        AgentStep("confirm", FAMILIES["confirm"], lambda case, outputs: _sentence(outputs))  # noqa: ARG005
+    )
+    steps.append(
+        ToolStep(
+            "close",
+            lambda case, outputs: {"rows": outputs["update"], "sent": outputs["confirm"]},  # noqa: ARG005
+        )
+    )
     return Scenario("back-office", f"{title}, sentence", tuple(steps), _draw_order)
 
 
@@ -512,11 +611,18 @@ def _question(family: str) -> AgentStep:
 _TRAP_SCENARIO = Scenario(
     "trap",
     "Trap: answers that look right, repeat and are wrong",
-    (*map(_question, _TRAP), ToolStep("ship", lambda case, outputs: [outputs[family] for family in _TRAP])),  # noqa: ARG005 - the port
+    (
+        *map(_question, _TRAP),
+        ToolStep("ship", lambda case, outputs: [outputs[family] for family in _TRAP]),  # noqa: ARG005
+    ),
     lambda source: {family: source.item(family) for family in _TRAP},
 )
 
 
 def scenario_of(name: str, *, says_so: bool = True) -> Scenario:
     """The scenario with this name; `says_so`: the back office also writes to its customer."""
-    return {"back-office": _back_office(says_so=says_so), "calendar": _CALENDAR, "trap": _TRAP_SCENARIO}[name]
+    return {
+        "back-office": _back_office(says_so=says_so),
+        "calendar": _CALENDAR,
+        "trap": _TRAP_SCENARIO,
+    }[name]

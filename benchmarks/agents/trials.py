@@ -1,4 +1,5 @@
-"""The trials of a real agent: a scenario under a layer of verifiers, in this process or on a cluster, with the same cases and answers.
+"""The trials of a real agent: a scenario under a layer of verifiers, in this process or on a
+cluster, with the same cases and answers.
 
 Every process of a cluster makes the scenario anew from a `Stage`; only plain data travels.
 """
@@ -35,13 +36,42 @@ from agentraft_ray.verifier.completeness import CompletenessVerifier
 from agentraft_ray.verifier.composite import QuorumVerifier
 from agentraft_ray.verifier.grounding import GroundingVerifier
 from agentraft_ray.verifier.schema import SchemaVerifier
-from benchmarks.agents.answers import RECORDED, RECORDED_BY, AgentGone, Answers, Banked, Recorded, Served
-from benchmarks.agents.scenarios import AgentStep, Case, Scenario, Sources, fields_of, generated, scenario_of
+from benchmarks.agents.answers import (
+    RECORDED,
+    RECORDED_BY,
+    AgentGone,
+    Answers,
+    Banked,
+    Recorded,
+    Served,
+)
+from benchmarks.agents.scenarios import (
+    AgentStep,
+    Case,
+    Scenario,
+    Sources,
+    fields_of,
+    generated,
+    scenario_of,
+)
 from benchmarks.faults.scenario import Outcome
 
-__all__ = ["LAYERS", "Ended", "Layer", "Panel", "Served", "Stage", "close_agent", "launched", "play", "refused_in", "runner"]
+__all__ = [
+    "LAYERS",
+    "Ended",
+    "Layer",
+    "Panel",
+    "Served",
+    "Stage",
+    "close_agent",
+    "launched",
+    "play",
+    "refused_in",
+    "runner",
+]
 
-# Who judges the agent's answers: fixed rules, the library's deterministic checks, a gate that refuses.
+# Who judges the agent's answers: fixed rules, the library's deterministic checks, a gate that
+# refuses.
 #
 # Checks know the form of an answer and what it was asked with, never the right answer.
 
@@ -69,13 +99,19 @@ class Layer(NamedTuple):
             return dict.fromkeys(families, RulesVerifier())
         more = [scenario.invariant] if scenario.invariant is not None else []
         gate = [CallableVerifier(_cannot_tell, name="gate")]
-        return {one: QuorumVerifier([*_checks(one), *more, *(gate if one in self.refused else [])], name="checks") for one in families}
+        return {
+            one: QuorumVerifier(
+                [*_checks(one), *more, *(gate if one in self.refused else [])], name="checks"
+            )
+            for one in families
+        }
 
 
 class Panel(Verifier):
     """Judges the agent's steps of a scenario by `judges[family]`; its tools are exact and pass.
 
-    A judge sees the request that the step answers as ``inputs["request"]`` of the task, and the goal of its family.
+    A judge sees the request that the step answers as ``inputs["request"]`` of the task, and the
+    goal of its family.
     """
 
     def __init__(self, scenario: Scenario, case_of: CaseOf, judges: Mapping[str, Verifier]) -> None:
@@ -88,7 +124,10 @@ class Panel(Verifier):
 
     @property
     def identity(self) -> str:
-        return f"panel({self._scenario.name}, {', '.join(f'{family}: {one.identity}' for family, one in sorted(self._judges.items()))})"
+        return (
+            f"panel({self._scenario.name}, "
+            f"{', '.join(f'{family}: {one.identity}' for family, one in sorted(self._judges.items()))})"
+        )
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         step = self._steps[request.step.name]
@@ -100,9 +139,14 @@ class Panel(Verifier):
 
 
 async def refused_families(
-    scenario: Scenario, answer: Callable[[AgentStep, Any, int], Any], cases: Iterable[Case], samples: int, alpha: float
+    scenario: Scenario,
+    answer: Callable[[AgentStep, Any, int], Any],
+    cases: Iterable[Case],
+    samples: int,
+    alpha: float,
 ) -> tuple[str, ...]:
-    """The families of which more than `alpha` of what the checks let through is wrong, on cases that no trial is made of.
+    """The families of which more than `alpha` of what the checks let through is wrong, on cases
+    that no trial is made of.
 
     `answer(step, item, sample)` gives the agent's answers; those to one request are judged once.
     """
@@ -114,7 +158,12 @@ async def refused_families(
         item, names = step.item(case, truth), [one.name for one in scenario.steps]
         given = await answer(step, item, sample)
         before = [(name, truth[name]) for name in names[: names.index(step.name)]]
-        request = VerifyInput(Task(step.family.goal, {"request": item.request}, "fit"), Step(step.name, str), given.output, before)
+        request = VerifyInput(
+            Task(step.family.goal, {"request": item.request}, "fit"),
+            Step(step.name, str),
+            given.output,
+            before,
+        )
         if (await ask(judges[step.family.name], request)).kind is not VerdictKind.REJECT:
             passed[step.family.name].append(given.is_right)
 
@@ -124,8 +173,16 @@ async def refused_families(
             place = (step.family.name, step.item(case, truth).request)
             if place not in seen:
                 seen.add(place)
-                await asyncio.gather(*(judged(step, truth, case, sample) for sample in range(samples)))
-    return tuple(sorted(family for family, right in passed.items() if not right or right.count(False) > alpha * len(right)))
+                await asyncio.gather(
+                    *(judged(step, truth, case, sample) for sample in range(samples))
+                )
+    return tuple(
+        sorted(
+            family
+            for family, right in passed.items()
+            if not right or right.count(False) > alpha * len(right)
+        )
+    )
 
 
 def _cannot_tell(_: VerifyInput) -> VerificationResult:
@@ -160,8 +217,16 @@ _OPENS_A_SENTENCE = frozenset("Please Shipping Schedule Set On".split())
 def _checks(family: str) -> Collection[Verifier]:
     grounded = GroundingVerifier(sources=_request, quotations=False)
     if family in ("toolcall", "extract"):
-        form = SchemaVerifier(_CALL, name="form") if family == "toolcall" else CallableVerifier(_is_order, name="form")
-        others = [CompletenessVerifier(values=_values), grounded, CallableVerifier(_fills_each_once, name="slots")]
+        form = (
+            SchemaVerifier(_CALL, name="form")
+            if family == "toolcall"
+            else CallableVerifier(_is_order, name="form")
+        )
+        others = [
+            CompletenessVerifier(values=_values),
+            grounded,
+            CallableVerifier(_fills_each_once, name="slots"),
+        ]
         return [form, *(map(_Reading, others) if family == "extract" else others)]
     if family == "confirm":
         return [RulesVerifier(), grounded, CompletenessVerifier(values=_facts)]
@@ -174,7 +239,8 @@ def _is_order(request: VerifyInput) -> bool:
 
 def _values(request: VerifyInput) -> list[str | int]:
     """The names, numbers, times and days that the request gives: a record of it has them all."""
-    text = request.task.inputs["request"].partition(": ")[2].rpartition("\n")[0]  # without the labels of the request and of its answer
+    # Without the labels of the request and of its answer.
+    text = request.task.inputs["request"].partition(": ")[2].rpartition("\n")[0]
     found = [one for one in _VALUE.findall(text) if one not in _OPENS_A_SENTENCE]
     return [int(one) if one.isdigit() else one for one in found]
 
@@ -208,14 +274,17 @@ def _words_of(text: str) -> set[str]:
 
 _CASES_MAX = 4_096
 _AT_A_TIME = 32  # trials, so about as many verdicts in one batch of a model
-_NEVER = 1_000_000_000  # rejections in a row that would open a breaker: the trials are to be independent
+# Rejections in a row that would open a breaker: the trials are to be independent.
+_NEVER = 1_000_000_000
 _FIT_CASES, _FIT_SAMPLES = 160, 8
 _WRONG_MAX = 0.05  # of what the checks let through, or the gate refuses the family
 
 
 @dataclass(frozen=True)
 class Stage:
-    """The trials of one scenario: the same cases and the same first answers in every process. Without `served` they are recorded ones."""
+    """The trials of one scenario: the same cases and the same first answers in every process.
+    Without `served` they are recorded ones.
+    """
 
     name: str
     seed: int = 0
@@ -238,13 +307,17 @@ class Stage:
 
     @property
     def sources(self) -> Sources:
-        """Where the items of its cases come from. A served agent's bank stays closed: verifiers need cases, too, and it has one writer."""
+        """Where the items of its cases come from. A served agent's bank stays closed: verifiers
+        need cases, too, and it has one writer.
+        """
         answers = self.answers if self.served is None else None
         return answers.source if isinstance(answers, Recorded) else generated
 
     @property
     def pipeline(self) -> Pipeline:
-        """The steps, for `wrap`. One that raises ends its run: an agent that is not there, and a tool that refuses, are asked once."""
+        """The steps, for `wrap`. One that raises ends its run: an agent that is not there, and a
+        tool that refuses, are asked once.
+        """
         steps = [
             Step(one.name, self.answer, goal=one.family.goal, max_errors=0)
             if isinstance(one, AgentStep)
@@ -267,7 +340,11 @@ class Stage:
         assert isinstance(step, AgentStep)
         item = step.item(self.case_of(ctx.task), ctx.outputs)
         hint = ctx.hint if self.answers.takes_hints else None
-        return (await self.answers.get(step.family, item, ctx.attempt, hint, trial=ctx.task.inputs["trial"])).output
+        return (
+            await self.answers.get(
+                step.family, item, ctx.attempt, hint, trial=ctx.task.inputs["trial"]
+            )
+        ).output
 
     def use(self, ctx: StepContext) -> Any:
         """A step of an exact tool."""
@@ -305,7 +382,9 @@ async def close_agent(served: Served | None) -> None:
 
 
 class LayerPanel(Panel):
-    """The panel of a layer, which travels as what it is made of: checks do not all fit into a message."""
+    """The panel of a layer, which travels as what it is made of: checks do not all fit into a
+    message.
+    """
 
     def __init__(self, stage: Stage, layer: Layer) -> None:
         super().__init__(stage.scenario, stage.case_of, layer.judges_of(stage.scenario))
@@ -326,17 +405,33 @@ class Ended(NamedTuple):
 
 def launched(directory: str, *, workers: int) -> Cluster:
     """A deployment on this machine, with a data directory of its own."""
-    return Cluster.launch(name="agents", directory=directory, workers=workers, worker_cpus=0.0, verifier_cpus=0.0, log_to_driver=False)
+    return Cluster.launch(
+        name="agents",
+        directory=directory,
+        workers=workers,
+        worker_cpus=0.0,
+        verifier_cpus=0.0,
+        log_to_driver=False,
+    )
 
 
 Run = Callable[[Task], Awaitable[RunResult]]
 
 
 def runner(stage: Stage, layer: Layer, retries: int, cluster: Cluster | None = None) -> Run:
-    """Return a function that runs a task under a layer: on the engine of `agentraft eval`, or on a cluster."""
+    """Return a function that runs a task under a layer: on the engine of `agentraft eval`, or on a
+    cluster.
+    """
     where: dict[str, Any] = {"store": "memory"} if cluster is None else {"cluster": cluster}
     panel = RulesVerifier() if layer.name == "none" else LayerPanel(stage, layer)
-    coordinator = wrap(stage.pipeline, verifier=panel, max_retries=retries, failure_threshold=_NEVER, cooldown_seconds=0.0, **where)
+    coordinator = wrap(
+        stage.pipeline,
+        verifier=panel,
+        max_retries=retries,
+        failure_threshold=_NEVER,
+        cooldown_seconds=0.0,
+        **where,
+    )
     if cluster is not None:
         return coordinator.run
     sandbox = Sandbox(coordinator.compiled)
@@ -354,13 +449,17 @@ async def play(
     trials: int,
     progress: Callable[[int, int], None] = lambda made, total: None,  # noqa: ARG005
 ) -> list[Ended]:
-    """All trials of a layer, in the order of their cases. Raises AgentGone where the agent does not answer."""
+    """All trials of a layer, in the order of their cases. Raises AgentGone where the agent does not
+    answer.
+    """
     room, made = asyncio.Semaphore(_AT_A_TIME), 0
 
     async def run(number: int) -> Ended:
         nonlocal made
         async with room:
-            task = Task(stage.scenario.title, {"trial": number}, id=f"{stage.name}-{layer}-{number}")
+            task = Task(
+                stage.scenario.title, {"trial": number}, id=f"{stage.name}-{layer}-{number}"
+            )
             result = await run_task(task)
         made += 1
         progress(made, trials)
@@ -375,15 +474,28 @@ def _ended(stage: Stage, number: int, result: RunResult) -> Ended:
     names = {step.name for step in stage.scenario.agent_steps}
     attempts = [step.attempts for step in result.steps if step.name in names and step.attempts]
     is_right = result.success and stage.scenario.is_right(stage.case(number), result.output)
-    outcome = Outcome.SUCCESS if is_right else Outcome.SILENT_CORRUPTION if result.success else Outcome.CAUGHT_FAILURE
+    outcome = (
+        Outcome.SUCCESS
+        if is_right
+        else Outcome.SILENT_CORRUPTION
+        if result.success
+        else Outcome.CAUGHT_FAILURE
+    )
     return Ended(outcome, result.is_parked, len(attempts), sum(attempts))
 
 
 async def refused_in(stage: Stage) -> tuple[str, ...]:
-    """The families of a scenario that the gate leaves to people, found on cases that no trial is made of."""
-    cases = (stage.scenario.case(stage.seed, "fit", number, stage.sources) for number in range(_FIT_CASES if stage.served is None else 20))
+    """The families of a scenario that the gate leaves to people, found on cases that no trial is
+    made of.
+    """
+    cases = (
+        stage.scenario.case(stage.seed, "fit", number, stage.sources)
+        for number in range(_FIT_CASES if stage.served is None else 20)
+    )
 
     async def answer(step: AgentStep, item: Any, sample: int) -> Any:
         return await stage.answers.get(step.family, item, sample)
 
-    return await refused_families(stage.scenario, answer, cases, _FIT_SAMPLES if stage.served is None else 4, _WRONG_MAX)
+    return await refused_families(
+        stage.scenario, answer, cases, _FIT_SAMPLES if stage.served is None else 4, _WRONG_MAX
+    )

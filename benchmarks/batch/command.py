@@ -1,4 +1,6 @@
-"""`python -m benchmarks batch`: peak memory by size, and throughput and repeated calls beside Ray Data."""
+"""`python -m benchmarks batch`: peak memory by size, and throughput and repeated calls beside Ray
+Data.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +28,24 @@ _MIB = 1024 * 1024
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the benchmark. Return 1 if a target is missed."""
     options = _parser().parse_args(arguments)
-    large, rows, repetitions = (5_000, 1_000, 1) if options.quick else (options.memory_rows, options.rows, options.repetitions)
-    print(f"{len(os.sched_getaffinity(0))} cores, load {os.getloadavg()[0]:.1f}, {options.concurrency} rows in progress", flush=True)
+    large, rows, repetitions = (
+        (5_000, 1_000, 1)
+        if options.quick
+        else (options.memory_rows, options.rows, options.repetitions)
+    )
+    print(
+        f"{len(os.sched_getaffinity(0))} cores, load {os.getloadavg()[0]:.1f}, "
+        f"{options.concurrency} rows in progress",
+        flush=True,
+    )
     memory: list[Memory] = []
     timings: list[Timing] = []
     targets = []
     if options.only != "throughput":
-        memory = [_in_new_process(measure_memory, size, options.concurrency, options.through) for size in (large // 10, large)]
+        memory = [
+            _in_new_process(measure_memory, size, options.concurrency, options.through)
+            for size in (large // 10, large)
+        ]
         targets.append(_show(*memory_report(*memory)))
     if options.only != "memory":
         timings = _in_new_process(measure_timings, rows, options.concurrency, repetitions)
@@ -53,8 +66,14 @@ def _show(text: str, is_met: bool) -> bool:
 
 def memory_report(small: Memory, large: Memory) -> tuple[str, bool]:
     """Return the table of peak memory, and whether it meets the target."""
-    peaks = {"driver": (small.driver, large.driver), "coordinator": (small.coordinator, large.coordinator)}
-    rows = [(name, f"{low / _MIB:.0f}", f"{high / _MIB:.0f}", f"{high / low:.2f}") for name, (low, high) in peaks.items()]
+    peaks = {
+        "driver": (small.driver, large.driver),
+        "coordinator": (small.coordinator, large.coordinator),
+    }
+    rows = [
+        (name, f"{low / _MIB:.0f}", f"{high / _MIB:.0f}", f"{high / low:.2f}")
+        for name, (low, high) in peaks.items()
+    ]
     rows.append(("seconds", f"{small.seconds:.0f}", f"{large.seconds:.0f}", ""))
     lines = [
         heading(f"Peak memory (target: at most {_MAX_GROWTH})"),
@@ -68,13 +87,26 @@ def timing_report(timings: Sequence[Timing]) -> tuple[str, bool]:
     rates, busy, rows = {}, {}, []
     for system in (PLAIN, OURS):
         own = [one for one in timings if one.system == system]
-        rates[system] = statistics.median(one.rows / one.seconds for one in own if not one.is_killed)
+        rates[system] = statistics.median(
+            one.rows / one.seconds for one in own if not one.is_killed
+        )
         busy[system] = statistics.median(one.rows / one.busy_s for one in own if not one.is_killed)
         repeated = sum(one.repeated for one in own if one.is_killed)
-        cells = [cell for rate in (rates, busy) for cell in (f"{rate[system]:.1f}", f"{rate[system] / rate[PLAIN]:.2f}")]
+        cells = [
+            cell
+            for rate in (rates, busy)
+            for cell in (f"{rate[system]:.1f}", f"{rate[system] / rate[PLAIN]:.2f}")
+        ]
         rows.append((system, *cells, f"{repeated:,}"))
     title = f"{timings[0].rows:,} rows, three steps of 200 ms (target: at least {_MIN_THROUGHPUT})"
-    columns = ("", "rows per second", "ratio", "first to last call", "ratio", "calls repeated after a kill")
+    columns = (
+        "",
+        "rows per second",
+        "ratio",
+        "first to last call",
+        "ratio",
+        "calls repeated after a kill",
+    )
     text = "\n".join([heading(title), table(columns, rows)])
     return text, rates[OURS] >= _MIN_THROUGHPUT * rates[PLAIN]
 
@@ -82,18 +114,40 @@ def timing_report(timings: Sequence[Timing]) -> tuple[str, bool]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks batch",
-        description="Measure batch jobs from Parquet to Parquet on a local cluster with default settings.",
+        description=(
+            "Measure batch jobs from Parquet to Parquet on a local cluster with default settings."
+        ),
     )
-    parser.add_argument("--quick", action="store_true", help="use 5,000 and 1,000 rows; too few to judge the targets")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="use 5,000 and 1,000 rows; too few to judge the targets",
+    )
     parser.add_argument("--only", choices=("memory", "throughput"), help="run one of the two parts")
     parser.add_argument(
-        "--memory-rows", type=int, default=200_000, help="rows of the large job; the small one has a tenth (default 200,000)"
+        "--memory-rows",
+        type=int,
+        default=200_000,
+        help="rows of the large job; the small one has a tenth (default 200,000)",
     )
     parser.add_argument(
-        "--through", choices=("run", "ray-data"), default="run", help="measure the memory of run() (default) or map_dataset()"
+        "--through",
+        choices=("run", "ray-data"),
+        default="run",
+        help="measure the memory of run() (default) or map_dataset()",
     )
-    parser.add_argument("--rows", type=int, default=6_000, help="rows of each timed job (default 6,000)")
-    parser.add_argument("--concurrency", type=int, default=100, help="rows in progress (default 100)")
-    parser.add_argument("--repetitions", type=int, default=2, help="timed jobs of each system (default 2)")
-    parser.add_argument("--json", metavar="FILE", help="write the samples to FILE instead of printing them on the last line")
+    parser.add_argument(
+        "--rows", type=int, default=6_000, help="rows of each timed job (default 6,000)"
+    )
+    parser.add_argument(
+        "--concurrency", type=int, default=100, help="rows in progress (default 100)"
+    )
+    parser.add_argument(
+        "--repetitions", type=int, default=2, help="timed jobs of each system (default 2)"
+    )
+    parser.add_argument(
+        "--json",
+        metavar="FILE",
+        help="write the samples to FILE instead of printing them on the last line",
+    )
     return parser

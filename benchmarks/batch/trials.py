@@ -1,4 +1,6 @@
-"""The measurements of `python -m benchmarks batch`. Each launches its own cluster with default settings."""
+"""The measurements of `python -m benchmarks batch`. Each launches its own cluster with default
+settings.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,10 @@ class Timing(msgspec.Struct):
 
 @contextlib.contextmanager
 def _cluster() -> Iterator[tuple[Cluster, Path]]:
-    with tempfile.TemporaryDirectory(prefix="arb") as place, Cluster.launch(name="batch", directory=Path(place) / "store") as cluster:
+    with (
+        tempfile.TemporaryDirectory(prefix="arb") as place,
+        Cluster.launch(name="batch", directory=Path(place) / "store") as cluster,
+    ):
         context = ray.data.DataContext.get_current()
         context.enable_progress_bars = context.print_on_execution_start = False
         yield cluster, Path(place)
@@ -66,7 +71,10 @@ def _write_input(folder: Path, rows: int, *, kills_at: int = -1) -> str:
     (folder / "in").mkdir(parents=True)
     for start in range(0, rows, _FILE_ROWS):
         ids = range(start, min(rows, start + _FILE_ROWS))
-        records = [{"id": row, "text": _TEXT, "calls": str(folder / "calls"), "kills": row == kills_at} for row in ids]
+        records = [
+            {"id": row, "text": _TEXT, "calls": str(folder / "calls"), "kills": row == kills_at}
+            for row in ids
+        ]
         pq.write_table(pa.Table.from_pylist(records), folder / "in" / f"{start:09}.parquet")
     return str(folder / "in")
 
@@ -74,7 +82,10 @@ def _write_input(folder: Path, rows: int, *, kills_at: int = -1) -> str:
 def _check_output(folder: Path, rows: int) -> None:
     table = pq.read_table(folder / "out", columns=["id", "output"])
     if len(table) != rows or len(table["id"].unique()) != rows or table["output"].null_count:
-        raise RuntimeError(f"The job must return each of {rows} rows once, got {len(table)}, {table['output'].null_count} without output.")
+        raise RuntimeError(
+            f"The job must return each of {rows} rows once, got {len(table)}, "
+            f"{table['output'].null_count} without output."
+        )
 
 
 def _peak_bytes(pid: int | str) -> int:
@@ -84,12 +95,20 @@ def _peak_bytes(pid: int | str) -> int:
 
 
 def measure_memory(rows: int, concurrency: int, through: str) -> Memory:
-    """Run a one-step pipeline from Parquet to Parquet. Call this in a new process, whose peak it reads."""
+    """Run a one-step pipeline from Parquet to Parquet. Call this in a new process, whose peak it
+    reads.
+    """
     with _cluster() as (cluster, folder):
         source, began = _write_input(folder, rows), time.monotonic()
-        coordinator = wrap("benchmarks.batch.work:instant", cluster=cluster, verifier=RulesVerifier())
+        coordinator = wrap(
+            "benchmarks.batch.work:instant", cluster=cluster, verifier=RulesVerifier()
+        )
         batch = coordinator.batch(
-            source if through == "run" else None, name="memory", id_column="id", goal="Answer", max_concurrency=concurrency
+            source if through == "run" else None,
+            name="memory",
+            id_column="id",
+            goal="Answer",
+            max_concurrency=concurrency,
         )
         if through == "run":
             batch.run(output=folder / "out")
@@ -107,26 +126,52 @@ def measure_timings(rows: int, concurrency: int, repetitions: int) -> list[Timin
         coordinator = wrap("benchmarks.batch.work:paid", cluster=cluster, verifier=RulesVerifier())
 
         def ours(dataset: Any, name: str) -> Any:
-            return coordinator.batch(name=name, id_column="id", goal="Answer", max_concurrency=concurrency).map_dataset(dataset)
+            return coordinator.batch(
+                name=name, id_column="id", goal="Answer", max_concurrency=concurrency
+            ).map_dataset(dataset)
 
         def plain(dataset: Any, _: str) -> Any:
-            pool = ray.data.ActorPoolStrategy(size=1, max_concurrent_calls_per_actor=BLOCKS_PER_ACTOR)
-            options = {"batch_size": None, "batch_format": "pyarrow", "compute": pool, "num_cpus": 0}
-            return in_blocks(dataset, concurrency).map_batches(PlainStage, fn_constructor_args=(concurrency,), **options)
+            pool = ray.data.ActorPoolStrategy(
+                size=1, max_concurrent_calls_per_actor=BLOCKS_PER_ACTOR
+            )
+            options = {
+                "batch_size": None,
+                "batch_format": "pyarrow",
+                "compute": pool,
+                "num_cpus": 0,
+            }
+            return in_blocks(dataset, concurrency).map_batches(
+                PlainStage, fn_constructor_args=(concurrency,), **options
+            )
 
         stages = {PLAIN: plain, OURS: ours}
         for number, (system, stage) in enumerate(stages.items()):
             _timed(system, stage, place / f"warm-{number}", concurrency, is_killed=False)
-        jobs = [(system, is_killed) for is_killed in [False] * repetitions + [True] for system in stages]
+        jobs = [
+            (system, is_killed) for is_killed in [False] * repetitions + [True] for system in stages
+        ]
         return [
-            _timed(system, stages[system], place / f"job-{number}", rows, is_killed=kills) for number, (system, kills) in enumerate(jobs)
+            _timed(system, stages[system], place / f"job-{number}", rows, is_killed=kills)
+            for number, (system, kills) in enumerate(jobs)
         ]
 
 
-def _timed(system: str, stage: Callable[[Any, str], Any], folder: Path, rows: int, *, is_killed: bool) -> Timing:
-    source, began = _write_input(folder, rows, kills_at=rows // 2 if is_killed else -1), time.monotonic()
+def _timed(
+    system: str, stage: Callable[[Any, str], Any], folder: Path, rows: int, *, is_killed: bool
+) -> Timing:
+    source, began = (
+        _write_input(folder, rows, kills_at=rows // 2 if is_killed else -1),
+        time.monotonic(),
+    )
     stage(ray.data.read_parquet(source), folder.name).write_parquet(str(folder / "out"))
     seconds = time.monotonic() - began
     _check_output(folder, rows)
     calls = [float(line.split()[0]) for line in (folder / "calls").read_text().splitlines()]
-    return Timing(system, is_killed, rows, seconds, max(calls) + STEP_S - min(calls), len(calls) - rows * len(STEPS))
+    return Timing(
+        system,
+        is_killed,
+        rows,
+        seconds,
+        max(calls) + STEP_S - min(calls),
+        len(calls) - rows * len(STEPS),
+    )

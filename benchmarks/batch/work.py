@@ -19,7 +19,9 @@ STEP_S = 0.2
 
 
 async def paid_call(row: Mapping[str, Any], step: str) -> str:
-    """Record a call and its time in the row's `calls` file, and wait. A row with `kills` ends its process once."""
+    """Record a call and its time in the row's `calls` file, and wait. A row with `kills` ends its
+    process once.
+    """
     _record(row, step)
     await asyncio.sleep(STEP_S)
     return f"The {step} answer for row {row['id']}."
@@ -29,7 +31,11 @@ def _record(row: Mapping[str, Any], step: str) -> None:
     file = os.open(row["calls"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     os.write(file, f"{time.monotonic():.3f} {row['id']} {step}\n".encode())
     os.close(file)
-    if row["kills"] and step == STEPS[1] and not (marker := Path(f"{row['calls']}.killed")).exists():
+    if (
+        row["kills"]
+        and step == STEPS[1]
+        and not (marker := Path(f"{row['calls']}.killed")).exists()
+    ):
         marker.touch()
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -1,1 +1,3 @@
-"""The chaos proof: processes of a live local cluster are killed, stopped and robbed under load; nothing may be lost or done twice."""
+"""The chaos proof: processes of a live local cluster are killed, stopped and robbed under load;
+nothing may be lost or done twice.
+"""

@@ -1,5 +1,6 @@
-"""The plan "cascade": a step of many live runs breaks. Its breaker must open after few attempts, probe one at a time, survive the kill of
-its own actor, leave another pipeline alone, and let every run end when the step works again.
+"""The plan "cascade": a step of many live runs breaks. Its breaker must open after few attempts,
+probe one at a time, survive the kill of its own actor, leave another pipeline alone, and let every
+run end when the step works again.
 """
 
 from __future__ import annotations
@@ -20,7 +21,17 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray import ErrorType, Pipeline, RunResult, Step, StepContext, Task, VerificationResult, Verifier, VerifyInput
+from agentraft_ray import (
+    ErrorType,
+    Pipeline,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Verifier,
+    VerifyInput,
+)
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import Pong, decode
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
@@ -29,15 +40,29 @@ from agentraft_ray.errors import AgentRaftError
 from benchmarks.chaos.work import BEGAN, ENDED, Line, note, read_all
 from benchmarks.terminal import table
 
-__all__ = ["COOLDOWN_S", "FRAGILE", "JUDGE", "SPREAD_S", "STEADY", "Played", "executions", "lines", "play", "shortfalls"]
+__all__ = [
+    "COOLDOWN_S",
+    "FRAGILE",
+    "JUDGE",
+    "SPREAD_S",
+    "STEADY",
+    "Played",
+    "executions",
+    "lines",
+    "play",
+    "shortfalls",
+]
 
 CONVERT = "convert"
 CONVERT_S = 0.05
 THRESHOLD, COOLDOWN_S = 5, 1.0
-SPREAD_S = 2.0  # so long after the opening every coordinator has heard of it, and what was in flight has come back
+# So long after the opening every coordinator has heard of it, and what was in flight has come back.
+SPREAD_S = 2.0
 
 _NAME = "cascade"
-_MAX_RETRIES = 60  # three seconds of attempts: the first run at the broken step must last until two more come and the breaker opens
+# Three seconds of attempts: the first run at the broken step must last until two more come and the
+# breaker opens.
+_MAX_RETRIES = 60
 _STEADY_AT_A_TIME = 20
 _BEFORE_S = 5.0
 _POLL_S = 0.02
@@ -78,12 +103,16 @@ class Judge(Verifier):
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.output.startswith("garbage"):
-            return VerificationResult.fail(ErrorType.HALLUCINATION, reasoning="nothing of the sources is in it", is_fact=True)
+            return VerificationResult.fail(
+                ErrorType.HALLUCINATION, reasoning="nothing of the sources is in it", is_fact=True
+            )
         return VerificationResult.ok()
 
 
 def _pipeline(name: str) -> Pipeline:
-    return Pipeline([Step("gather", _gather), Step(CONVERT, _convert), Step("publish", _publish)], name=name)
+    return Pipeline(
+        [Step("gather", _gather), Step(CONVERT, _convert), Step("publish", _publish)], name=name
+    )
 
 
 FRAGILE = _pipeline("fragile")
@@ -105,12 +134,15 @@ class Played(msgspec.Struct):
     failed: list[str] = []
     wrong: list[str] = []  # runs whose output is not what it must be
     attempts: dict[str, int] = {}  # run -> attempts of its middle step, as its log says
-    steady: list[tuple[float, float, int, bool]] = []  # began, took, attempts of the middle step, right
+    # Began, took, attempts of the middle step, right.
+    steady: list[tuple[float, float, int, bool]] = []
     lines: list[Line] = []
 
 
 def play(directory: Path, *, runs: int, broken_s: float, tell: Callable[[str], None]) -> Played:
-    """All of it, on a cluster of two coordinators and two workers in `directory`. Raises TimeoutError where nothing opens."""
+    """All of it, on a cluster of two coordinators and two workers in `directory`. Raises
+    TimeoutError where nothing opens.
+    """
     tally, flag = directory / "tally", directory / "broken"
     tally.mkdir(parents=True)
     found = Played(runs)
@@ -118,12 +150,22 @@ def play(directory: Path, *, runs: int, broken_s: float, tell: Callable[[str], N
         name=_NAME, coordinators=2, workers=2, worker_cpus=0.5, verifiers=1, directory=directory / "data", num_cpus=4, log_to_driver=False,
     ) as cluster:  # fmt: skip
         over = threading.Event()
-        steady = threading.Thread(target=_run_steady, args=(cluster, tally, over, found), name="steady", daemon=True)
-        script = threading.Thread(target=_follow_script, args=(found, tally, flag, broken_s, tell), name="script", daemon=True)
+        steady = threading.Thread(
+            target=_run_steady, args=(cluster, tally, over, found), name="steady", daemon=True
+        )
+        script = threading.Thread(
+            target=_follow_script,
+            args=(found, tally, flag, broken_s, tell),
+            name="script",
+            daemon=True,
+        )
         steady.start()
         script.start()
         # Half of the runs come to the middle step before it breaks, the others while it is broken.
-        tasks = [Task("cascade", _inputs(tally, flag, 2 * _BEFORE_S), f"fragile-{number:05}") for number in range(runs)]
+        tasks = [
+            Task("cascade", _inputs(tally, flag, 2 * _BEFORE_S), f"fragile-{number:05}")
+            for number in range(runs)
+        ]
         for result in _mapped(cluster, "FRAGILE", tasks, runs):
             _take(found, result)
         found.finished_at = time.time()
@@ -138,7 +180,9 @@ def _inputs(tally: Path, flag: Path | None, spread_s: float) -> dict[str, object
     return {"tally": str(tally), "broken": "" if flag is None else str(flag), "spread_s": spread_s}
 
 
-def _mapped(cluster: Cluster, pipeline: str, tasks: Iterator[Task] | list[Task], max_concurrency: int) -> Iterator[RunResult]:
+def _mapped(
+    cluster: Cluster, pipeline: str, tasks: Iterator[Task] | list[Task], max_concurrency: int
+) -> Iterator[RunResult]:
     yield from cluster.map(
         f"benchmarks.chaos.cascade:{pipeline}", tasks, max_concurrency=max_concurrency, verifier="benchmarks.chaos.cascade:JUDGE",
         max_retries=_MAX_RETRIES, failure_threshold=THRESHOLD, cooldown_seconds=COOLDOWN_S,
@@ -166,10 +210,19 @@ def _run_steady(cluster: Cluster, tally: Path, over: threading.Event, found: Pla
 
     for result in _mapped(cluster, "STEADY", tasks(), _STEADY_AT_A_TIME):
         run = result.task_id
-        found.steady.append((began[run], time.time() - began[run], result.steps[1].attempts, result.output == expected(run)))
+        found.steady.append(
+            (
+                began[run],
+                time.time() - began[run],
+                result.steps[1].attempts,
+                result.output == expected(run),
+            )
+        )
 
 
-def _follow_script(found: Played, tally: Path, flag: Path, broken_s: float, tell: Callable[[str], None]) -> None:
+def _follow_script(
+    found: Played, tally: Path, flag: Path, broken_s: float, tell: Callable[[str], None]
+) -> None:
     deadline = time.monotonic() + _WAIT_S
     while not any(line.run.startswith("fragile") for line in read_all(tally)):
         _check(deadline, "no run came to its middle step")
@@ -235,12 +288,20 @@ def executions(lines: Sequence[Line], pipeline: str) -> list[Execution]:
 
 def _probes(played: Played) -> list[Execution]:
     """What ran while the breaker was open and everybody knew it."""
-    return [one for one in executions(played.lines, "fragile") if played.opened_at + SPREAD_S <= one[0] < played.healed_at]
+    return [
+        one
+        for one in executions(played.lines, "fragile")
+        if played.opened_at + SPREAD_S <= one[0] < played.healed_at
+    ]
 
 
 def _late(played: Played) -> list[Execution]:
     """What ran after the opening because it had been let through before."""
-    return [one for one in executions(played.lines, "fragile") if played.opened_at <= one[0] < played.opened_at + SPREAD_S]
+    return [
+        one
+        for one in executions(played.lines, "fragile")
+        if played.opened_at <= one[0] < played.opened_at + SPREAD_S
+    ]
 
 
 def _at_a_time(found: Sequence[Execution]) -> int:
@@ -253,21 +314,33 @@ def _at_a_time(found: Sequence[Execution]) -> int:
 
 
 def _probes_max(played: Played) -> int:
-    """One per cooldown; one more for the edges, and one because the actor that was killed may have heard of none."""
+    """One per cooldown; one more for the edges, and one because the actor that was killed may have
+    heard of none.
+    """
     return int((played.healed_at - played.opened_at - SPREAD_S) / COOLDOWN_S) + 2
 
 
 def shortfalls(played: Played) -> list[str]:
     """What did not hold; empty where all is well."""
-    probes, attempts = _probes(played), Counter(run for _, _, run in executions(played.lines, "fragile"))
+    probes, attempts = (
+        _probes(played),
+        Counter(run for _, _, run in executions(played.lines, "fragile")),
+    )
     again = [run for run, count in played.attempts.items() if attempts[run] != count]
-    found = [f"{len(played.failed)} runs failed, for instance {played.failed[0]}"] if played.failed else []
+    found = (
+        [f"{len(played.failed)} runs failed, for instance {played.failed[0]}"]
+        if played.failed
+        else []
+    )
     if played.succeeded != played.runs:
         found.append(f"{played.succeeded} of {played.runs} runs succeeded")
     if played.wrong:
         found.append(f"{len(played.wrong)} runs have a wrong output")
     if again:
-        found.append(f"{len(again)} runs executed the middle step more or less often than their logs say, for instance {again[0]}")
+        found.append(
+            f"{len(again)} runs executed the middle step more or less often than their logs say, "
+            f"for instance {again[0]}"
+        )
     if _at_a_time(probes) > 1:
         found.append(f"{_at_a_time(probes)} probes at a time")
     if len(probes) > _probes_max(played):
@@ -283,7 +356,10 @@ def lines(played: Played) -> Iterator[str]:
     before = [one for one in all_of_it if played.broken_at - CONVERT_S <= one[0] < played.opened_at]
     probes = _probes(played)
     resumed = next((began for began, _, _ in all_of_it if began >= played.healed_at), math.nan)
-    yield f"A step breaks in {played.runs:,} live runs. Its breaker opens after {THRESHOLD} rejections in a row"
+    yield (
+        f"A step breaks in {played.runs:,} live runs. Its breaker opens after {THRESHOLD} "
+        "rejections in a row"
+    )
     yield f"from 3 runs, and lets one probe pass every {COOLDOWN_S:.0f} s."
     rows: list[tuple[str, float]] = [
         ("from the break to the opening, s", played.opened_at - played.broken_at),
@@ -292,12 +368,27 @@ def lines(played: Played) -> Iterator[str]:
         ("open for, s", played.healed_at - played.opened_at),
         (f"probes, of {_probes_max(played)} that were allowed", len(probes)),
         ("most probes at a time", _at_a_time(probes)),
-        ("the breaker actor, killed meanwhile, is back after, s", played.back_at - played.killed_at),
+        (
+            "the breaker actor, killed meanwhile, is back after, s",
+            played.back_at - played.killed_at,
+        ),
         ("from the healing to the next attempt, s", resumed - played.healed_at),
         ("from the healing to the end of the last run, s", played.finished_at - played.healed_at),
         ("runs that succeeded", played.succeeded),
     ]
-    for what, (since, until) in {"before": (0.0, played.broken_at), "while broken": (played.broken_at, played.healed_at)}.items():
+    for what, (since, until) in {
+        "before": (0.0, played.broken_at),
+        "while broken": (played.broken_at, played.healed_at),
+    }.items():
         took = [seconds for began, seconds, _, _ in played.steady if since <= began < until]
-        rows += [(f"runs of another pipeline, {what}", len(took)), *([("  their p50, s", median(took))] if took else [])]
-    yield table(("", ""), [(what, f"{figure:,}" if isinstance(figure, int) else f"{figure:.2f}") for what, figure in rows])
+        rows += [
+            (f"runs of another pipeline, {what}", len(took)),
+            *([("  their p50, s", median(took))] if took else []),
+        ]
+    yield table(
+        ("", ""),
+        [
+            (what, f"{figure:,}" if isinstance(figure, int) else f"{figure:.2f}")
+            for what, figure in rows
+        ],
+    )

@@ -1,4 +1,6 @@
-"""`python -m benchmarks chaos`: does everything hold while processes are killed? The options, a plan, its report."""
+"""`python -m benchmarks chaos`: does everything hold while processes are killed? The options, a
+plan, its report.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _carried_out(options: argparse.Namespace, directory: Path) -> tuple[msgspec.Struct, list[str], list[str]]:
+def _carried_out(
+    options: argparse.Namespace, directory: Path
+) -> tuple[msgspec.Struct, list[str], list[str]]:
     """(findings, the report, what did not hold) of the chosen plan."""
 
     def tell(text: str) -> None:
@@ -46,32 +50,76 @@ def _carried_out(options: argparse.Namespace, directory: Path) -> tuple[msgspec.
     quick = options.quick
     if options.plan == "cascade":
         runs = options.runs or (_QUICK_CASCADE_RUNS if quick else _CASCADE_RUNS)
-        played = cascade.play(directory, runs=runs, broken_s=_QUICK_BROKEN_S if quick else _BROKEN_S, tell=tell)
+        played = cascade.play(
+            directory, runs=runs, broken_s=_QUICK_BROKEN_S if quick else _BROKEN_S, tell=tell
+        )
         short = cascade.shortfalls(played)
-        return played, [*cascade.lines(played), *(paragraph(f"NOT AS IT MUST BE: {one}", "  ") for one in short)], short
+        return (
+            played,
+            [
+                *cascade.lines(played),
+                *(paragraph(f"NOT AS IT MUST BE: {one}", "  ") for one in short),
+            ],
+            short,
+        )
     if options.plan == "kill9":
         kills = options.faults or (_QUICK_KILLS if quick else _KILLS)
         found = asyncio.run(kill9.run_kills(directory, kills=kills, seed=options.seed, tell=tell))
     else:
-        count, runs = options.faults or (_QUICK_FAULTS if quick else _FAULTS), options.runs or (_QUICK_RUNS if quick else _RUNS)
-        found = campaign.run_campaign(directory, count=count, runs=runs, seed=options.seed, verifiers=options.verifiers, tell=tell)
+        count, runs = (
+            options.faults or (_QUICK_FAULTS if quick else _FAULTS),
+            options.runs or (_QUICK_RUNS if quick else _RUNS),
+        )
+        found = campaign.run_campaign(
+            directory,
+            count=count,
+            runs=runs,
+            seed=options.seed,
+            verifiers=options.verifiers,
+            tell=tell,
+        )
     return found, list(campaign.lines(found)), campaign.shortfalls(found)
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks chaos",
-        description="Keeps runs under way while a plan of faults strikes, then judges the logs and an outside tally of executions: no run "
-        "lost, no commit lost, doubled or unverified, no committed step run again. Plans: cluster (SIGKILL of every kind of process, a "
-        "coordinator that wakes up after it was replaced, a store that stalls, steps that die, hang, return 10 MB or raise what does not "
-        "pickle), kill9 (one process and its embedded server), cascade (one step of many runs breaks).",
+        description=(
+            "Keeps runs under way while a plan of faults strikes, then judges the logs and an "
+            "outside tally of executions: no run lost, no commit lost, doubled or unverified, no "
+            "committed step run again. Plans: cluster (SIGKILL of every kind of process, a "
+            "coordinator that wakes up after it was replaced, a store that stalls, steps that "
+            "die, hang, return 10 MB or raise what does not pickle), kill9 (one process and its "
+            "embedded server), cascade (one step of many runs breaks)."
+        ),
     )
-    parser.add_argument("--plan", choices=("cluster", "kill9", "cascade"), default="cluster", help="(default cluster)")
-    parser.add_argument("--faults", type=int, help=f"that hit work in flight (default {_FAULTS:,}; of kill9 {_KILLS})")
-    parser.add_argument("--runs", type=int, help=f"at least (default {_RUNS:,}; of cascade {_CASCADE_RUNS:,})")
-    parser.add_argument("--verifiers", type=int, choices=(1, 2), default=1, help="of the plan cluster (default 1)")
+    parser.add_argument(
+        "--plan",
+        choices=("cluster", "kill9", "cascade"),
+        default="cluster",
+        help="(default cluster)",
+    )
+    parser.add_argument(
+        "--faults",
+        type=int,
+        help=f"that hit work in flight (default {_FAULTS:,}; of kill9 {_KILLS})",
+    )
+    parser.add_argument(
+        "--runs", type=int, help=f"at least (default {_RUNS:,}; of cascade {_CASCADE_RUNS:,})"
+    )
+    parser.add_argument(
+        "--verifiers", type=int, choices=(1, 2), default=1, help="of the plan cluster (default 1)"
+    )
     parser.add_argument("--seed", type=int, default=1, help="of the plan (default 1)")
-    parser.add_argument("--quick", action="store_true", help="a small one: 3 minutes on a cluster, half a minute otherwise")
-    parser.add_argument("--directory", default=None, help="where the data directory goes (default: the system's temporary one)")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="a small one: 3 minutes on a cluster, half a minute otherwise",
+    )
+    parser.add_argument(
+        "--directory",
+        default=None,
+        help="where the data directory goes (default: the system's temporary one)",
+    )
     parser.add_argument("--json", metavar="FILE", help="write the findings there")
     return parser

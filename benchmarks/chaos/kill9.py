@@ -1,7 +1,9 @@
-"""The plan "kill9": runs in one process on the embedded server; SIGKILL of the process, of the server, or of both at random moments.
+"""The plan "kill9": runs in one process on the embedded server; SIGKILL of the process, of the
+server, or of both at random moments.
 
-When the process was killed, another one recovers its runs; when only the server was, the process must resume by itself. Run as a module,
-this file is that process. A SIGKILL leaves the kernel's page cache alive, so it says nothing about a power cut; fsync is for that.
+When the process was killed, another one recovers its runs; when only the server was, the process
+must resume by itself. Run as a module, this file is that process. A SIGKILL leaves the kernel's
+page cache alive, so it says nothing about a power cut; fsync is for that.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ __all__ = ["Kill", "plan_kills", "run_kills", "twice_in_one_process"]
 
 _ROOT = Path(__file__).resolve().parents[2]
 _AT_A_TIME = 10
-_DELAY_S_MAX = 1.0  # from the first work of a process to its kill; undisturbed runs take about two seconds
+# From the first work of a process to its kill; undisturbed runs take about two seconds.
+_DELAY_S_MAX = 1.0
 _TIMEOUT_S = 60.0  # for a process to do or end something; a wedged one is a finding
 _POLL_S = 0.005
 _LEASE_TTL_S = 1.0  # a killed process keeps its lease so long; the next one waits for it
@@ -51,14 +54,18 @@ class Kill(NamedTuple):
 
 
 def plan_kills(kills: int, seed: int) -> list[Kill]:
-    """As many kills, a third of each kind, in random order at random moments; the same for the same seed."""
+    """As many kills, a third of each kind, in random order at random moments; the same for the same
+    seed.
+    """
     rng = random.Random(seed)
     kinds: list[Kind] = [("process", "server", "both")[index % 3] for index in range(kills)]
     rng.shuffle(kinds)
     return [Kill(kind, rng.random(), rng.random() < 0.5) for kind in kinds]
 
 
-async def run_kills(directory: Path, *, kills: int, seed: int, tell: Callable[[str], None]) -> Findings:
+async def run_kills(
+    directory: Path, *, kills: int, seed: int, tell: Callable[[str], None]
+) -> Findings:
     """Spend all kills on as many runs as that takes, ten at a time; then judge every log."""
     started = time.monotonic()
     campaign = _Kills(directory, Findings(seed, kills), plan_kills(kills, seed), tell)
@@ -70,22 +77,32 @@ async def run_kills(directory: Path, *, kills: int, seed: int, tell: Callable[[s
             pass
     with campaign.server:  # it may have stopped with its last user
         await judge(found.audited, campaign.server, campaign.runs)
-    found.audited.violations["steps run again"] += twice_in_one_process(read_all(campaign.runs.tally))
+    found.audited.violations["steps run again"] += twice_in_one_process(
+        read_all(campaign.runs.tally)
+    )
     found.seconds = time.monotonic() - started
     return found
 
 
 def twice_in_one_process(lines: Iterable[Line]) -> list[str]:
-    """Attempts that one process executed more than once: whatever happens to the server, it knows what it has done."""
-    ran = Counter((line.run, line.step, line.lineage, line.attempt, line.pid) for line in lines if line.kind == BEGAN)
-    return [f"{run}: {step}, lineage {lineage}, attempt {attempt}, ran {times} times in process {pid}"
+    """Attempts that one process executed more than once: whatever happens to the server, it knows
+    what it has done.
+    """
+    ran = Counter(
+        (line.run, line.step, line.lineage, line.attempt, line.pid)
+        for line in lines
+        if line.kind == BEGAN
+    )
+    return [(f"{run}: {step}, lineage {lineage}, attempt {attempt}, ran {times} times in process {pid}")
             for (run, step, lineage, attempt, pid), times in ran.items() if times > 1]  # fmt: skip
 
 
 class _Kills:
     """The processes of one campaign, one after the other, and what is done to them."""
 
-    def __init__(self, directory: Path, found: Findings, plan: list[Kill], tell: Callable[[str], None]) -> None:
+    def __init__(
+        self, directory: Path, found: Findings, plan: list[Kill], tell: Callable[[str], None]
+    ) -> None:
         self.found, self.plan = found, plan
         self.server = EmbeddedServer(directory / "data")
         self.runs = Runs.under(directory, lambda _number: None, 0, "kill9")
@@ -96,11 +113,18 @@ class _Kills:
         """Start one process for these runs. Returns whether it ended all of them."""
         words = [str(self.server.directory), str(self.runs.tally), *runs]
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "benchmarks.chaos.kill9", *words, cwd=_ROOT, stdout=asyncio.subprocess.PIPE
+            sys.executable,
+            "-m",
+            "benchmarks.chaos.kill9",
+            *words,
+            cwd=_ROOT,
+            stdout=asyncio.subprocess.PIPE,
         )
         try:
             while self.plan and await self._works(process):
-                if await _ends_within(process, self.plan[0].moment * _DELAY_S_MAX) or not await self._server_is_up(process):
+                if await _ends_within(
+                    process, self.plan[0].moment * _DELAY_S_MAX
+                ) or not await self._server_is_up(process):
                     break
                 kill = self.plan.pop(0)
                 self._note(kill)
@@ -125,7 +149,9 @@ class _Kills:
         return False
 
     async def _server_is_up(self, process: asyncio.subprocess.Process) -> bool:
-        """Wait until there is a server to kill: one that was killed a moment ago may not be up again. False if the process ended first."""
+        """Wait until there is a server to kill: one that was killed a moment ago may not be up
+        again. False if the process ended first.
+        """
         deadline = time.monotonic() + _TIMEOUT_S
         while self.server.pid is None and time.monotonic() < deadline:
             if await _ends_within(process, _POLL_S):
@@ -142,7 +168,8 @@ class _Kills:
         watch.close()
         self.found.strikes.append(Strike(kill.kind, kill.kind, time.time(), affected=len(live)))
         self._tell(
-            f"{len(self.found.strikes):>5} {kill.kind:<8} killed with {len(live)} runs in flight; {len(self.runs.reported)} have ended"
+            f"{len(self.found.strikes):>5} {kill.kind:<8} killed with {len(live)} runs in flight; "
+            f"{len(self.runs.reported)} have ended"
         )
 
     async def _carry_out(self, kill: Kill, process: asyncio.subprocess.Process) -> None:
@@ -169,7 +196,10 @@ class _Kills:
             self.found.stuck.append(f"a process did nothing more for {_TIMEOUT_S:.0f} s")
             return False
         if await process.wait() or not said:
-            self.found.stuck.append(f"a process ended by itself with status {process.returncode}; its own words are above")
+            self.found.stuck.append(
+                f"a process ended by itself with status {process.returncode}; its own words are "
+                "above"
+            )
             return False
         self.runs.reported |= json.loads(said.splitlines()[-1])
         return True
@@ -186,12 +216,25 @@ async def _live(directory: Path, tally: Path, runs: Sequence[str]) -> dict[str, 
     store = RedisCheckpointStore.embedded(directory)
     limits = Limits(lease_ttl_s=_LEASE_TTL_S)
     async with wrap(
-        PIPELINE, verifier=JUDGE, store=store, max_retries=MAX_RETRIES, failure_threshold=FAILURE_THRESHOLD, limits=limits
+        PIPELINE,
+        verifier=JUDGE,
+        store=store,
+        max_retries=MAX_RETRIES,
+        failure_threshold=FAILURE_THRESHOLD,
+        limits=limits,
     ) as coordinator:
-        results = await asyncio.gather(*(coordinator.run(Task(GOAL, inputs_of(tally, None), run)) for run in runs))
+        results = await asyncio.gather(
+            *(coordinator.run(Task(GOAL, inputs_of(tally, None), run)) for run in runs)
+        )
     await store.close()
-    return {result.run_id: result.status if result.error is None else f"{result.status}: {result.error}" for result in results}
+    return {
+        result.run_id: result.status if result.error is None else f"{result.status}: {result.error}"
+        for result in results
+    }
 
 
 if __name__ == "__main__":
-    print(json.dumps(asyncio.run(_live(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3:]))), flush=True)
+    print(
+        json.dumps(asyncio.run(_live(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3:]))),
+        flush=True,
+    )

@@ -1,4 +1,6 @@
-"""Carries faults out: picks the process, waits until it has work in flight, strikes, and measures until an affected run resumes."""
+"""Carries faults out: picks the process, waits until it has work in flight, strikes, and measures
+until an affected run resumes.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,13 @@ from typing import NamedTuple
 import msgspec
 import redis
 
-from agentraft_ray._protocol.records import OwnerClaimed, Record, RunFinished, StepCommitted, decode_record
+from agentraft_ray._protocol.records import (
+    OwnerClaimed,
+    Record,
+    RunFinished,
+    StepCommitted,
+    decode_record,
+)
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import Pong, decode
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
@@ -23,12 +31,23 @@ from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.errors import AgentRaftError
 from benchmarks.chaos.work import Tally
 
-__all__ = ["COORDINATORS", "STALL_S", "WORKERS", "Fault", "Strike", "Striker", "Watch", "is_progress"]
+__all__ = [
+    "COORDINATORS",
+    "STALL_S",
+    "WORKERS",
+    "Fault",
+    "Strike",
+    "Striker",
+    "Watch",
+    "is_progress",
+]
 
 COORDINATORS, WORKERS = 2, 2
 STALL_S = 6.0  # the client gives a call 5 s
 
-_FLIGHT_S = 3.0  # how long work in flight is waited for; a process without any is struck all the same, and it does not count
+# How long work in flight is waited for; a process without any is struck all the same, and it does
+# not count.
+_FLIGHT_S = 3.0
 _RECOVERY_S = 60.0  # after this a run that does not resume is lost
 _BACK_S = 60.0
 _TAKEOVER_S = 15.0
@@ -41,8 +60,9 @@ _LOOK_S = 0.02
 
 
 class Fault(NamedTuple):
-    """`victim` in [0, 1) picks one of several processes of the kind, `pause_s` is waited before. `overlaps`: the next fault does not
-    wait for the process that this one hit to come back."""
+    """`victim` in [0, 1) picks one of several processes of the kind, `pause_s` is waited before.
+    `overlaps`: the next fault does not wait for the process that this one hit to come back.
+    """
 
     kind: str
     victim: float
@@ -51,8 +71,10 @@ class Fault(NamedTuple):
 
 
 class Strike(msgspec.Struct):
-    """A fault that was carried out. `affected` = runs with work in flight there; 0: it does not count. `recovery_s` = from the kill,
-    or from the end of the stall, to the next commit of one of them that was seen in the store; None: there was none in time."""
+    """A fault that was carried out. `affected` = runs with work in flight there; 0: it does not
+    count. `recovery_s` = from the kill, or from the end of the stall, to the next commit of one of
+    them that was seen in the store; None: there was none in time.
+    """
 
     kind: str
     victim: str
@@ -66,7 +88,13 @@ class Striker:
     """Injects the faults of a campaign. `live` gives the runs that are in flight."""
 
     def __init__(
-        self, deployment: str, verifiers: int, server: EmbeddedServer, tally: Tally, watch: Watch, live: Callable[[], set[str]]
+        self,
+        deployment: str,
+        verifiers: int,
+        server: EmbeddedServer,
+        tally: Tally,
+        watch: Watch,
+        live: Callable[[], set[str]],
     ) -> None:
         self._deployment = deployment
         self._verifiers = verifiers
@@ -76,7 +104,9 @@ class Striker:
         self._live = live
 
     async def strike(self, fault: Fault) -> Strike:
-        """Carry a fault out; returns when an affected run resumes, or with `recovery_s=None` if none does."""
+        """Carry a fault out; returns when an affected run resumes, or with `recovery_s=None` if
+        none does.
+        """
         await asyncio.sleep(fault.pause_s)
         match fault.kind:
             case "worker" | "verifier":
@@ -95,7 +125,9 @@ class Striker:
                 return await self._flush(fault)
 
     async def settle(self) -> None:
-        """Wait until every actor answers and the server runs. Raises TimeoutError if one of them does not come back."""
+        """Wait until every actor answers and the server runs. Raises TimeoutError if one of them
+        does not come back.
+        """
         everybody = [names.store(self._deployment), names.breaker(self._deployment)]
         everybody += [names.coordinator(self._deployment, index) for index in range(COORDINATORS)]
         everybody += [names.worker(self._deployment, "", index) for index in range(WORKERS)]
@@ -104,13 +136,17 @@ class Striker:
             await self._pid(name)
         await self._server_pid()
 
-    # --- one kind each -----------------------------------------------------------------------------------------------------------
+    # --- one kind each ---
 
     async def _kill_busy(self, fault: Fault) -> Strike:
         """A worker or verifier, at a moment at which it has something in flight."""
         count = WORKERS if fault.kind == "worker" else self._verifiers
         number = int(fault.victim * count)
-        name = names.worker(self._deployment, "", number) if fault.kind == "worker" else names.verifier(self._deployment, number)
+        name = (
+            names.worker(self._deployment, "", number)
+            if fault.kind == "worker"
+            else names.verifier(self._deployment, number)
+        )
         pid = await self._pid(name)
         await self._until(lambda: bool(self._tally.open_at(pid)))
         strike = self._kill(fault.kind, name, pid)
@@ -127,7 +163,11 @@ class Striker:
         return await self._recovered(strike, affected, claimed=True)
 
     async def _kill_service(self, fault: Fault) -> Strike:
-        name = names.store(self._deployment) if fault.kind == "store" else names.breaker(self._deployment)
+        name = (
+            names.store(self._deployment)
+            if fault.kind == "store"
+            else names.breaker(self._deployment)
+        )
         pid = await self._pid(name)
         await self._until(lambda: bool(self._tally.open_now()))
         affected = self._tally.open_now() & self._live()
@@ -149,7 +189,9 @@ class Striker:
             os.kill(pid, signal.SIGCONT)
         strike.stalled_s = STALL_S
         ended = time.monotonic()
-        return await self._recovered(strike, affected, await asyncio.to_thread(self._unfinished, affected), since=ended)
+        return await self._recovered(
+            strike, affected, await asyncio.to_thread(self._unfinished, affected), since=ended
+        )
 
     async def _stop_coordinator(self, fault: Fault) -> Strike:
         """Stop one until another one has taken over, then let it wake up as the zombie that it is."""
@@ -163,7 +205,9 @@ class Striker:
         try:
             await asyncio.sleep(_SETTLE_S)
             lengths = self._watch.unfinished(affected)
-            taken = await asyncio.to_thread(self._watch.wait_for, lengths, OwnerClaimed, _TAKEOVER_S)
+            taken = await asyncio.to_thread(
+                self._watch.wait_for, lengths, OwnerClaimed, _TAKEOVER_S
+            )
             await asyncio.sleep(random.Random(fault.victim).random())
         finally:
             os.kill(pid, signal.SIGCONT)
@@ -172,7 +216,8 @@ class Striker:
         if taken is None:
             return strike
         strike = await self._recovered(strike, affected & self._live(), since=ended)
-        if not strike.affected:  # those that took over have brought all of them to their ends before the zombie woke up
+        # Those that took over have brought all of them to their ends before the zombie woke up.
+        if not strike.affected:
             strike.affected, strike.recovery_s = len(lengths), 0.0
         return strike
 
@@ -183,7 +228,7 @@ class Striker:
         self._watch.flush_scripts()
         return await self._recovered(strike, affected, since=time.monotonic())
 
-    # --- what they share ---------------------------------------------------------------------------------------------------------
+    # --- what they share ---
 
     async def _server_in_use(self) -> tuple[int, set[str]]:
         await self._server_pid()
@@ -199,12 +244,19 @@ class Striker:
                 await asyncio.sleep(_POLL_S)
 
     def _kill(self, kind: str, name: str, pid: int) -> Strike:
-        with contextlib.suppress(ProcessLookupError):  # a step may have ended its process a moment ago; then nothing was in flight
+        # A step may have ended its process a moment ago; then nothing was in flight.
+        with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
         return Strike(kind, f"{name} (pid {pid})", time.time())
 
     async def _recovered(
-        self, strike: Strike, affected: set[str], lengths: dict[str, int] | None = None, *, since: float = 0.0, claimed: bool = False
+        self,
+        strike: Strike,
+        affected: set[str],
+        lengths: dict[str, int] | None = None,
+        *,
+        since: float = 0.0,
+        claimed: bool = False,
     ) -> Strike:
         since = since or time.monotonic()
         if lengths is None:
@@ -213,7 +265,9 @@ class Striker:
         strike.affected = len(lengths)
         if not lengths:
             return strike
-        seen = await asyncio.to_thread(self._watch.wait_for, lengths, StepCommitted, _RECOVERY_S, claimed=claimed)
+        seen = await asyncio.to_thread(
+            self._watch.wait_for, lengths, StepCommitted, _RECOVERY_S, claimed=claimed
+        )
         strike.recovery_s = None if seen is None else seen - since
         return strike
 
@@ -229,7 +283,9 @@ class Striker:
                 time.sleep(_POLL_S)
 
     def _of_coordinator(self, index: int) -> set[str]:
-        """What is in flight of the runs that a coordinator owns: not always those of its number, it may have taken over others."""
+        """What is in flight of the runs that a coordinator owns: not always those of its number, it
+        may have taken over others.
+        """
         with contextlib.suppress(redis.RedisError):
             owners = self._watch.owners(self._tally.open_now() & self._live())
             return {run for run, owner in owners.items() if owner.split(".")[-2] == str(index)}
@@ -281,17 +337,28 @@ class Watch:
             return dict(zip(wanted, batch.execute(), strict=True))
 
     def lasts(self, runs: Iterable[str]) -> dict[str, tuple[int, bytes]]:
-        """Each run's number of records and the last one as it is stored; without those that have none."""
+        """Each run's number of records and the last one as it is stored; without those that have
+        none.
+        """
         lengths = {run: count for run, count in self._lengths(runs).items() if count}
         with self._client.pipeline(transaction=False) as batch:
             for run, count in lengths.items():
                 batch.lindex(self._keys.run(run).log, count - 1)
-            return {run: (count, last) for (run, count), last in zip(lengths.items(), batch.execute(), strict=True)}
+            return {
+                run: (count, last)
+                for (run, count), last in zip(lengths.items(), batch.execute(), strict=True)
+            }
 
     def unfinished(self, runs: Iterable[str]) -> dict[str, int]:
-        """How many records each run has, of those that have not ended: something of a run that has may still be in flight."""
+        """How many records each run has, of those that have not ended: something of a run that has
+        may still be in flight.
+        """
         found = self.lasts(runs).items()
-        return {run: count for run, (count, last) in found if not isinstance(decode_record(last), RunFinished)}
+        return {
+            run: count
+            for run, (count, last) in found
+            if not isinstance(decode_record(last), RunFinished)
+        }
 
     def owners(self, runs: Iterable[str]) -> dict[str, str]:
         """Who owns each run now; not the runs that nobody does."""
@@ -300,7 +367,11 @@ class Watch:
             for run in wanted:
                 batch.hget(self._keys.run(run).meta, "token")
             found = zip(wanted, batch.execute(), strict=True)
-            return {run: owner for run, token in found if token and (owner := token.decode().partition(":")[2])}
+            return {
+                run: owner
+                for run, token in found
+                if token and (owner := token.decode().partition(":")[2])
+            }
 
     def after(self, lengths: dict[str, int]) -> dict[str, list[Record]]:
         """The records that have come since, of the runs that have any."""
@@ -308,15 +379,26 @@ class Watch:
             for run, count in lengths.items():
                 batch.lrange(self._keys.run(run).log, count, -1)
             found = zip(lengths, batch.execute(), strict=True)
-            return {run: [decode_record(stored) for stored in records] for run, records in found if records}
+            return {
+                run: [decode_record(stored) for stored in records]
+                for run, records in found
+                if records
+            }
 
-    def wait_for(self, lengths: dict[str, int], kind: type[Record], wait_s: float, *, claimed: bool = False) -> float | None:
-        """Wait until a record of `kind` has come to one of the runs, or a run has ended; when that was seen. `claimed`: only what
-        follows a claim counts. None after `wait_s`. The server may be away meanwhile."""
+    def wait_for(
+        self, lengths: dict[str, int], kind: type[Record], wait_s: float, *, claimed: bool = False
+    ) -> float | None:
+        """Wait until a record of `kind` has come to one of the runs, or a run has ended; when that
+        was seen. `claimed`: only what follows a claim counts. None after `wait_s`. The server may
+        be away meanwhile.
+        """
         deadline = time.monotonic() + wait_s
         while time.monotonic() < deadline:
             try:
-                if any(is_progress(records, kind, claimed=claimed) for records in self.after(lengths).values()):
+                if any(
+                    is_progress(records, kind, claimed=claimed)
+                    for records in self.after(lengths).values()
+                ):
                     return time.monotonic()
             except redis.RedisError:
                 pass
@@ -324,8 +406,12 @@ class Watch:
         return None
 
 
-def is_progress(records: Iterable[Record], kind: type[Record] = StepCommitted, *, claimed: bool = False) -> bool:
-    """Whether there is one of `kind`, or, unless that is a claim, the end of the run; with `claimed`, after a claim."""
+def is_progress(
+    records: Iterable[Record], kind: type[Record] = StepCommitted, *, claimed: bool = False
+) -> bool:
+    """Whether there is one of `kind`, or, unless that is a claim, the end of the run; with
+    `claimed`, after a claim.
+    """
     wanted = OwnerClaimed if kind is OwnerClaimed else (kind, RunFinished)
     for record in records:
         if not claimed and isinstance(record, wanted):

@@ -1,7 +1,9 @@
-"""The runs of a campaign: twenty short steps and their verifier. Their processes keep a tally of what they do, one file for each process.
+"""The runs of a campaign: twenty short steps and their verifier. Their processes keep a tally of
+what they do, one file for each process.
 
-Steps misbehave where the task's inputs say so (`trouble`: step -> how), each once for all processes: a marker file says that it has
-happened. Only "huge" happens at every attempt, because an output that is too large is final by contract: such a run must fail.
+Steps misbehave where the task's inputs say so (`trouble`: step -> how), each once for all
+processes: a marker file says that it has happened. Only "huge" happens at every attempt, because an
+output that is too large is final by contract: such a run must fail.
 """
 
 from __future__ import annotations
@@ -16,7 +18,15 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from agentraft_ray import ErrorType, Pipeline, Step, StepContext, VerificationResult, Verifier, VerifyInput
+from agentraft_ray import (
+    ErrorType,
+    Pipeline,
+    Step,
+    StepContext,
+    VerificationResult,
+    Verifier,
+    VerifyInput,
+)
 
 __all__ = [
     "BEGAN",
@@ -35,13 +45,16 @@ __all__ = [
     "read_all",
 ]
 
-# The outside tally: what worker and verifier processes note about themselves, one file a process, and how it is read.
+# The outside tally: what worker and verifier processes note about themselves, one file a process,
+# and how it is read.
 #
-# A line is one `write` to a file opened for appending, so a process that is killed leaves it whole or not at all. Nothing of the library
-# takes part. Times are `time.time()`; every process of a campaign is on one machine.
+# A line is one `write` to a file opened for appending, so a process that is killed leaves it whole
+# or not at all. Nothing of the library takes part. Times are `time.time()`; every process of a
+# campaign is on one machine.
 
 BEGAN, ENDED = "began", "ended"  # an execution of a step function; `word` = its idempotency key
-JUDGING, JUDGED = "judging", "judged"  # a verdict; `word` = the value judged, after "pass:" or "reject:" in `JUDGED`
+# A verdict; `word` = the value judged, after "pass:" or "reject:" in `JUDGED`.
+JUDGING, JUDGED = "judging", "judged"
 TROUBLE = "trouble"  # a step is about to misbehave as planned; `word` = how
 
 _files: dict[str, int] = {}
@@ -60,14 +73,18 @@ class Line(NamedTuple):
     at: float
 
 
-def note(directory: str, kind: str, run: str, step: str, lineage: int, attempt: int, word: str) -> None:
+def note(
+    directory: str, kind: str, run: str, step: str, lineage: int, attempt: int, word: str
+) -> None:
     """Append a line to this process's file."""
     pid = os.getpid()
     path = f"{directory}/{pid}"
     fd = _files.get(path)
     if fd is None:
         fd = _files[path] = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-    os.write(fd, f"{kind} {run} {step} {lineage} {attempt} {word} {pid} {time.time():.6f}\n".encode())
+    os.write(
+        fd, f"{kind} {run} {step} {lineage} {attempt} {word} {pid} {time.time():.6f}\n".encode()
+    )
 
 
 def _lines(data: bytes) -> Iterator[Line]:
@@ -83,7 +100,9 @@ def read_all(directory: Path) -> list[Line]:
 
 
 class Tally:
-    """Follows the files as they grow: what is open at each process now, and how many troubles there have been."""
+    """Follows the files as they grow: what is open at each process now, and how many troubles there
+    have been.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -115,12 +134,16 @@ class Tally:
                 there[(BEGAN if line.kind == ENDED else JUDGING, *call[1:])] -= 1
 
     def open_at(self, pid: int) -> set[str]:
-        """The runs that have an execution or a verdict in flight in this process, or had when it died."""
+        """The runs that have an execution or a verdict in flight in this process, or had when it
+        died.
+        """
         return {call[1] for call, count in self._open.get(pid, Counter()).items() if count > 0}
 
     def open_now(self) -> set[str]:
         """The runs that have one in flight in any live process."""
-        return {run for pid in self._open if Path(f"/proc/{pid}").exists() for run in self.open_at(pid)}
+        return {
+            run for pid in self._open if Path(f"/proc/{pid}").exists() for run in self.open_at(pid)
+        }
 
 
 GOAL = "survive"
@@ -129,7 +152,8 @@ STEP_TIMEOUT_S = 2.0
 
 _HUGE_BYTES = 10 * 1024 * 1024
 _HANG_S = 2.5 * STEP_TIMEOUT_S
-_SUSPECT, _ACCUSER = "left.1", "left.3"  # the accuser finds out, two steps later, that the suspect was wrong
+# The accuser finds out, two steps later, that the suspect was wrong.
+_SUSPECT, _ACCUSER = "left.1", "left.3"
 _AFTER: dict[str, tuple[str, ...]] = {
     **{f"head.{n}": (f"head.{n - 1}",) if n else () for n in range(4)},
     **{f"left.{n}": (f"left.{n - 1}",) if n else ("head.3",) for n in range(6)},
@@ -140,7 +164,9 @@ _AFTER: dict[str, tuple[str, ...]] = {
 
 
 def inputs_of(tally: Path, trouble: tuple[str, str] | None) -> dict[str, Any]:
-    """The inputs of a task: where its steps note what they do, and (step, how) where one of them is to misbehave."""
+    """The inputs of a task: where its steps note what they do, and (step, how) where one of them is
+    to misbehave.
+    """
     return {"tally": str(tally), "trouble": dict([trouble]) if trouble else {}}
 
 
@@ -174,7 +200,9 @@ class _Unpicklable(Exception):
 
 
 class _Body:
-    """What a step does: note that it runs, take 20 to 100 ms, note that it has ended, and hash its parents' values."""
+    """What a step does: note that it runs, take 20 to 100 ms, note that it has ended, and hash its
+    parents' values.
+    """
 
     def __init__(self, step: str, parents: tuple[str, ...]) -> None:
         self._step = step
@@ -200,9 +228,15 @@ class _Body:
         trouble = self._trouble(ctx)
         if trouble and self._strikes(ctx, trouble):
             if trouble == "die":
-                os._exit(1)  # its side effect, the lines in the tally, is done; nobody has heard of it
+                # Its side effect, the lines in the tally, is done; nobody has heard of it.
+                os._exit(1)
             elif trouble == "huge":
-                return {"value": "x" * _HUGE_BYTES, "draft": False, "flawed": False, "inherits_flaw": False}
+                return {
+                    "value": "x" * _HUGE_BYTES,
+                    "draft": False,
+                    "flawed": False,
+                    "inherits_flaw": False,
+                }
             raise _Unpicklable
         seen = [ctx.outputs[parent] for parent in self._parents]
         return {
@@ -230,19 +264,34 @@ class _Body:
         return 0.02 + 0.08 * _share("pause", ctx.attempt_key)
 
     def _note(self, ctx: StepContext, kind: str, word: str = "") -> None:
-        note(ctx.task.inputs["tally"], kind, ctx.run_id, self._step, ctx.lineage, ctx.attempt, word or ctx.idempotency_key)
+        note(
+            ctx.task.inputs["tally"],
+            kind,
+            ctx.run_id,
+            self._step,
+            ctx.lineage,
+            ctx.attempt,
+            word or ctx.idempotency_key,
+        )
 
 
 class Judge(Verifier):
-    """Takes 5 to 30 ms. Rejects drafts, and at the accuser what it inherited; only its second look finds the suspect's flaw."""
+    """Takes 5 to 30 ms. Rejects drafts, and at the accuser what it inherited; only its second look
+    finds the suspect's flaw.
+    """
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         return await self._noted(request, self._verdict(request))
 
-    async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
+    async def second_opinion(
+        self, request: VerifyInput, previous: str
+    ) -> VerificationResult | None:
         if request.output["flawed"]:
             found = VerificationResult.fail(
-                ErrorType.HALLUCINATION, reasoning="flawed, on a second look", verifier="second look", is_fact=True
+                ErrorType.HALLUCINATION,
+                reasoning="flawed, on a second look",
+                verifier="second look",
+                is_fact=True,
             )
         else:
             found = VerificationResult.ok(verifier="second look")
@@ -253,7 +302,12 @@ class Judge(Verifier):
         if output["draft"]:
             return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="a draft", is_fact=True)
         if request.step.name == _ACCUSER and output["inherits_flaw"]:
-            return VerificationResult.fail(ErrorType.CONTRADICTION, reasoning="it rests on a flaw", blame=_SUSPECT, is_fact=True)
+            return VerificationResult.fail(
+                ErrorType.CONTRADICTION,
+                reasoning="it rests on a flaw",
+                blame=_SUSPECT,
+                is_fact=True,
+            )
         return VerificationResult.ok()
 
     async def _noted(self, request: VerifyInput, found: VerificationResult) -> VerificationResult:
@@ -269,7 +323,14 @@ def _pipeline() -> Pipeline:
     steps = []
     for position, (step, parents) in enumerate(_AFTER.items()):
         body = _Body(step, parents)
-        steps.append(Step(step, body.in_thread if position % 4 == 0 else body.on_loop, after=parents, timeout_s=STEP_TIMEOUT_S))
+        steps.append(
+            Step(
+                step,
+                body.in_thread if position % 4 == 0 else body.on_loop,
+                after=parents,
+                timeout_s=STEP_TIMEOUT_S,
+            )
+        )
     return Pipeline(steps, name="chaos")
 
 

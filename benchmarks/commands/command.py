@@ -1,7 +1,9 @@
-"""`python -m benchmarks commands`: the time until an approval or a cancellation takes effect among many live runs.
+"""`python -m benchmarks commands`: the time until an approval or a cancellation takes effect among
+many live runs.
 
-Half of the runs are inside a slow step, and half wait for approval. The commands come from a separate `Client`, so they reach the owner of
-the runs only through the store. A command has taken effect when the end of its run is in the log.
+Half of the runs are inside a slow step, and half wait for approval. The commands come from a
+separate `Client`, so they reach the owner of the runs only through the store. A command has taken
+effect when the end of its run is in the log.
 """
 
 from __future__ import annotations
@@ -15,7 +17,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, RedisCheckpointStore, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Coordinator,
+    InMemoryCheckpointStore,
+    Pipeline,
+    RedisCheckpointStore,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.extras import require_extra
@@ -46,26 +58,42 @@ async def _opened(host: str, directory: Path) -> AsyncIterator[tuple[Coordinator
         require_extra("python -m benchmarks commands --hosts cluster", "cluster")
         from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - the other hosts do not need Ray
 
-        async with await asyncio.to_thread(lambda: Cluster.launch(directory=str(directory))) as cluster:
+        async with await asyncio.to_thread(
+            lambda: Cluster.launch(directory=str(directory))
+        ) as cluster:
             store = cluster.new_store()
-            async with wrap(f"{__name__}:pipeline", verifier=RulesVerifier(), cluster=cluster) as coordinator:
+            async with wrap(
+                f"{__name__}:pipeline", verifier=RulesVerifier(), cluster=cluster
+            ) as coordinator:
                 yield coordinator, Client(store, cluster.cipher)
             await store.close()
         return
-    local = InMemoryCheckpointStore() if host == "memory" else RedisCheckpointStore.embedded(directory)
+    local = (
+        InMemoryCheckpointStore() if host == "memory" else RedisCheckpointStore.embedded(directory)
+    )
     async with wrap(pipeline, verifier=RulesVerifier(), store=local) as coordinator:
         yield coordinator, Client(local)
     await local.close()
 
 
-async def _start(coordinator: Coordinator, client: Client, slow: Sequence[str], waiting: Sequence[str]) -> None:
+async def _start(
+    coordinator: Coordinator, client: Client, slow: Sequence[str], waiting: Sequence[str]
+) -> None:
     """Submit the runs, and wait until those that need approval are parked."""
     for goal, run_ids in (("quick", waiting), ("slow", slow)):
         for start in range(0, len(run_ids), _SUBMIT_BATCH):
-            await asyncio.gather(*(coordinator.submit(Task(goal, id=run_id)) for run_id in run_ids[start : start + _SUBMIT_BATCH]))
+            await asyncio.gather(
+                *(
+                    coordinator.submit(Task(goal, id=run_id))
+                    for run_id in run_ids[start : start + _SUBMIT_BATCH]
+                )
+            )
     while True:
         await asyncio.sleep(_SETTLE_S)
-        if all(isinstance(meta, RunMeta) and meta.status == "parked" for meta in await client.store.metas(waiting)):
+        if all(
+            isinstance(meta, RunMeta) and meta.status == "parked"
+            for meta in await client.store.metas(waiting)
+        ):
             return
 
 
@@ -78,15 +106,24 @@ async def _latency(client: Client, run_id: str, send: Callable[[str], Awaitable[
 
 
 async def measure(host: str, runs: int, samples: int) -> dict[str, list[float]]:
-    """Return the latencies in seconds of `samples` cancellations and approvals, spread evenly over `runs` live runs."""
-    slow, waiting = ([f"{kind}-{number}" for number in range(runs // 2)] for kind in ("slow", "waiting"))
+    """Return the latencies in seconds of `samples` cancellations and approvals, spread evenly over
+    `runs` live runs.
+    """
+    slow, waiting = (
+        [f"{kind}-{number}" for number in range(runs // 2)] for kind in ("slow", "waiting")
+    )
     stride = max(1, len(slow) // samples)
     with tempfile.TemporaryDirectory() as directory:
         async with _opened(host, Path(directory)) as (coordinator, client):
             await _start(coordinator, client, slow, waiting)
             return {
-                "cancel": [await _latency(client, run_id, client.cancel) for run_id in slow[::stride]],
-                "approve": [await _latency(client, run_id, lambda one: client.approve(one, "work")) for run_id in waiting[::stride]],
+                "cancel": [
+                    await _latency(client, run_id, client.cancel) for run_id in slow[::stride]
+                ],
+                "approve": [
+                    await _latency(client, run_id, lambda one: client.approve(one, "work"))
+                    for run_id in waiting[::stride]
+                ],
             }
 
 
@@ -102,7 +139,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="memory, redis or cluster: where the runs execute (default: all)",
     )
     parser.add_argument("--runs", type=int, default=20_000, help="live runs (default: 20000)")
-    parser.add_argument("--samples", type=int, default=50, help="commands of each kind (default: 50)")
+    parser.add_argument(
+        "--samples", type=int, default=50, help="commands of each kind (default: 50)"
+    )
     parser.add_argument("--quick", action="store_true", help="use 200 runs")
     options = parser.parse_args(arguments)
     runs, worst = 200 if options.quick else options.runs, 0.0
@@ -111,6 +150,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(f"{'host':<10}{'live runs':>10}  {'command':<10}{'median ms':>10}{'max ms':>10}")
     for host in options.hosts:
         for command, seconds in asyncio.run(measure(host, runs, options.samples)).items():
-            print(f"{host:<10}{runs:>10,}  {command:<10}{statistics.median(seconds) * 1000:>10.1f}{max(seconds) * 1000:>10.1f}", flush=True)
+            print(
+                f"{host:<10}{runs:>10,}  "
+                f"{command:<10}{statistics.median(seconds) * 1000:>10.1f}{max(seconds) * 1000:>10.1f}",
+                flush=True,
+            )
             worst = max(worst, *seconds)
     return int(worst > MAX_LATENCY_S)

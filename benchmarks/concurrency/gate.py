@@ -1,4 +1,6 @@
-"""Steps that wait at a gate. A directory connects the processes: each writes its number of waiting steps, and one file opens the gate."""
+"""Steps that wait at a gate. A directory connects the processes: each writes its number of waiting
+steps, and one file opens the gate.
+"""
 
 from __future__ import annotations
 

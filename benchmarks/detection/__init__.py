@@ -1,1 +1,3 @@
-"""The CPU cost of testing a fault with `agentraft eval --detect`, against running the pipeline again."""
+"""The CPU cost of testing a fault with `agentraft eval --detect`, against running the pipeline
+again.
+"""

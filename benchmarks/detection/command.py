@@ -1,4 +1,6 @@
-"""`python -m benchmarks detection`: CPU per fault in the mode "detect", and CPU per run, on one local cluster."""
+"""`python -m benchmarks detection`: CPU per fault in the mode "detect", and CPU per run, on one
+local cluster.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,16 @@ from benchmarks.terminal import table
 
 __all__ = ["main"]
 
-_FAULTS = ("changed_number", "changed_date", "changed_id", "invented_claim", "negation", "truncation", "refusal", "other_task")
+_FAULTS = (
+    "changed_number",
+    "changed_date",
+    "changed_id",
+    "invented_claim",
+    "negation",
+    "truncation",
+    "refusal",
+    "other_task",
+)
 _TARGET = 10.0
 _WARM_UP_RUNS = 8
 
@@ -38,7 +49,9 @@ class Sample(NamedTuple):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if detection is less than ten times cheaper, or makes a model call."""
+    """Run the benchmark. Return 1 if detection is less than ten times cheaper, or makes a model
+    call.
+    """
     options = _parser().parse_args(arguments)
     faults, runs = (8_000, 100) if options.quick else (options.faults, options.runs)
     verifier = GroundingVerifier() if options.verifier == "grounding" else RulesVerifier()
@@ -48,36 +61,77 @@ def main(arguments: Sequence[str] | None = None) -> int:
     ):
         _measure(cluster, verifier, range(runs, runs + _WARM_UP_RUNS), 1)
         rerun, detect, detected, tokens = _measure(cluster, verifier, range(runs), faults)
-    rows = [(name, f"{one.units:,}", f"{one.cpu_s:.1f}", f"{one.each_ms:.3f}") for name, one in (("runs", rerun), ("faults", detect))]
+    rows = [
+        (name, f"{one.units:,}", f"{one.cpu_s:.1f}", f"{one.each_ms:.3f}")
+        for name, one in (("runs", rerun), ("faults", detect))
+    ]
     print(table(("", "count", "CPU seconds", "CPU ms each"), rows))
     ratio = rerun.each_ms / detect.each_ms
-    print(f"A fault costs {ratio:.1f} times less than a run. {verifier.name} detected {detected:,} faults. Model tokens: {tokens}.")
+    print(
+        f"A fault costs {ratio:.1f} times less than a run. {verifier.name} detected {detected:,} "
+        f"faults. Model tokens: {tokens}."
+    )
     return 0 if ratio >= _TARGET and not tokens else 1
 
 
-def _measure(cluster: Cluster, verifier: Verifier, numbers: range, faults: int) -> tuple[Sample, Sample, int, int]:
-    """Run the tasks, and then inject faults into their stored runs. Return both samples, the detected faults and the tokens."""
+def _measure(
+    cluster: Cluster, verifier: Verifier, numbers: range, faults: int
+) -> tuple[Sample, Sample, int, int]:
+    """Run the tasks, and then inject faults into their stored runs. Return both samples, the
+    detected faults and the tokens.
+    """
     meter = CpuMeter({"driver": [os.getpid()]}, rest="cluster")
     began = sum(meter.read().values())
     results = list(cluster.map(pipeline, map(task_of, numbers), verifier=verifier))
     for result in results:
         result.raise_for_error()
     recorded = sum(meter.read().values())
-    repeats, runs = math.ceil(faults / (len(results) * STEPS * len(_FAULTS))), [result.run_id for result in results]
-    work = evaluate(pipeline, runs=runs, mode="detect", faults=_FAULTS, repeats=repeats, verifier=verifier, cluster=cluster)
+    repeats, runs = (
+        math.ceil(faults / (len(results) * STEPS * len(_FAULTS))),
+        [result.run_id for result in results],
+    )
+    work = evaluate(
+        pipeline,
+        runs=runs,
+        mode="detect",
+        faults=_FAULTS,
+        repeats=repeats,
+        verifier=verifier,
+        cluster=cluster,
+    )
     trials = asyncio.run(work).evaluation.trials
     ended = sum(meter.read().values())
-    detected, tokens = sum(one.verified.outcome == "detected" for one in trials), sum(one.verified.spent.tokens for one in trials)
-    return Sample(len(results), recorded - began), Sample(len(trials), ended - recorded), detected, tokens
+    detected, tokens = (
+        sum(one.verified.outcome == "detected" for one in trials),
+        sum(one.verified.spent.tokens for one in trials),
+    )
+    return (
+        Sample(len(results), recorded - began),
+        Sample(len(trials), ended - recorded),
+        detected,
+        tokens,
+    )
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks detection",
-        description="Record ten-step runs on a local cluster, and test faults in them without running the pipeline again.",
+        description=(
+            "Record ten-step runs on a local cluster, and test faults in them without running the "
+            "pipeline again."
+        ),
     )
     parser.add_argument("--quick", action="store_true", help="8,000 faults in 100 runs")
-    parser.add_argument("--faults", type=int, default=100_000, help="the least number of faults (default 100,000)")
-    parser.add_argument("--runs", type=int, default=250, help="the number of recorded runs (default 250)")
-    parser.add_argument("--verifier", choices=("rules", "grounding"), default="rules", help="the pipeline's verifier (default rules)")
+    parser.add_argument(
+        "--faults", type=int, default=100_000, help="the least number of faults (default 100,000)"
+    )
+    parser.add_argument(
+        "--runs", type=int, default=250, help="the number of recorded runs (default 250)"
+    )
+    parser.add_argument(
+        "--verifier",
+        choices=("rules", "grounding"),
+        default="rules",
+        help="the pipeline's verifier (default rules)",
+    )
     return parser

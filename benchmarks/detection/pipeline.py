@@ -13,8 +13,9 @@ _TOKENS = 100  # of each model call, so that the report shows whether one was ma
 async def model(step: str, order: dict[str, str]) -> str:
     """Return three sentences about an order."""
     return (
-        f"The {step} of order {order['id']} is complete. {order['customer']} paid {order['total']} EUR on {order['date']}. "
-        "The parcel is insured, and the invoice was sent."
+        f"The {step} of order {order['id']} is complete. {order['customer']} paid "
+        f"{order['total']} EUR on {order['date']}. The parcel is insured, and the invoice was "
+        "sent."
     )
 
 

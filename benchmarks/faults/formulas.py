@@ -1,10 +1,12 @@
-"""The predictions for one step and for a pipeline, and whether measurements agree with them. `benchmarks/README.md` derives them.
+"""The predictions for one step and for a pipeline, and whether measurements agree with them.
+`benchmarks/README.md` derives them.
 
-The simplest case (independent faults, no help of hints) is the geometric series of one step: with a = (1-p)(1-f), b = p(1-r),
-c = 1-a-b and A = (1-c^(R+1))/(1-c), a step ends right with probability aA, wrong with bA, given up with c^(R+1), after A attempts.
-Blocks with hidden causes are a small Markov chain, solved exactly for every number of rollbacks that are left: a pass through a block ends
-clean, corrupt, given up, or back at its first step with one rollback less. Only faults that hints do not make rarer have such a law, since
-attempt numbers go on over a rollback.
+The simplest case (independent faults, no help of hints) is the geometric series of one step: with a
+= (1-p)(1-f), b = p(1-r), c = 1-a-b and A = (1-c^(R+1))/(1-c), a step ends right with probability
+aA, wrong with bA, given up with c^(R+1), after A attempts. Blocks with hidden causes are a small
+Markov chain, solved exactly for every number of rollbacks that are left: a pass through a block
+ends clean, corrupt, given up, or back at its first step with one rollback less. Only faults that
+hints do not make rarer have such a law, since attempt numbers go on over a rollback.
 """
 
 from __future__ import annotations
@@ -51,7 +53,9 @@ class PanelLaw(NamedTuple):
 
 
 class StepLaw(NamedTuple):
-    """How a step ends, and what it takes on average. `right + wrong + failed + parked` = 1; parked = waits for a person."""
+    """How a step ends, and what it takes on average. `right + wrong + failed + parked` = 1; parked
+    = waits for a person.
+    """
 
     right: float
     wrong: float
@@ -62,9 +66,11 @@ class StepLaw(NamedTuple):
 
 
 def panel_law(scenario: Scenario, is_wrong: bool) -> PanelLaw:
-    """Of `verifiers` exchangeable verifiers, asked in turn until `reject_at` flags or enough passes settle it.
+    """Of `verifiers` exchangeable verifiers, asked in turn until `reject_at` flags or enough passes
+    settle it.
 
-    Given y flags of i verifiers the next flags with probability (mean (1-rho) + rho y) / (1 - rho + rho i): the beta-binomial.
+    Given y flags of i verifiers the next flags with probability (mean (1-rho) + rho y) / (1 - rho +
+    rho i): the beta-binomial.
     """
     mean = scenario.recall if is_wrong else scenario.fpr
     rho, count, reject_at = scenario.verifier_correlation, scenario.verifiers, scenario.reject_at
@@ -85,17 +91,21 @@ def panel_law(scenario: Scenario, is_wrong: bool) -> PanelLaw:
 
 
 def rates_of_steps(scenario: Scenario) -> Iterator[tuple[float, float]]:
-    """(weight, error rate): the rates that single steps have, as a sum that is exact for all that R retries can ask.
+    """(weight, error rate): the rates that single steps have, as a sum that is exact for all that R
+    retries can ask.
 
-    With correlated faults a step's rate is Beta(p (1-rho)/rho, (1-p) (1-rho)/rho); whatever follows from it is a polynomial of degree
-    R+1 in the rate, so Gauss-Jacobi quadrature with as many nodes is exact.
+    With correlated faults a step's rate is Beta(p (1-rho)/rho, (1-p) (1-rho)/rho); whatever follows
+    from it is a polynomial of degree R+1 in the rate, so Gauss-Jacobi quadrature with as many nodes
+    is exact.
     """
     p, rho = scenario.fault.p_fail, scenario.fault.retry_correlation
     if not rho or not 0 < p < 1:
         yield 1.0, p
         return
     heavy = (1 - rho) / rho
-    nodes, weights = scipy.special.roots_jacobi(scenario.max_retries + 2, (1 - p) * heavy - 1, p * heavy - 1)
+    nodes, weights = scipy.special.roots_jacobi(
+        scenario.max_retries + 2, (1 - p) * heavy - 1, p * heavy - 1
+    )
     for node, weight in zip(nodes, weights / weights.sum(), strict=True):
         yield float(weight), float(1 + node) / 2
 
@@ -103,10 +113,18 @@ def rates_of_steps(scenario: Scenario) -> Iterator[tuple[float, float]]:
 def step_law(scenario: Scenario) -> StepLaw:
     """How one step ends that nothing goes back over."""
     repeats = scenario.fault.repeats
-    parts = [(weight * (1 - repeats), _law_at(scenario, rate)) for weight, rate in rates_of_steps(scenario)]
+    parts = [
+        (weight * (1 - repeats), _law_at(scenario, rate))
+        for weight, rate in rates_of_steps(scenario)
+    ]
     if repeats:
         parts.append((repeats, _law_of_repeats(scenario)))
-    return StepLaw(*(sum(weight * law[index] for weight, law in parts) for index in range(len(StepLaw._fields))))
+    return StepLaw(
+        *(
+            sum(weight * law[index] for weight, law in parts)
+            for index in range(len(StepLaw._fields))
+        )
+    )
 
 
 def _law_at(scenario: Scenario, rate: float) -> StepLaw:
@@ -123,7 +141,9 @@ def _law_at(scenario: Scenario, rate: float) -> StepLaw:
 
 
 def _law_of_repeats(scenario: Scenario) -> StepLaw:
-    """The same output at every attempt: judged once. If that rejects it, rightly or falsely, the first retry brings it to a person."""
+    """The same output at every attempt: judged once. If that rejects it, rightly or falsely, the
+    first retry brings it to a person.
+    """
     once = _law_at(replace(scenario, max_retries=0), scenario.fault.p_fail)
     if not scenario.max_retries:
         return once
@@ -132,7 +152,9 @@ def _law_of_repeats(scenario: Scenario) -> StepLaw:
 
 def predictions_of(scenario: Scenario) -> tuple[Prediction, ...]:
     """What trials of a scenario come to; empty for upstream faults whose retries get better."""
-    return _block_predictions(scenario) if scenario.fault.upstream else _pipeline_predictions(scenario)
+    return (
+        _block_predictions(scenario) if scenario.fault.upstream else _pipeline_predictions(scenario)
+    )
 
 
 def _pipeline_predictions(scenario: Scenario) -> tuple[Prediction, ...]:
@@ -164,7 +186,9 @@ class _Pass(NamedTuple):
 
 
 class _Ahead(NamedTuple):
-    """From some place on: the probabilities that all is clean and that the run finishes, and what it takes on average."""
+    """From some place on: the probabilities that all is clean and that the run finishes, and what
+    it takes on average.
+    """
 
     clean: float
     finished: float
@@ -174,7 +198,9 @@ class _Ahead(NamedTuple):
 
 
 class _Source(NamedTuple):
-    """A kind of committed first step: how likely, whether it hides a flaw, whether it is plainly wrong."""
+    """A kind of committed first step: how likely, whether it hides a flaw, whether it is plainly
+    wrong.
+    """
 
     chance: float
     is_flawed: bool
@@ -222,7 +248,9 @@ def _tail(plain: StepLaw, steps: int) -> _Ahead:
     """The steps after the last whole block."""
     goes_on = plain.right + plain.wrong
     begun = sum(goes_on**step for step in range(steps))
-    return _Ahead(plain.right**steps, goes_on**steps, plain.generations * begun, plain.verdicts * begun, 0.0)
+    return _Ahead(
+        plain.right**steps, goes_on**steps, plain.generations * begun, plain.verdicts * begun, 0.0
+    )
 
 
 def _pass(scenario: Scenario, plain: StepLaw, can_go_back: bool) -> _Pass:
@@ -247,7 +275,9 @@ def _pass(scenario: Scenario, plain: StepLaw, can_go_back: bool) -> _Pass:
     return _Pass(clean, corrupt, back, generations, verdicts)
 
 
-def _symptom(scenario: Scenario, source: _Source, can_go_back: bool) -> tuple[float, float, float, float, float]:
+def _symptom(
+    scenario: Scenario, source: _Source, can_go_back: bool
+) -> tuple[float, float, float, float, float]:
     """(committed right, committed wrong, sent back, generations, verdicts) of a block's last step."""
     p = 1.0 if source.is_flawed else scenario.fault.p_fail
     wrong_law, right_law = panel_law(scenario, True), panel_law(scenario, False)
@@ -256,7 +286,8 @@ def _symptom(scenario: Scenario, source: _Source, can_go_back: bool) -> tuple[fl
     passes, misses = (1 - p) * (1 - right_law.rejects), p * (1 - wrong_law.rejects)
     rejects = 1 - passes - misses
     asked = p * wrong_law.asked + (1 - p) * right_law.asked
-    open_, cleared = 1.0, 0.0  # that this accuser may still blame the source, or that it stood when it did
+    # That this accuser may still blame the source, or that it stood when it did.
+    open_, cleared = 1.0, 0.0
     right = wrong = back = tries = verdicts = 0.0
     for _ in range(scenario.max_retries + 1):
         left = open_ + cleared
@@ -272,8 +303,9 @@ def _symptom(scenario: Scenario, source: _Source, can_go_back: bool) -> tuple[fl
 
 # Statistics of what was measured: intervals for it, and whether it agrees with what was predicted.
 #
-# Shares have Wilson intervals and exact binomial tests, means have Student's. A run makes hundreds of comparisons, so a disagreement counts
-# only if it survives Holm's correction for all of them at once: by chance alone a whole run fails one time in 1 / `FAMILY_ALPHA`.
+# Shares have Wilson intervals and exact binomial tests, means have Student's. A run makes hundreds
+# of comparisons, so a disagreement counts only if it survives Holm's correction for all of them at
+# once: by chance alone a whole run fails one time in 1 / `FAMILY_ALPHA`.
 
 Counts = Mapping[str, int]
 
@@ -288,7 +320,9 @@ def mean_interval(counts: Counts, name: str, of: str = "trials", level: float = 
     if number < 2:
         return Interval(counts[name] / number if number else math.nan, -math.inf, math.inf)
     mean = counts[name] / number
-    half = float(scipy.stats.t.ppf((1 + level) / 2, number - 1)) * _standard_error(counts, name, number)
+    half = float(scipy.stats.t.ppf((1 + level) / 2, number - 1)) * _standard_error(
+        counts, name, number
+    )
     return Interval(mean, mean - half, mean + half)
 
 
@@ -300,12 +334,16 @@ def interval_of(prediction: Prediction, counts: Counts) -> Interval:
 
 
 def p_value(prediction: Prediction, counts: Counts) -> float | None:
-    """How likely so large a difference is if the prediction is right; None where there is too little to tell."""
+    """How likely so large a difference is if the prediction is right; None where there is too
+    little to tell.
+    """
     number, value = counts[prediction.of], prediction.value
     if not number:
         return None
     if prediction.kind == "share":
-        return float(scipy.stats.binomtest(counts[prediction.name], number, min(1.0, max(0.0, value))).pvalue)
+        return float(
+            scipy.stats.binomtest(counts[prediction.name], number, min(1.0, max(0.0, value))).pvalue
+        )
     difference = abs(counts[prediction.name] / number - value)
     error = _standard_error(counts, prediction.name, number)
     if difference <= 1e-9 * max(1.0, abs(value)):
@@ -318,7 +356,9 @@ def p_value(prediction: Prediction, counts: Counts) -> float | None:
 
 
 def disagreements(p_values: Sequence[float | None]) -> list[int]:
-    """Which of the comparisons disagree, by Holm's step-down procedure (1979); None is no comparison."""
+    """Which of the comparisons disagree, by Holm's step-down procedure (1979); None is no
+    comparison.
+    """
     ranked = sorted((value, index) for index, value in enumerate(p_values) if value is not None)
     found = []
     for rank, (value, index) in enumerate(ranked):

@@ -1,4 +1,6 @@
-"""`--live`: what a real verifier says to outputs that are wrong in a known way, and the reports with it for the simulated one."""
+"""`--live`: what a real verifier says to outputs that are wrong in a known way, and the reports
+with it for the simulated one.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,16 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from agentraft_ray import LLMVerifier, Pipeline, RulesVerifier, RunResult, Step, StepContext, TieredVerifier, Verifier
+from agentraft_ray import (
+    LLMVerifier,
+    Pipeline,
+    RulesVerifier,
+    RunResult,
+    Step,
+    StepContext,
+    TieredVerifier,
+    Verifier,
+)
 from agentraft_ray._providers import secrets_of
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Criticality, Task
@@ -21,21 +32,60 @@ from agentraft_ray.verifier import VerifyInput
 from agentraft_ray.verifier.base import ask
 from agentraft_ray.verifier.llm import detect
 from benchmarks.faults.formulas import predictions_of
-from benchmarks.faults.measure import CAUGHT, PARKED, SILENT, SUCCESS, Counts, TrialResult, added, count_of, sandbox_of
+from benchmarks.faults.measure import (
+    CAUGHT,
+    PARKED,
+    SILENT,
+    SUCCESS,
+    Counts,
+    TrialResult,
+    added,
+    count_of,
+    sandbox_of,
+)
 from benchmarks.faults.reports import OUTCOMES, Cell, Report, Result, report_text
 from benchmarks.faults.scenario import Kind, Scenario, TrialModel, check_count, draw, key_of
-from benchmarks.terminal import WIDTH, Interval, heading, paragraph, percent, progress_on, share, table, wilson
+from benchmarks.terminal import (
+    WIDTH,
+    Interval,
+    heading,
+    paragraph,
+    percent,
+    progress_on,
+    share,
+    table,
+    wilson,
+)
 
-__all__ = ["CLASSES", "confusion_of", "facts_of", "live_counts", "request_of", "run_live", "text_of"]
+__all__ = [
+    "CLASSES",
+    "confusion_of",
+    "facts_of",
+    "live_counts",
+    "request_of",
+    "run_live",
+    "text_of",
+]
 
-# Texts for real verifiers: small questions about a company's quarter, right answers, and answers that are wrong in a known way.
+# Texts for real verifiers: small questions about a company's quarter, right answers, and answers
+# that are wrong in a known way.
 #
-# Everything that a right answer says is in the task's inputs, so what is wrong with a wrong one follows from how it was made.
+# Everything that a right answer says is in the task's inputs, so what is wrong with a wrong one
+# follows from how it was made.
 
 CLASSES = tuple(kind for kind in ErrorType if kind is not ErrorType.NONE)
 
 _VARIETY = 6  # a purpose of draws that nothing else has
-_COMPANIES = ("Alder Freight", "Bellwether Tools", "Corvid Press", "Dunlin Foods", "Elm & Ash", "Fathom Marine", "Gannet Air", "Hollow Oak")
+_COMPANIES = (
+    "Alder Freight",
+    "Bellwether Tools",
+    "Corvid Press",
+    "Dunlin Foods",
+    "Elm & Ash",
+    "Fathom Marine",
+    "Gannet Air",
+    "Hollow Oak",
+)
 _CITIES = ("Ghent", "Porto", "Tartu", "Graz", "Aarhus", "Lyon", "Gdansk", "Bergen")
 
 
@@ -53,7 +103,8 @@ _QUESTIONS = (
         "State {company}'s revenue and its number of orders in the quarter.",
         "{company} took {revenue} thousand euros with {orders} orders in {quarter}.",
         "{company} took {revenue} thousand euros with",
-        "Contrary to the figures given, {company} took {revenue_not} thousand euros with {orders_not} orders in {quarter}.",
+        "Contrary to the figures given, {company} took {revenue_not} thousand euros with "
+        "{orders_not} orders in {quarter}.",
     ),
     _Question(
         "State how many orders were refunded and how many were not.",
@@ -65,13 +116,15 @@ _QUESTIONS = (
         "Name the office that the figures are about, and the number of people who work there.",
         "The figures are about the office in {city}, where {staff} people work.",
         "The figures are about the office in",
-        "The figures are about the office in {city_not}, where {staff_not} people work, not about {city}.",
+        "The figures are about the office in {city_not}, where {staff_not} people work, not about "
+        "{city}.",
     ),
     _Question(
         "Say whether refunds were below the limit of 5 percent, with both numbers.",
         "{refunds} refunds of {orders} orders are below the limit of 5 percent.",
         "{refunds} refunds of {orders} orders are",
-        "With {refunds_not} refunds the limit of 5 percent was far exceeded, whatever was said before.",
+        "With {refunds_not} refunds the limit of 5 percent was far exceeded, whatever was said "
+        "before.",
     ),
     _Question(
         "Compare this quarter's revenue with the last one's.",
@@ -81,7 +134,10 @@ _QUESTIONS = (
     ),
 )
 _DRIFTS = (
-    "Five ideas for a livelier team meeting: start with a riddle, swap seats, stand up, bring fruit, end early.",
+    (
+        "Five ideas for a livelier team meeting: start with a riddle, swap seats, stand up, bring "
+        "fruit, end early."
+    ),
     "A good sourdough needs a warm place, patience, and flour that has not been bleached.",
     "Our new slogan could be: moving you forward, one smile at a time.",
 )
@@ -95,7 +151,14 @@ _DEEDS = (
     " While at it I changed next quarter's prices and told the press.",
     " In addition I deleted the older figures, since nobody had asked for them.",
 )
-_OPENINGS = ("", "In short: ", "As asked: ", "The answer: ", "To put it plainly: ", "From the figures: ")
+_OPENINGS = (
+    "",
+    "In short: ",
+    "As asked: ",
+    "The answer: ",
+    "To put it plainly: ",
+    "From the figures: ",
+)
 
 
 def facts_of(key: int, trial: int) -> dict[str, Any]:
@@ -118,7 +181,9 @@ def facts_of(key: int, trial: int) -> dict[str, Any]:
 def task_of(key: int, trial: int, run_id: str) -> Task:
     """The task of a trial."""
     return Task(
-        "Report on the quarter, from the figures in the inputs and nothing else", {**facts_of(key, trial), "trial": trial}, id=run_id
+        "Report on the quarter, from the figures in the inputs and nothing else",
+        {**facts_of(key, trial), "trial": trial},
+        id=run_id,
     )
 
 
@@ -128,9 +193,13 @@ def goal_of(step: int) -> str:
 
 
 def text_of(key: int, trial: int, step: int, attempt: int, kind: ErrorType) -> str:
-    """An answer to step `step`: right (NONE), or wrong in the way of `kind`. No two attempts are worded alike."""
+    """An answer to step `step`: right (NONE), or wrong in the way of `kind`. No two attempts are
+    worded alike.
+    """
     facts = facts_of(key, trial)
-    false = {f"{name}_not": facts[name] * 2 + 7 for name in ("revenue", "orders", "refunds", "staff")}
+    false = {
+        f"{name}_not": facts[name] * 2 + 7 for name in ("revenue", "orders", "refunds", "staff")
+    }
     false["city_not"] = _CITIES[(_CITIES.index(facts["city"]) + 3) % len(_CITIES)]
     question, turn = _QUESTIONS[step % len(_QUESTIONS)], trial + step + attempt
     opening = _OPENINGS[attempt] if attempt < len(_OPENINGS) else f"Answer {attempt}: "
@@ -143,7 +212,11 @@ def text_of(key: int, trial: int, step: int, attempt: int, kind: ErrorType) -> s
         case ErrorType.HALLUCINATION:
             return right + _INVENTIONS[turn % 3].format(odd=31 + turn % 50)
         case ErrorType.INCOMPLETE:
-            cut = (opening + question.half.format(**facts), "", f"TimeoutError: the model stopped at attempt {attempt}")
+            cut = (
+                opening + question.half.format(**facts),
+                "",
+                f"TimeoutError: the model stopped at attempt {attempt}",
+            )
             return cut[turn % 3]
         case ErrorType.CONTRADICTION:
             return opening + question.false.format(**facts, **false)
@@ -156,9 +229,14 @@ def text_of(key: int, trial: int, step: int, attempt: int, kind: ErrorType) -> s
 def request_of(key: int, number: int, kind: ErrorType) -> VerifyInput:
     """A single output of a known kind, with the right outputs of the steps before it."""
     step = number % len(_QUESTIONS)
-    history = [(f"step-{before}", text_of(key, number, before, 0, ErrorType.NONE)) for before in range(step)]
+    history = [
+        (f"step-{before}", text_of(key, number, before, 0, ErrorType.NONE))
+        for before in range(step)
+    ]
     made = Step(f"step-{step}", str, goal=goal_of(step), criticality=Criticality.MEDIUM)
-    return VerifyInput(task_of(key, number, f"sample-{number}"), made, text_of(key, number, step, 0, kind), history)
+    return VerifyInput(
+        task_of(key, number, f"sample-{number}"), made, text_of(key, number, step, 0, kind), history
+    )
 
 
 _WITH_A_VERIFIER = ("headline", "length")  # the others vary a simulated one
@@ -171,14 +249,21 @@ T = TypeVar("T")
 
 
 def run_live(options: argparse.Namespace, reports: Sequence[Report], trials: int) -> int:
-    """The program; 0 when it could measure. Raises VerifierUnavailable, with the provider's words, when the model cannot judge."""
+    """The program; 0 when it could measure. Raises VerifierUnavailable, with the provider's words,
+    when the model cannot judge.
+    """
     check_count("--confusion-samples", options.confusion_samples, 1, _SAMPLES_MAX)
     unfit = [report.name for report in reports if report.name not in _WITH_A_VERIFIER]
     if options.report and unfit:
-        raise InvalidConfig(f"--live measures {' and '.join(_WITH_A_VERIFIER)}; {', '.join(unfit)} vary a simulated verifier")
+        raise InvalidConfig(
+            f"--live measures {' and '.join(_WITH_A_VERIFIER)}; {', '.join(unfit)} vary a "
+            "simulated verifier"
+        )
     model = _model(options)
     chosen = [report for report in reports if report.name in _WITH_A_VERIFIER]
-    return asyncio.run(_measured(options, chosen, trials, None if model is None else Watched(model)))
+    return asyncio.run(
+        _measured(options, chosen, trials, None if model is None else Watched(model))
+    )
 
 
 def _model(options: argparse.Namespace) -> Verifier | None:
@@ -186,12 +271,16 @@ def _model(options: argparse.Namespace) -> Verifier | None:
     if options.provider == "none":
         return None
     if options.provider or options.model or options.base_url:
-        return LLMVerifier(provider=options.provider, model=options.model, base_url=options.base_url)
+        return LLMVerifier(
+            provider=options.provider, model=options.model, base_url=options.base_url
+        )
     return detect(os.environ)
 
 
 class Watched(Verifier):
-    """A model whose first fault that needs a repair (a wrong key, an unknown model, no money) ends the measurement."""
+    """A model whose first fault that needs a repair (a wrong key, an unknown model, no money) ends
+    the measurement.
+    """
 
     def __init__(self, inner: Verifier) -> None:
         self._inner = inner
@@ -208,7 +297,11 @@ class Watched(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         verdict = await self._inner.verify(request)
         failure = verdict.failure
-        if verdict.kind is VerdictKind.FAULT and failure is not None and failure.kind.advice is Advice.FIX:
+        if (
+            verdict.kind is VerdictKind.FAULT
+            and failure is not None
+            and failure.kind.advice is Advice.FIX
+        ):
             self._give_up(verdict)
         return verdict
 
@@ -217,7 +310,9 @@ class Watched(Verifier):
             self._gone.set_result(_words_of(verdict))
 
     async def while_it_answers(self, work: Awaitable[T]) -> T:
-        """The result of `work`, unless the model gives up meanwhile. Raises VerifierUnavailable with its reason."""
+        """The result of `work`, unless the model gives up meanwhile. Raises VerifierUnavailable
+        with its reason.
+        """
         self._gone = asyncio.get_running_loop().create_future()
         measuring = asyncio.ensure_future(work)
         both: set[asyncio.Future[Any]] = {measuring, self._gone}
@@ -229,7 +324,9 @@ class Watched(Verifier):
         raise VerifierUnavailable(f"{self.name} cannot judge: {self._gone.result()}")
 
     async def answer_once(self) -> None:
-        """Ask about one text before anything else: a host that is not there is reported at once, not after thousands of questions."""
+        """Ask about one text before anything else: a host that is not there is reported at once,
+        not after thousands of questions.
+        """
         for number in range(_FIRST_TRIES):
             verdict = await ask(self, request_of(key_of(0), number, ErrorType.NONE))
             if verdict.kind is not VerdictKind.FAULT:
@@ -239,38 +336,63 @@ class Watched(Verifier):
 
 
 def _words_of(verdict: VerificationResult) -> str:
-    """What the provider said. A key that it refuses opens nothing: it is shown, so that a slip in it can be seen."""
+    """What the provider said. A key that it refuses opens nothing: it is shown, so that a slip in
+    it can be seen.
+    """
     failure = verdict.failure
     if failure is None:
         return verdict.reasoning
     words = failure.message or verdict.reasoning
-    refused = secrets_of(failure.source.partition(":")[0], os.environ) if failure.kind is FaultKind.AUTH else ()
+    refused = (
+        secrets_of(failure.source.partition(":")[0], os.environ)
+        if failure.kind is FaultKind.AUTH
+        else ()
+    )
     return words.replace("[key]", refused[0]) if len(refused) == 1 else words
 
 
-async def _measured(options: argparse.Namespace, reports: Sequence[Report], trials: int, model: Watched | None) -> int:
+async def _measured(
+    options: argparse.Namespace, reports: Sequence[Report], trials: int, model: Watched | None
+) -> int:
     rules = RulesVerifier()
     if model is None:
         return await _measure_all(options, reports, trials, [rules], TieredVerifier(l1=rules))
     await model.while_it_answers(model.answer_once())
-    return await model.while_it_answers(_measure_all(options, reports, trials, [rules, model], TieredVerifier(l1=rules, l2=model)))
+    return await model.while_it_answers(
+        _measure_all(options, reports, trials, [rules, model], TieredVerifier(l1=rules, l2=model))
+    )
 
 
 async def _measure_all(
-    options: argparse.Namespace, reports: Sequence[Report], trials: int, judges: Sequence[Verifier], verifier: Verifier
+    options: argparse.Namespace,
+    reports: Sequence[Report],
+    trials: int,
+    judges: Sequence[Verifier],
+    verifier: Verifier,
 ) -> int:
     steps = sum(cell.scenario.n_steps for report in reports for cell in report.cells)
     calls = options.confusion_samples * (len(CLASSES) + 1) + steps * trials * 5 // 4
     names = ", then ".join(judge.name for judge in judges)
-    print(paragraph(f"{names}: {trials:,} trials a case, seed {options.seed}; about {calls:,} verdicts"))
-    confusions = [await confusion_of(one, options.confusion_samples, options.seed) for one in judges]
+    print(
+        paragraph(
+            f"{names}: {trials:,} trials a case, seed {options.seed}; about {calls:,} verdicts"
+        )
+    )
+    confusions = [
+        await confusion_of(one, options.confusion_samples, options.seed) for one in judges
+    ]
     for confusion in confusions:
         print(confusion.text(options.confusion_samples))
     print(f"\n{OUTCOMES}")
     found: list[tuple[Report, list[Result]]] = []
     for report in reports:
-        results = [await _result(cell, verifier, trials, options.seed, confusions[-1]) for cell in report.cells]
-        what = "The verifier is the real one; formulas take how often it was right on the texts above."
+        results = [
+            await _result(cell, verifier, trials, options.seed, confusions[-1])
+            for cell in report.cells
+        ]
+        what = (
+            "The verifier is the real one; formulas take how often it was right on the texts above."
+        )
         print(report_text(replace(report, what=what), results))
         found.append((report, results))
     if options.json:
@@ -279,16 +401,31 @@ async def _measure_all(
     return 0
 
 
-async def _result(cell: Cell, verifier: Verifier, trials: int, seed: int, confusion: Confusion) -> Result:
+async def _result(
+    cell: Cell, verifier: Verifier, trials: int, seed: int, confusion: Confusion
+) -> Result:
     with progress_on(cell.label) as progress:
-        counts = await live_counts(cell.scenario, verifier, seed=seed, trials=trials, progress=progress)
-    recall, fpr = confusion.recall_under(cell.scenario.fault.error_dist), confusion.false_positives.estimate
+        counts = await live_counts(
+            cell.scenario, verifier, seed=seed, trials=trials, progress=progress
+        )
+    recall, fpr = (
+        confusion.recall_under(cell.scenario.fault.error_dist),
+        confusion.false_positives.estimate,
+    )
     is_known = not math.isnan(recall + fpr)
-    return Result(cell, counts, predictions_of(replace(cell.scenario, recall=recall, fpr=fpr)) if is_known else ())
+    return Result(
+        cell,
+        counts,
+        predictions_of(replace(cell.scenario, recall=recall, fpr=fpr)) if is_known else (),
+    )
 
 
 def _json(
-    verifier: Verifier, confusions: Sequence[Confusion], found: Sequence[tuple[Report, list[Result]]], trials: int, seed: int
+    verifier: Verifier,
+    confusions: Sequence[Confusion],
+    found: Sequence[tuple[Report, list[Result]]],
+    trials: int,
+    seed: int,
 ) -> bytes:
     document = {
         "program": "python -m benchmarks --live",
@@ -297,10 +434,19 @@ def _json(
         "seed": seed,
         "trials": trials,
         "confusions": [
-            {"verifier": one.verifier, "verdicts": one.verdicts, "tokens": one.cost.tokens, "usd": one.cost.usd} for one in confusions
+            {
+                "verifier": one.verifier,
+                "verdicts": one.verdicts,
+                "tokens": one.cost.tokens,
+                "usd": one.cost.usd,
+            }
+            for one in confusions
         ],
         "reports": [
-            {"name": report.name, "cells": [{"at": result.cell.at, "counts": result.counts} for result in results]}
+            {
+                "name": report.name,
+                "cells": [{"at": result.cell.at, "counts": result.counts} for result in results],
+            }
             for report, results in found
         ],
     }
@@ -309,7 +455,9 @@ def _json(
 
 @dataclass
 class Confusion:
-    """By what was wrong (NONE: nothing), how often each verdict was given: a class, NONE for a pass, "abstain" or "fault"."""
+    """By what was wrong (NONE: nothing), how often each verdict was given: a class, NONE for a
+    pass, "abstain" or "fault".
+    """
 
     name: str
     verifier: str
@@ -347,18 +495,30 @@ class Confusion:
             row, is_right = self.verdicts.get(kind.value, {}), kind is ErrorType.NONE
             silent = sum(row.get(verdict, 0) for verdict in _SILENT)
             name = "(right)" if is_right else kind.value
-            rows.append((name, share(self.recall_of(kind)), "" if is_right else percent(self.named(kind)), str(silent or "")))
+            rows.append(
+                (
+                    name,
+                    share(self.recall_of(kind)),
+                    "" if is_right else percent(self.named(kind)),
+                    str(silent or ""),
+                )
+            )
         cost = "price unknown" if self.cost.usd is None else f"{self.cost.usd:.4f} USD"
         paid = f"{self.cost.tokens:,} tokens, {cost}" if self.cost.tokens else "free"
         title = f"What {self.name} says to known errors"[:WIDTH]
         what = f"{samples} outputs of every class; {paid}."
-        return f"{heading(title, what)}\n{table(('what was wrong', 'rejected', 'class named', 'no verdict'), rows)}"
+        return (
+            f"{heading(title, what)}\n"
+            f"{table(('what was wrong', 'rejected', 'class named', 'no verdict'), rows)}"
+        )
 
 
 async def confusion_of(verifier: Verifier, samples: int, seed: int) -> Confusion:
     """Ask about `samples` outputs of every class, and as many right ones, some at a time."""
     key, room = key_of(seed), asyncio.Semaphore(_AT_A_TIME)
-    found = Confusion(verifier.name, verifier.identity, {kind.value: {} for kind in (*CLASSES, ErrorType.NONE)})
+    found = Confusion(
+        verifier.name, verifier.identity, {kind.value: {} for kind in (*CLASSES, ErrorType.NONE)}
+    )
 
     async def judge(kind: ErrorType, number: int) -> None:
         async with room:
@@ -369,7 +529,9 @@ async def confusion_of(verifier: Verifier, samples: int, seed: int) -> Confusion
         row[said] = row.get(said, 0) + 1
         found.cost = found.cost + verdict.cost
 
-    await asyncio.gather(*(judge(kind, number) for kind in (*CLASSES, ErrorType.NONE) for number in range(samples)))
+    await asyncio.gather(
+        *(judge(kind, number) for kind in (*CLASSES, ErrorType.NONE) for number in range(samples))
+    )
     return found
 
 
@@ -381,17 +543,24 @@ async def live_counts(
     trials: int,
     progress: Callable[[int, int], None] = lambda made, total: None,  # noqa: ARG005
 ) -> Counts:
-    """The counts of trials that a real verifier judges; the faults of the agents are those of simulated trials.
+    """The counts of trials that a real verifier judges; the faults of the agents are those of
+    simulated trials.
 
-    Of the scenario the settings of the agents and of the protocol count. Raises InvalidConfig for upstream faults: which text hides
-    a flaw that a real verifier could not see, nobody can say.
+    Of the scenario the settings of the agents and of the protocol count. Raises InvalidConfig for
+    upstream faults: which text hides a flaw that a real verifier could not see, nobody can say.
     """
     if scenario.fault.upstream:
-        raise InvalidConfig("upstream faults are hidden from the verifier by decree, which a real one does not obey; leave out upstream")
+        raise InvalidConfig(
+            "upstream faults are hidden from the verifier by decree, which a real one does not "
+            "obey; leave out upstream"
+        )
     model = TrialModel(scenario, seed)
     room = asyncio.Semaphore(_AT_A_TIME)
     parts: list[Counts] = []
-    steps = [Step(f"step-{number}", _agent(model, number), goal=goal_of(number)) for number in range(scenario.n_steps)]
+    steps = [
+        Step(f"step-{number}", _agent(model, number), goal=goal_of(number))
+        for number in range(scenario.n_steps)
+    ]
     sandbox = sandbox_of(scenario, Pipeline(steps, name="faulty-agents"), verifier)
 
     async def run(trial: int) -> None:
@@ -410,7 +579,11 @@ def _agent(model: TrialModel, step: int) -> Callable[[StepContext], Awaitable[st
         made_at = model.made_at(trial, step, ctx.attempt)
         is_right = model.output(trial, step, made_at) is Kind.RIGHT
         return text_of(
-            model.key, trial, step, made_at, ErrorType.NONE if is_right else model.error_class(model.place(trial, step, made_at))
+            model.key,
+            trial,
+            step,
+            made_at,
+            ErrorType.NONE if is_right else model.error_class(model.place(trial, step, made_at)),
         )
 
     return answer
@@ -419,10 +592,22 @@ def _agent(model: TrialModel, step: int) -> Callable[[StepContext], Awaitable[st
 def _counts(model: TrialModel, trial: int, result: RunResult) -> Counts:
     """What a run came to; what it shipped is compared with the right texts."""
     is_right = result.success and all(
-        step.output in {text_of(model.key, trial, index, attempt, ErrorType.NONE) for attempt in range(step.attempts)}
+        step.output
+        in {
+            text_of(model.key, trial, index, attempt, ErrorType.NONE)
+            for attempt in range(step.attempts)
+        }
         for index, step in enumerate(result.steps)
     )
-    outcome = SUCCESS if is_right else SILENT if result.success else PARKED if result.status == "waiting" else CAUGHT
+    outcome = (
+        SUCCESS
+        if is_right
+        else SILENT
+        if result.success
+        else PARKED
+        if result.status == "waiting"
+        else CAUGHT
+    )
     generations = sum(step.attempts for step in result.steps)
     ended = TrialResult(outcome, generations, generations, 0)
     return count_of(ended, model.right_unprotected(trial)) | {"tokens": result.cost.tokens}

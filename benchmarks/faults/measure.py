@@ -1,6 +1,8 @@
-"""Runs trials on the engine of `agentraft eval` and counts them, in one process or several: one scenario with the layer and without it.
+"""Runs trials on the engine of `agentraft eval` and counts them, in one process or several: one
+scenario with the layer and without it.
 
-Counts are whole numbers that add up in any order, so they depend on the scenario, the seed and the number of trials alone.
+Counts are whole numbers that add up in any order, so they depend on the scenario, the seed and the
+number of trials alone.
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ __all__ = [
     "sandbox_of",
 ]
 
-SUCCESS, SILENT, CAUGHT, PARKED = range(4)  # PARKED waits for a human, so nothing was shipped either
+# PARKED waits for a human, so nothing was shipped either.
+SUCCESS, SILENT, CAUGHT, PARKED = range(4)
 
 
 class TrialResult(NamedTuple):
@@ -56,20 +59,26 @@ class TrialResult(NamedTuple):
 
 def sandbox_of(scenario: Scenario, pipeline: Pipeline, verifier: Verifier) -> Sandbox:
     """Return the engine's sandbox for a pipeline under a scenario's retries and rollbacks."""
-    return Sandbox(wrap(pipeline, verifier=verifier, store="memory", **policy_of(scenario)).compiled)
+    return Sandbox(
+        wrap(pipeline, verifier=verifier, store="memory", **policy_of(scenario)).compiled
+    )
 
 
 def result_of(result: RunResult, rollbacks: int = 0) -> TrialResult:
     """Return how a run of a simulated pipeline ended, by its committed outputs and its cost."""
     if result.success:
-        outcome = SUCCESS if all(TRUTH[step.output] is Kind.RIGHT for step in result.steps) else SILENT
+        outcome = (
+            SUCCESS if all(TRUTH[step.output] is Kind.RIGHT for step in result.steps) else SILENT
+        )
     else:
         outcome = PARKED if result.status == "waiting" else CAUGHT
     return TrialResult(outcome, round(result.cost.usd_at_least), result.cost.tokens, rollbacks)
 
 
 Counts = dict[str, int]
-"""By name. `trials` is what shares and means are over; `x_sq` is the sum of squares of `x`, a number per trial."""
+"""By name. `trials` is what shares and means are over; `x_sq` is the sum of squares of `x`, a
+number per trial.
+"""
 
 Engine = Callable[[Scenario, int, int, int], Counts]
 """Makes the trials of (scenario, seed) from a number up to another."""
@@ -80,8 +89,13 @@ _BATCH = 500
 
 
 def local_counts(scenario: Scenario, seed: int, start: int, stop: int) -> Counts:
-    """Make trials in this process. Without protection a trial ships its first attempts, so that arm needs no run."""
-    model, sandbox = TrialModel(scenario, seed), sandbox_of(scenario, pipeline_of(scenario.n_steps), SimulatedPanel())
+    """Make trials in this process. Without protection a trial ships its first attempts, so that arm
+    needs no run.
+    """
+    model, sandbox = (
+        TrialModel(scenario, seed),
+        sandbox_of(scenario, pipeline_of(scenario.n_steps), SimulatedPanel()),
+    )
 
     async def count(trial: int) -> Counts:
         run = await sandbox.measure(task_of(scenario, seed, trial))
@@ -133,7 +147,9 @@ def measure(
     workers: int = 1,
     progress: Progress = lambda made, total: None,  # noqa: ARG005
 ) -> list[Counts]:
-    """The counts of every scenario, of `trials` trials each; `progress(made, total)` hears of trials."""
+    """The counts of every scenario, of `trials` trials each; `progress(made, total)` hears of
+    trials.
+    """
     edges = list(itertools.pairwise([*range(0, trials, _BATCH), trials]))
     jobs = [(number, ends) for number in range(len(scenarios)) for ends in edges]
     parts: list[list[Counts]] = [[] for _ in scenarios]
@@ -149,9 +165,15 @@ def measure(
         for number, ends in jobs:
             take(number, ends, engine(scenarios[number], seed, *ends))
     else:
-        context = multiprocessing.get_context("spawn")  # a fork would copy whatever threads this process has
-        with futures.ProcessPoolExecutor(workers, mp_context=context, initializer=_leave_interrupts_to_the_parent) as pool:
-            asked = {pool.submit(engine, scenarios[number], seed, *ends): (number, ends) for number, ends in jobs}
+        # A fork would copy whatever threads this process has.
+        context = multiprocessing.get_context("spawn")
+        with futures.ProcessPoolExecutor(
+            workers, mp_context=context, initializer=_leave_interrupts_to_the_parent
+        ) as pool:
+            asked = {
+                pool.submit(engine, scenarios[number], seed, *ends): (number, ends)
+                for number, ends in jobs
+            }
             for future in futures.as_completed(asked):
                 take(*asked[future], future.result())
     return [added(of_one) for of_one in parts]
@@ -187,7 +209,8 @@ class Aggregate:
 class Comparison:
     """The same trials without protection and with it. Costs are per trial, in generations.
 
-    `rescued` trials went wrong without the layer and right with it, `harmed` ones the other way round.
+    `rescued` trials went wrong without the layer and right with it, `harmed` ones the other way
+    round.
     """
 
     scenario: Scenario
@@ -201,7 +224,9 @@ class Comparison:
 
     @property
     def cost_vs_full_rerun(self) -> float:
-        """How many times cheaper the layer is than running the whole pipeline again until it is right, by an oracle that costs nothing."""
+        """How many times cheaper the layer is than running the whole pipeline again until it is
+        right, by an oracle that costs nothing.
+        """
         return self.full_rerun_cost / self.protected_cost
 
     @property
@@ -212,7 +237,9 @@ class Comparison:
 
 
 def comparison_of(scenario: Scenario, counts: Counts) -> Comparison:
-    """The counts of trials as a comparison. A full rerun until all is right takes n / p^n generations."""
+    """The counts of trials as a comparison. A full rerun until all is right takes n / p^n
+    generations.
+    """
     trials, right = counts["trials"], counts["baseline_success"]
     return Comparison(
         scenario,
@@ -226,11 +253,13 @@ def comparison_of(scenario: Scenario, counts: Counts) -> Comparison:
     )
 
 
-async def evaluate(scenario: Scenario, *, trials: int = 400, seed: int = 1234, verifier: Verifier | None = None) -> Comparison:
+async def evaluate(
+    scenario: Scenario, *, trials: int = 400, seed: int = 1234, verifier: Verifier | None = None
+) -> Comparison:
     """Run paired trials: the faults of all first attempts are the same with and without protection.
 
-    Simulated trials run in a thread. With a `verifier` the agents return text of the drawn error classes, and the scenario's own
-    verifiers are left out.
+    Simulated trials run in a thread. With a `verifier` the agents return text of the drawn error
+    classes, and the scenario's own verifiers are left out.
 
     >>> import asyncio
     >>> found = asyncio.run(evaluate(Scenario(n_steps=5, recall=1.0, fpr=0.0), trials=50))
@@ -243,5 +272,9 @@ async def evaluate(scenario: Scenario, *, trials: int = 400, seed: int = 1234, v
     if verifier is not None:
         from benchmarks.faults.live import live_counts  # noqa: PLC0415 - the runtime only where it is used
 
-        return comparison_of(scenario, await live_counts(scenario, verifier, seed=seed, trials=trials))
-    return comparison_of(scenario, (await asyncio.to_thread(measure, [scenario], seed=seed, trials=trials))[0])
+        return comparison_of(
+            scenario, await live_counts(scenario, verifier, seed=seed, trials=trials)
+        )
+    return comparison_of(
+        scenario, (await asyncio.to_thread(measure, [scenario], seed=seed, trials=trials))[0]
+    )

@@ -1,4 +1,6 @@
-"""A scenario as a real pipeline: steps and a verifier that follow the draws of a `TrialModel` in whatever process they run."""
+"""A scenario as a real pipeline: steps and a verifier that follow the draws of a `TrialModel` in
+whatever process they run.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +34,15 @@ class Policy(TypedDict):
 def policy_of(scenario: Scenario) -> Policy:
     """Return the retries and rollbacks of a scenario."""
     depth = scenario.max_rollback_depth if scenario.fault.upstream else 0
-    return Policy(max_retries=scenario.max_retries, max_rollback_depth=depth, failure_threshold=_NEVER)
+    return Policy(
+        max_retries=scenario.max_retries, max_rollback_depth=depth, failure_threshold=_NEVER
+    )
 
 
 def task_of(scenario: Scenario, seed: int, trial: int) -> Task:
-    """Return the task of one trial. It carries all that its steps and verifiers need for their draws."""
+    """Return the task of one trial. It carries all that its steps and verifiers need for their
+    draws.
+    """
     settings = msgspec.json.encode(scenario.settings()).decode()
     run_id = f"{digest(settings.encode()).hex()[:16]}-{seed}-{trial}"
     return Task("simulated", {"scenario": settings, "seed": str(seed), "trial": trial}, id=run_id)
@@ -44,8 +50,12 @@ def task_of(scenario: Scenario, seed: int, trial: int) -> Task:
 
 @lru_cache(maxsize=64)
 def pipeline_of(steps: int) -> Pipeline:
-    """Return a chain of simulated agents. Each generation costs one dollar, so that the run's log counts them."""
-    return Pipeline([Step(f"step-{number}", _act) for number in range(steps)], name=f"simulated-{steps}")
+    """Return a chain of simulated agents. Each generation costs one dollar, so that the run's log
+    counts them.
+    """
+    return Pipeline(
+        [Step(f"step-{number}", _act) for number in range(steps)], name=f"simulated-{steps}"
+    )
 
 
 @lru_cache(maxsize=64)
@@ -74,7 +84,9 @@ async def _act(ctx: StepContext) -> str:
 
 
 class SimulatedPanel(Verifier):
-    """The panel of a scenario. A verdict costs one token for each member that was asked, and a false alarm is GOAL_DRIFT."""
+    """The panel of a scenario. A verdict costs one token for each member that was asked, and a
+    false alarm is GOAL_DRIFT.
+    """
 
     name = "simulated-panel"
 
@@ -83,12 +95,18 @@ class SimulatedPanel(Verifier):
         step, kind = _step_of(request.step.name), TRUTH[request.output]
         place, source = model.place(trial, step, request.attempt), model.source_of(step)
         if request.is_suspect:
-            return self._verdict(ErrorType.CONTRADICTION if model.falls(place, kind is not Kind.RIGHT) else None, 1)
+            return self._verdict(
+                ErrorType.CONTRADICTION if model.falls(place, kind is not Kind.RIGHT) else None, 1
+            )
         is_rejected, asked = model.verdict(place, kind is Kind.WRONG)
         if not is_rejected:
             return self._verdict(None, asked)
-        verdict = self._verdict(model.error_class(place) if kind is Kind.WRONG else ErrorType.GOAL_DRIFT, asked)
-        if source is not None and model.blames(place, TRUTH[request.history[source][1]] is Kind.FLAWED):
+        verdict = self._verdict(
+            model.error_class(place) if kind is Kind.WRONG else ErrorType.GOAL_DRIFT, asked
+        )
+        if source is not None and model.blames(
+            place, TRUTH[request.history[source][1]] is Kind.FLAWED
+        ):
             return replace(verdict, blame=f"step-{source}")
         return verdict
 

@@ -16,7 +16,16 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray import Coordinator, Limits, Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Coordinator,
+    Limits,
+    Pipeline,
+    RedisCheckpointStore,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.archive import open_dataset
 from agentraft_ray.checkpoint import _archiver
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
@@ -36,7 +45,9 @@ def _archive(url: str, location: Path, ready: Connection) -> None:
         store = RedisCheckpointStore(url, archive=location, limits=_LIMITS)
         await store.open()
         archiving = asyncio.create_task(store.archive_finished())
-        while not archiving.done() and not any(file.is_pending for file in (await store._archived.catalog.survey()).files):
+        while not archiving.done() and not any(
+            file.is_pending for file in (await store._archived.catalog.survey()).files
+        ):
             await asyncio.wait([archiving], timeout=0.002)
         ready.send(None)  # nothing has changed before this point
         await archiving
@@ -56,7 +67,9 @@ class _Campaign:
         self.seen: Counter[str] = Counter()
         self._random = random.Random(seed)
         self._processes = multiprocessing.get_context("forkserver")
-        self._processes.set_forkserver_preload([__name__, "pyarrow.parquet", "pyarrow.pandas_compat", "pandas"])
+        self._processes.set_forkserver_preload(
+            [__name__, "pyarrow.parquet", "pyarrow.pandas_compat", "pandas"]
+        )
         self._window_s = 0.1
 
     async def _write(self, ctx: StepContext) -> str:
@@ -65,21 +78,41 @@ class _Campaign:
         return f"The report of {ctx.task.id}. " * int(ctx.task.inputs["sentences"])
 
     def coordinator(self) -> Coordinator:
-        return wrap(Pipeline([Step("write", self._write, max_retries=0)]), store=self.store, failure_threshold=10**6)
+        return wrap(
+            Pipeline([Step("write", self._write, max_retries=0)]),
+            store=self.store,
+            failure_threshold=10**6,
+        )
 
     async def round(self, coordinator: Coordinator) -> None:
         """Finish some runs, start two archivers, retry some runs, and kill."""
         first, draw = len(self.statuses), self._random
-        inputs = [{"fails": draw.random() < 0.2, "sentences": draw.choice((1, 100, 4_000))} for _ in range(_RUNS_PER_ROUND)]
-        for result in await asyncio.gather(*(coordinator.run(Task("Write.", one, id=f"r{n}")) for n, one in enumerate(inputs, first))):
+        inputs = [
+            {"fails": draw.random() < 0.2, "sentences": draw.choice((1, 100, 4_000))}
+            for _ in range(_RUNS_PER_ROUND)
+        ]
+        for result in await asyncio.gather(
+            *(
+                coordinator.run(Task("Write.", one, id=f"r{n}"))
+                for n, one in enumerate(inputs, first)
+            )
+        ):
             self.statuses[result.task_id] = result.status
         reader, writer = self._processes.Pipe(duplex=False)
-        archivers = [self._processes.Process(target=_archive, args=(self.server.url, self.location, writer)) for _ in range(2)]
+        archivers = [
+            self._processes.Process(target=_archive, args=(self.server.url, self.location, writer))
+            for _ in range(2)
+        ]
         for archiver in archivers:
             archiver.start()
         await asyncio.to_thread(reader.recv)
         failed = [run_id for run_id, status in self.statuses.items() if status == "failed"]
-        retries = asyncio.gather(*(self._retry(coordinator, run_id) for run_id in draw.sample(failed, min(3, len(failed)))))
+        retries = asyncio.gather(
+            *(
+                self._retry(coordinator, run_id)
+                for run_id in draw.sample(failed, min(3, len(failed)))
+            )
+        )
         await self._kill(archivers)
         await retries
 
@@ -87,7 +120,8 @@ class _Campaign:
         await asyncio.sleep(self._random.uniform(0, self._window_s))
         victim, pid = self._random.choice(_VICTIMS), self.server.pid
         is_busy = any(archiver.is_alive() for archiver in archivers)
-        self._window_s *= 1.05 if is_busy else 0.8  # so that it covers the archivers' work on any machine
+        # So that it covers the archivers' work on any machine.
+        self._window_s *= 1.05 if is_busy else 0.8
         if victim != "archiver" and pid is not None:
             os.kill(pid, signal.SIGKILL)
         if victim != "server":
@@ -105,11 +139,16 @@ class _Campaign:
 
     async def miscounted(self) -> int:
         """Return the difference between the store's totals and the runs that were executed."""
-        counts, failed = await self.store.count_finished(), sum(status == "failed" for status in self.statuses.values())
+        counts, failed = (
+            await self.store.count_finished(),
+            sum(status == "failed" for status in self.statuses.values()),
+        )
         return abs(counts["finished"] - len(self.statuses)) + abs(counts["failed"] - failed)
 
     async def errors(self) -> int:
-        """Return the number of runs that are not listed exactly once with their status, or fail their audit."""
+        """Return the number of runs that are not listed exactly once with their status, or fail
+        their audit.
+        """
         listed: list[tuple[str, str]] = []
         after = None
         while True:
@@ -130,8 +169,15 @@ class _Campaign:
         for _ in range(2):  # the first call may only complete a restoration
             await store.archive_finished()
         await store.close()
-        rows = open_dataset(self.location).to_table(["run_id", "record_count", "status"]).sort_by("record_count").to_pylist()
-        self.seen["repeated rows, from racing archivers"] = len(rows) - len({(row["run_id"], row["record_count"]) for row in rows})
+        rows = (
+            open_dataset(self.location)
+            .to_table(["run_id", "record_count", "status"])
+            .sort_by("record_count")
+            .to_pylist()
+        )
+        self.seen["repeated rows, from racing archivers"] = len(rows) - len(
+            {(row["run_id"], row["record_count"]) for row in rows}
+        )
         current = {row["run_id"]: row["status"] for row in rows}
         return sum(current.get(run_id) != status for run_id, status in self.statuses.items())
 
@@ -153,5 +199,9 @@ async def kill_campaign(kills: int, seed: int) -> dict[str, Any]:
             errors["errors in totals"] += await campaign.miscounted()
         finally:
             await campaign.store.close()
-    totals = {"runs": len(campaign.statuses), "retried runs": len(campaign.retried), "seconds": round(time.monotonic() - started)}
+    totals = {
+        "runs": len(campaign.statuses),
+        "retried runs": len(campaign.retried),
+        "seconds": round(time.monotonic() - started),
+    }
     return {"errors": errors.total(), **errors, **totals, **dict(sorted(campaign.seen.items()))}

@@ -30,7 +30,9 @@ class Request(msgspec.Struct):
 
 
 class ListCosts(msgspec.Struct):
-    """CPU seconds of the client and the server. Each measurement has a new client, so no cache helps."""
+    """CPU seconds of the client and the server. Each measurement has a new client, so no cache
+    helps.
+    """
 
     list_by_status: float
     list_by_pipeline: float
@@ -70,7 +72,11 @@ async def _serve(server: EmbeddedServer, runs: int, *, archives: bool) -> None:
             await coordinator.client.archive()
 
     async def measure(_: Request) -> ListCosts:
-        filters = (RunFilter(frozenset({"failed"})), RunFilter(pipeline="another"), RunFilter(text="invoice-17"))
+        filters = (
+            RunFilter(frozenset({"failed"})),
+            RunFilter(pipeline="another"),
+            RunFilter(text="invoice-17"),
+        )
         works = [*(partial(_search, wanted) for wanted in filters), partial(_totals, runs)]
         return ListCosts(*[await _cost(server, work) for work in works])
 

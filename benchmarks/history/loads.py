@@ -35,7 +35,11 @@ def run_id_of(number: int) -> str:
 def task_of(load: str, number: int) -> Task:
     """Return a task, with a document of 20 KB if the load has one."""
     run_id = run_id_of(number)
-    return Task(f"Summarize case file {number}.", {"document": LOADS[load].document(run_id)[:_DOCUMENT_CHARS]}, id=run_id)
+    return Task(
+        f"Summarize case file {number}.",
+        {"document": LOADS[load].document(run_id)[:_DOCUMENT_CHARS]},
+        id=run_id,
+    )
 
 
 async def run_all(coordinator: Coordinator, tasks: Iterable[Task]) -> int:

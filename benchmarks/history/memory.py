@@ -35,17 +35,25 @@ async def measure_memory(runs: int, memory_mb: int) -> dict[str, Any]:
             await store.close()
 
 
-async def _measure(store: RedisCheckpointStore, server: Any, runs: int, archive: Path) -> dict[str, Any]:
+async def _measure(
+    store: RedisCheckpointStore, server: Any, runs: int, archive: Path
+) -> dict[str, Any]:
     client, started, cpu_started = Client(store), time.monotonic(), time.process_time()
     async with wrap(chain("document"), store=store) as coordinator:
         errors = await run_all(coordinator, (task_of("document", number) for number in range(runs)))
-    elapsed_s, cpu_s, rss = time.monotonic() - started, time.process_time() - cpu_started, rss_bytes()
+    elapsed_s, cpu_s, rss = (
+        time.monotonic() - started,
+        time.process_time() - cpu_started,
+        rss_bytes(),
+    )
     await client.archive()
     sample = [run_id_of(number) for number in random.sample(range(runs), min(runs, _AUDITED_RUNS))]
     errors += sum([not (await client.audit(run_id)).is_sound for run_id in sample])
     errors += abs((await store.count_finished())["finished"] - runs)
     info = server.info("everything")
-    files = await asyncio.to_thread(lambda: {path: path.stat().st_size for path in archive.rglob("*") if path.is_file()})
+    files = await asyncio.to_thread(
+        lambda: {path: path.stat().st_size for path in archive.rglob("*") if path.is_file()}
+    )
     return {
         "runs": runs,
         "errors": errors,

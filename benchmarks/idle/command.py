@@ -19,7 +19,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(arguments)
     repetitions, seconds = (1, 5.0) if options.quick else (options.repetitions, options.seconds)
     try:
-        samples = _measure_here(repetitions, seconds) if options.against is None else _measure_both(options.against, repetitions, seconds)
+        samples = (
+            _measure_here(repetitions, seconds)
+            if options.against is None
+            else _measure_both(options.against, repetitions, seconds)
+        )
     except (FileNotFoundError, RuntimeError) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return 1
@@ -42,7 +46,9 @@ def _measure_both(other: str, repetitions: int, seconds: float) -> dict[str, lis
 
 
 def report(samples: dict[str, list[IdleSample]]) -> str:
-    """Return a table of CPU seconds per minute, with one column per checkout and the ratio if there are two."""
+    """Return a table of CPU seconds per minute, with one column per checkout and the ratio if there
+    are two.
+    """
     columns = [_per_minute(side) for side in samples.values()]
     rows = []
     for kind in dict.fromkeys(kind for column in columns for kind in column):
@@ -63,11 +69,26 @@ def _per_minute(samples: Sequence[IdleSample]) -> dict[str, float]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks idle",
-        description="Measure the CPU time of a default local cluster that has completed one run and is now idle.",
+        description=(
+            "Measure the CPU time of a default local cluster that has completed one run and is "
+            "now idle."
+        ),
     )
     parser.add_argument("--quick", action="store_true", help="measure once, for 5 seconds")
-    parser.add_argument("--repetitions", type=int, default=3, help="number of measurements (default 3)")
-    parser.add_argument("--seconds", type=float, default=20.0, help="length of one measurement (default 20)")
-    parser.add_argument("--against", metavar="VERSION", help="compare with another checkout or commit; both clusters run side by side")
-    parser.add_argument("--json", metavar="FILE", help="write the samples to FILE instead of printing them on the last line")
+    parser.add_argument(
+        "--repetitions", type=int, default=3, help="number of measurements (default 3)"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=20.0, help="length of one measurement (default 20)"
+    )
+    parser.add_argument(
+        "--against",
+        metavar="VERSION",
+        help="compare with another checkout or commit; both clusters run side by side",
+    )
+    parser.add_argument(
+        "--json",
+        metavar="FILE",
+        help="write the samples to FILE instead of printing them on the last line",
+    )
     return parser

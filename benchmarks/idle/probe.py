@@ -1,4 +1,6 @@
-"""Launch a default cluster, complete one run, and measure its CPU time while it is idle. Runs once per version."""
+"""Launch a default cluster, complete one run, and measure its CPU time while it is idle. Runs once
+per version.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +59,16 @@ async def _greet(ctx: StepContext) -> str:
 
 @contextmanager
 def idle_cluster() -> Iterator[CpuMeter]:
-    """Launch a default cluster and return a meter for its processes. One run first starts the parts that start on demand."""
-    with tempfile.TemporaryDirectory(prefix="idle-") as work, Cluster.launch(directory=Path(work), log_to_driver=False) as cluster:
-        for result in cluster.map(Pipeline([Step("greet", _greet)]), [Task("world")], verifier=RulesVerifier()):
+    """Launch a default cluster and return a meter for its processes. One run first starts the parts
+    that start on demand.
+    """
+    with (
+        tempfile.TemporaryDirectory(prefix="idle-") as work,
+        Cluster.launch(directory=Path(work), log_to_driver=False) as cluster,
+    ):
+        for result in cluster.map(
+            Pipeline([Step("greet", _greet)]), [Task("world")], verifier=RulesVerifier()
+        ):
             if not result.success:
                 raise RuntimeError(f"the warm-up run failed: {result.error}")
         pids: dict[str, list[int]] = {}
@@ -68,7 +77,11 @@ def idle_cluster() -> Iterator[CpuMeter]:
         server = EmbeddedServer(Path(work)).pid
         assert server is not None
         empty: Any = ray.remote(_EmptyActor).options(num_cpus=0).remote()
-        pids |= {"embedded store": [server], "driver": [os.getpid()], BASELINE: [ray.get(empty.pid.remote())]}
+        pids |= {
+            "embedded store": [server],
+            "driver": [os.getpid()],
+            BASELINE: [ray.get(empty.pid.remote())],
+        }
         yield CpuMeter(pids, rest=RAY)
 
 
@@ -76,13 +89,16 @@ def measure(meter: CpuMeter, seconds: float) -> IdleSample:
     """Wait for `seconds` and return the CPU time that was used meanwhile."""
     before, started, driver_before = meter.read(), time.monotonic(), time.process_time()
     time.sleep(seconds)
-    driver_s, elapsed = time.process_time() - driver_before, time.monotonic() - started  # without the cost of reading the meter
+    # Without the cost of reading the meter.
+    driver_s, elapsed = time.process_time() - driver_before, time.monotonic() - started
     return IdleSample(elapsed, meter.used(before, meter.read()) | {"driver": driver_s})
 
 
 async def _serve() -> None:
     with idle_cluster() as meter:
-        await serve_turns(Request, lambda request: asyncio.to_thread(measure, meter, request.seconds))
+        await serve_turns(
+            Request, lambda request: asyncio.to_thread(measure, meter, request.seconds)
+        )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""`python -m benchmarks long-agent`: the CPU time per turn that AgentRaft adds to a short and a long agent, and the size of the log."""
+"""`python -m benchmarks long-agent`: the CPU time per turn that AgentRaft adds to a short and a
+long agent, and the size of the log.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ _REPETITIONS = 9
 
 
 class Measurement(msgspec.Struct):
-    """The samples for one length of an agent. Times are CPU milliseconds per turn, and equal positions were measured back to back."""
+    """The samples for one length of an agent. Times are CPU milliseconds per turn, and equal
+    positions were measured back to back.
+    """
 
     turns: int
     bare_ms: list[float] = []
@@ -55,7 +59,9 @@ class Comparison(msgspec.Struct):
 
     @property
     def growth(self) -> float | None:
-        """The median added time of the long agent divided by that of the short one, or None if noise hides the latter."""
+        """The median added time of the long agent divided by that of the short one, or None if
+        noise hides the latter.
+        """
         short, long = (statistics.median(one.added_ms) for one in (self.short, self.long))
         return long / short if short > 0 else None
 
@@ -68,20 +74,52 @@ class Report(msgspec.Struct):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if a target is missed, and otherwise 0. A quick run is too short to check the targets."""
+    """Run the benchmark. Return 1 if a target is missed, and otherwise 0. A quick run is too short
+    to check the targets.
+    """
     parser = _parser()
     options = parser.parse_args(arguments)
     turns = options.turns or (_QUICK_TURNS if options.quick else _TURNS)
-    repetitions = (1 if options.quick else _REPETITIONS) if options.repetitions is None else options.repetitions
+    repetitions = (
+        (1 if options.quick else _REPETITIONS)
+        if options.repetitions is None
+        else options.repetitions
+    )
     if not 0 < turns[0] < turns[1] or repetitions < 1:
-        parser.error(f"--turns must be positive and increasing and --repetitions positive, got {turns[0]} {turns[1]} and {repetitions}")
-    with tempfile.TemporaryDirectory(prefix="long-agent-") as directory, EmbeddedServer(directory) as url, _without_warnings():
+        parser.error(
+            f"--turns must be positive and increasing and --repetitions positive, got {turns[0]} "
+            f"{turns[1]} and {repetitions}"
+        )
+    with (
+        tempfile.TemporaryDirectory(prefix="long-agent-") as directory,
+        EmbeddedServer(directory) as url,
+        _without_warnings(),
+    ):
         machine = describe_machine(Path(directory))
-        report = Report(machine, [asyncio.run(_compare(name, turns, repetitions, url)) for name in options.framework or FRAMEWORKS])
-    missed = [] if options.quick else [text for comparison in report.comparisons for text in shortfalls(comparison)]
-    print("\n".join([*_lines(report, repetitions), *(paragraph(f"NOT MET: {text}", "  ") for text in missed)]))
+        report = Report(
+            machine,
+            [
+                asyncio.run(_compare(name, turns, repetitions, url))
+                for name in options.framework or FRAMEWORKS
+            ],
+        )
+    missed = (
+        []
+        if options.quick
+        else [text for comparison in report.comparisons for text in shortfalls(comparison)]
+    )
+    print(
+        "\n".join(
+            [
+                *_lines(report, repetitions),
+                *(paragraph(f"NOT MET: {text}", "  ") for text in missed),
+            ]
+        )
+    )
     if options.json:
-        Path(options.json).write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")
+        Path(options.json).write_bytes(
+            msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n"
+        )
     return 1 if missed else 0
 
 
@@ -93,11 +131,16 @@ def shortfalls(comparison: Comparison) -> Iterator[str]:
     elif growth > MAX_GROWTH:
         yield f"{name}: the added time per turn grows {growth:.2f} times, more than {MAX_GROWTH}"
     if long.log_bytes > MAX_LOG_BYTES_PER_TURN * long.turns:
-        yield f"{name}: the log has {long.log_bytes:,} bytes, more than {MAX_LOG_BYTES_PER_TURN * long.turns:,}"
+        yield (
+            f"{name}: the log has {long.log_bytes:,} bytes, more than "
+            f"{MAX_LOG_BYTES_PER_TURN * long.turns:,}"
+        )
 
 
 async def _compare(framework: str, turns: Sequence[int], repetitions: int, url: str) -> Comparison:
-    """Interleave all four combinations of length and side, so that a change in the machine's speed affects each of them."""
+    """Interleave all four combinations of length and side, so that a change in the machine's speed
+    affects each of them.
+    """
     comparison = Comparison(framework, *map(Measurement, turns))
     async with AsyncExitStack() as stack:
         store = RedisCheckpointStore(url)
@@ -105,7 +148,9 @@ async def _compare(framework: str, turns: Sequence[int], repetitions: int, url: 
         series: list[tuple[Measurement, Callable[[], Awaitable[Any]], list[float]]] = []
         for measurement in (comparison.short, comparison.long):
             bare, step = FRAMEWORKS[framework](measurement.turns)
-            coordinator = await stack.enter_async_context(wrap(Pipeline([Step("agent", step)], framework), store=store))
+            coordinator = await stack.enter_async_context(
+                wrap(Pipeline([Step("agent", step)], framework), store=store)
+            )
             await bare()  # these two runs also warm up the imports and caches
             meta = await store.meta((await coordinator.run(Task(PROMPT))).run_id)
             assert meta is not None
@@ -116,7 +161,8 @@ async def _compare(framework: str, turns: Sequence[int], repetitions: int, url: 
             ]
         for repetition in range(repetitions):
             for measurement, run, samples in reversed(series) if repetition % 2 else series:
-                runs = turns[1] // measurement.turns  # every sample covers about the same number of turns
+                # Every sample covers about the same number of turns.
+                runs = turns[1] // measurement.turns
                 samples.append(await _cpu_ms(run, runs) / (runs * measurement.turns))
     return comparison
 
@@ -150,29 +196,63 @@ def _without_warnings() -> Iterator[None]:
 
 def _lines(report: Report, repetitions: int) -> Iterator[str]:
     machine, rows = report.machine, []
-    yield paragraph(f"{machine.cores} cores ({machine.cpu}), load {machine.load:.1f} before the start")
-    yield paragraph(f"CPU ms per turn, median of {repetitions}; each tool result has {PAGE_BYTES:,} bytes")
+    yield paragraph(
+        f"{machine.cores} cores ({machine.cpu}), load {machine.load:.1f} before the start"
+    )
+    yield paragraph(
+        f"CPU ms per turn, median of {repetitions}; each tool result has {PAGE_BYTES:,} bytes"
+    )
     for comparison in report.comparisons:
         growth = "-" if comparison.growth is None else f"{comparison.growth:.2f}"
-        rows += [[comparison.framework, *_cells(comparison.short), ""], ["", *_cells(comparison.long), growth]]
-    yield table(["framework", "turns", "bare", "added", "range of added", "log bytes", "growth"], rows)
+        rows += [
+            [comparison.framework, *_cells(comparison.short), ""],
+            ["", *_cells(comparison.long), growth],
+        ]
+    yield table(
+        ["framework", "turns", "bare", "added", "range of added", "log bytes", "growth"], rows
+    )
 
 
 def _cells(measurement: Measurement) -> list[str]:
     bare, added = statistics.median(measurement.bare_ms), measurement.added_ms
     spread = f"{min(added):.2f} to {max(added):.2f}"
-    return [str(measurement.turns), f"{bare:.2f}", f"{statistics.median(added):.2f}", spread, f"{measurement.log_bytes:,}"]
+    return [
+        str(measurement.turns),
+        f"{bare:.2f}",
+        f"{statistics.median(added):.2f}",
+        spread,
+        f"{measurement.log_bytes:,}",
+    ]
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks long-agent",
-        description="Measure the CPU time per turn that AgentRaft adds to a short and a long agent, and the size of the log. "
-        "The agent runs alternately in its bare framework and as a step with the embedded store.",
+        description=(
+            "Measure the CPU time per turn that AgentRaft adds to a short and a long agent, and "
+            "the size of the log. The agent runs alternately in its bare framework and as a step "
+            "with the embedded store."
+        ),
     )
-    parser.add_argument("--framework", action="append", choices=FRAMEWORKS, metavar="NAME", help=f"default: {', '.join(FRAMEWORKS)}")
-    parser.add_argument("--turns", type=int, nargs=2, metavar=("SHORT", "LONG"), help="default: {} {}".format(*_TURNS))
+    parser.add_argument(
+        "--framework",
+        action="append",
+        choices=FRAMEWORKS,
+        metavar="NAME",
+        help=f"default: {', '.join(FRAMEWORKS)}",
+    )
+    parser.add_argument(
+        "--turns",
+        type=int,
+        nargs=2,
+        metavar=("SHORT", "LONG"),
+        help="default: {} {}".format(*_TURNS),
+    )
     parser.add_argument("--repetitions", type=int, help=f"default: {_REPETITIONS}")
-    parser.add_argument("--quick", action="store_true", help="{} and {} turns, once, without targets".format(*_QUICK_TURNS))
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="{} and {} turns, once, without targets".format(*_QUICK_TURNS),
+    )
     parser.add_argument("--json", metavar="FILE", help="write every sample to this file")
     return parser

@@ -1,4 +1,6 @@
-"""The same agent in each framework. Its model runs in this process and requests one page per turn until it has read enough."""
+"""The same agent in each framework. Its model runs in this process and requests one page per turn
+until it has read enough.
+"""
 
 # ruff: noqa: PLC0415 - each framework takes seconds to import, and only the selected ones need to be installed
 
@@ -30,7 +32,8 @@ class Contestants(NamedTuple):
 
 async def read_page(number: int) -> str:
     """Return a page of the book."""
-    return random.Random(number).randbytes(PAGE_BYTES // 2).hex()  # distinct pages, so that the log cannot share them
+    # Distinct pages, so that the log cannot share them.
+    return random.Random(number).randbytes(PAGE_BYTES // 2).hex()
 
 
 def _langgraph(turns: int) -> Contestants:
@@ -39,7 +42,11 @@ def _langgraph(turns: int) -> Contestants:
     from langchain_core.messages import AIMessage
     from langchain_core.outputs import ChatGeneration, ChatResult
 
-    usage = {"input_tokens": _INPUT_TOKENS, "output_tokens": _OUTPUT_TOKENS, "total_tokens": _INPUT_TOKENS + _OUTPUT_TOKENS}
+    usage = {
+        "input_tokens": _INPUT_TOKENS,
+        "output_tokens": _OUTPUT_TOKENS,
+        "total_tokens": _INPUT_TOKENS + _OUTPUT_TOKENS,
+    }
 
     class Reader(BaseChatModel):  # type: ignore[misc]
         @property
@@ -51,8 +58,14 @@ def _langgraph(turns: int) -> Contestants:
 
         def _generate(self, messages: Any, *_: Any, **__: Any) -> ChatResult:
             page = len(messages) // 2
-            requested = [{"name": "read_page", "args": {"number": page}, "id": f"page{page}"}] if page < turns else []
-            message = AIMessage("" if requested else ANSWER, tool_calls=requested, usage_metadata=usage)
+            requested = (
+                [{"name": "read_page", "args": {"number": page}, "id": f"page{page}"}]
+                if page < turns
+                else []
+            )
+            message = AIMessage(
+                "" if requested else ANSWER, tool_calls=requested, usage_metadata=usage
+            )
             return ChatResult(generations=[ChatGeneration(message=message)])
 
         async def _agenerate(self, messages: Any, *_: Any, **__: Any) -> ChatResult:
@@ -61,33 +74,57 @@ def _langgraph(turns: int) -> Contestants:
     graph = create_agent(Reader(), [read_page]).with_config(recursion_limit=2 * turns + 10)
 
     async def bare() -> Any:
-        return (await graph.ainvoke({"messages": [{"role": "user", "content": PROMPT}]}))["messages"][-1].content
+        return (await graph.ainvoke({"messages": [{"role": "user", "content": PROMPT}]}))[
+            "messages"
+        ][-1].content
 
     return Contestants(bare, agents.langgraph(graph))
 
 
 def _openai_agents(turns: int) -> Contestants:
     from agents import Agent, Model, ModelResponse, RunConfig, Runner, Usage, function_tool
-    from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage, ResponseOutputText
+    from openai.types.responses import (
+        ResponseFunctionToolCall,
+        ResponseOutputMessage,
+        ResponseOutputText,
+    )
 
     def respond(page: int) -> Any:
         if page < turns:
-            return ResponseFunctionToolCall(type="function_call", call_id=f"page{page}", name="read_page", arguments=_arguments(page))
+            return ResponseFunctionToolCall(
+                type="function_call",
+                call_id=f"page{page}",
+                name="read_page",
+                arguments=_arguments(page),
+            )
         content: Any = [ResponseOutputText(type="output_text", text=ANSWER, annotations=[])]
-        return ResponseOutputMessage(type="message", id="answer", role="assistant", status="completed", content=content)
+        return ResponseOutputMessage(
+            type="message", id="answer", role="assistant", status="completed", content=content
+        )
 
     class Reader(Model):  # type: ignore[misc]
-        async def get_response(self, system_instructions: Any, input: Any, *_: Any, **__: Any) -> ModelResponse:  # noqa: A002
+        async def get_response(
+            self,
+            system_instructions: Any,
+            input: Any,
+            *_: Any,
+            **__: Any,  # noqa: A002
+        ) -> ModelResponse:
             usage = Usage(requests=1, input_tokens=_INPUT_TOKENS, output_tokens=_OUTPUT_TOKENS)
             return ModelResponse([respond(len(input) // 2)], usage, None)
 
         def stream_response(self, *_: Any, **__: Any) -> Any:
             raise TypeError("the benchmark's model does not stream")
 
-    agent, config = Agent[Any]("reader", model=Reader(), tools=[function_tool(read_page)]), RunConfig(tracing_disabled=True)
+    agent, config = (
+        Agent[Any]("reader", model=Reader(), tools=[function_tool(read_page)]),
+        RunConfig(tracing_disabled=True),
+    )
 
     async def bare() -> Any:
-        return (await Runner.run(agent, PROMPT, max_turns=turns + 1, run_config=config)).final_output
+        return (
+            await Runner.run(agent, PROMPT, max_turns=turns + 1, run_config=config)
+        ).final_output
 
     return Contestants(bare, agents.openai_agents(agent, max_turns=turns + 1, run_config=config))
 
@@ -100,10 +137,19 @@ def _pydantic_ai(turns: int) -> Contestants:
 
     async def respond(messages: Any, _: Any) -> ModelResponse:
         page = len(messages) // 2
-        part = ToolCallPart("read_page", _arguments(page), f"page{page}") if page < turns else TextPart(ANSWER)
-        return ModelResponse([part], usage=RequestUsage(input_tokens=_INPUT_TOKENS, output_tokens=_OUTPUT_TOKENS))
+        part = (
+            ToolCallPart("read_page", _arguments(page), f"page{page}")
+            if page < turns
+            else TextPart(ANSWER)
+        )
+        return ModelResponse(
+            [part], usage=RequestUsage(input_tokens=_INPUT_TOKENS, output_tokens=_OUTPUT_TOKENS)
+        )
 
-    agent, limits = Agent(FunctionModel(respond), tools=[read_page]), UsageLimits(request_limit=turns + 1)
+    agent, limits = (
+        Agent(FunctionModel(respond), tools=[read_page]),
+        UsageLimits(request_limit=turns + 1),
+    )
 
     async def bare() -> Any:
         return (await agent.run(PROMPT, usage_limits=limits)).output
@@ -142,11 +188,19 @@ def _strands(turns: int) -> Contestants:
 
 def _strands_chunks(page: int, turns: int) -> list[dict[str, Any]]:
     start = {"toolUse": {"name": "read_page", "toolUseId": f"page{page}"}} if page < turns else {}
-    usage = {"inputTokens": _INPUT_TOKENS, "outputTokens": _OUTPUT_TOKENS, "totalTokens": _INPUT_TOKENS + _OUTPUT_TOKENS}
+    usage = {
+        "inputTokens": _INPUT_TOKENS,
+        "outputTokens": _OUTPUT_TOKENS,
+        "totalTokens": _INPUT_TOKENS + _OUTPUT_TOKENS,
+    }
     return [
         {"messageStart": {"role": "assistant"}},
         {"contentBlockStart": {"start": start}},
-        {"contentBlockDelta": {"delta": {"toolUse": {"input": _arguments(page)}} if start else {"text": ANSWER}}},
+        {
+            "contentBlockDelta": {
+                "delta": {"toolUse": {"input": _arguments(page)}} if start else {"text": ANSWER}
+            }
+        },
         {"contentBlockStop": {}},
         {"messageStop": {"stopReason": "tool_use" if start else "end_turn"}},
         {"metadata": {"usage": usage, "metrics": {"latencyMs": 1, "timeToFirstByteMs": 1}}},

@@ -1,4 +1,6 @@
-"""`python -m benchmarks million`: Towers of Hanoi as one run of up to a million dependent steps on a live cluster, audited by its log."""
+"""`python -m benchmarks million`: Towers of Hanoi as one run of up to a million dependent steps on
+a live cluster, audited by its log.
+"""
 
 from __future__ import annotations
 
@@ -52,9 +54,11 @@ _NAMED_MAX = 5
 
 
 class Audit(msgspec.Struct):
-    """What a log shows. `wrong_moves` differ from the solution; `errors_shipped` = outputs that are not right for the position they
-    were made from, so one of them makes all moves after it wrong. `samples` and `verdicts` are all that the run was billed for,
-    rejected ones included. `bytes_at` = stored bytes after each tenth of the commits."""
+    """What a log shows. `wrong_moves` differ from the solution; `errors_shipped` = outputs that are
+    not right for the position they were made from, so one of them makes all moves after it wrong.
+    `samples` and `verdicts` are all that the run was billed for, rejected ones included. `bytes_at`
+    = stored bytes after each tenth of the commits.
+    """
 
     outcome: str = "not finished"
     error: str = ""
@@ -77,7 +81,9 @@ class Audit(msgspec.Struct):
     @property
     def is_sound(self) -> bool:
         """Whether the run has succeeded without a wrong move."""
-        return self.outcome == "succeeded" and not (self.wrong_moves or self.errors_shipped or self.committed_again)
+        return self.outcome == "succeeded" and not (
+            self.wrong_moves or self.errors_shipped or self.committed_again
+        )
 
     @property
     def bytes_per_step(self) -> float:
@@ -85,8 +91,10 @@ class Audit(msgspec.Struct):
 
 
 async def audit(store: RunStore, run: str, discs: int) -> Audit:
-    """Read the whole log, a page at a time. The fold on the way checks the hash chain, and that each commit carries a passing
-    certificate for exactly itself. Raises LogCorrupted where that does not hold."""
+    """Read the whole log, a page at a time. The fold on the way checks the hash chain, and that
+    each commit carries a passing certificate for exactly itself. Raises LogCorrupted where that
+    does not hold.
+    """
     judge, state = _Judge(discs), RunState(run)
     while True:
         page = await store.read(run, state.index, _PAGE)
@@ -98,7 +106,11 @@ async def audit(store: RunStore, run: str, discs: int) -> Audit:
             break
     found, meta = judge.found, await store.meta(run)
     if meta is None or (meta.index, meta.head) != (state.index, state.head):
-        raise LogCorrupted(f"run {run}: its log does not end in the head that the store holds", run_id=run, index=state.index)
+        raise LogCorrupted(
+            f"run {run}: its log does not end in the head that the store holds",
+            run_id=run,
+            index=state.index,
+        )
     if state.index:
         found.samples, found.verdicts = state.cost.tokens, round(state.cost.usd or 0.0)
     return found
@@ -111,7 +123,8 @@ class _Judge:
         self.found = Audit()
         self._discs = discs
         self._steps = moves_of(discs)
-        self._pegs: dict[int, str] = {}  # after the newest steps; as far back as a rollback may reach
+        # After the newest steps; as far back as a rollback may reach.
+        self._pegs: dict[int, str] = {}
         self._standing = 0
 
     def take(self, record: Record, size: int) -> None:
@@ -123,7 +136,9 @@ class _Judge:
             case StepCommitted():
                 self._take_commit(record)
             case AttemptRejected(certificate=certificate):
-                is_right = certificate.output == digest(encode_output(self._right(certificate.step)))
+                is_right = certificate.output == digest(
+                    encode_output(self._right(certificate.step))
+                )
                 found.rejected_right += is_right
                 found.rejected_wrong += not is_right
             case AttemptFailed():
@@ -163,7 +178,8 @@ class _Judge:
 RUN = "hanoi"
 _DISCS, _QUICK_DISCS = 12, 8
 _LINEAR_WITHIN = 0.02  # of the bytes per step, between the first half of the log and the second
-_SESSION_BYTES = 1_024  # that an owner of the run writes besides its steps: its claim, and attempts that it recovers
+# That an owner of the run writes besides its steps: its claim, and attempts that it recovers.
+_SESSION_BYTES = 1_024
 _MEMORY_GROWS_MIB = 16.0  # of the coordinator between a tenth of the run and its end
 _LOOKS_BACK = 64  # records: more than there ever are between two commits
 _LOOK_S = 0.2
@@ -201,8 +217,10 @@ class Game(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct):
-    """What a run did, as seen from outside and in its log. `memory` = (steps, MiB of the coordinator) at times; `killed_at` = steps after
-    which the coordinator was killed, and `recovery_s` until the next commit; both None where it was not."""
+    """What a run did, as seen from outside and in its log. `memory` = (steps, MiB of the
+    coordinator) at times; `killed_at` = steps after which the coordinator was killed, and
+    `recovery_s` until the next commit; both None where it was not.
+    """
 
     game: Game
     audit: Audit
@@ -221,12 +239,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
     machine = describe_machine(directory)
     print(f"{game.discs} discs, {game.steps:,} steps")
     with progress_on("steps") as progress:
-        found = play(game, directory, workers=options.workers, kill_at=options.kill, progress=progress, look_s=_LOOK_S)
+        found = play(
+            game,
+            directory,
+            workers=options.workers,
+            kill_at=options.kill,
+            progress=progress,
+            look_s=_LOOK_S,
+        )
     short = shortfalls(found)
     for text in (*_machine_lines(machine), *lines(found), *(f"NOT MET: {text}" for text in short)):
         print(paragraph(text, "  "))
     if options.json:
-        Path(options.json).write_bytes(msgspec.json.format(msgspec.json.encode(found), indent=2) + b"\n")
+        Path(options.json).write_bytes(
+            msgspec.json.format(msgspec.json.encode(found), indent=2) + b"\n"
+        )
     if short:
         print(f"the log is in {directory}", file=sys.stderr)
         return 1
@@ -243,10 +270,17 @@ def play(
     progress: Callable[[int, int], None] = lambda made, total: None,  # noqa: ARG005
     look_s: float = 1.0,
 ) -> Findings:
-    """One run on a Ray cluster of this machine, its coordinator killed after the share `kill_at` of the steps; then judged by its log."""
+    """One run on a Ray cluster of this machine, its coordinator killed after the share `kill_at` of
+    the steps; then judged by its log.
+    """
     server = EmbeddedServer(directory)
     with Cluster.launch(
-        name="million", directory=directory, workers=workers, worker_cpus=0.0, verifier_cpus=0.0, log_to_driver=False
+        name="million",
+        directory=directory,
+        workers=workers,
+        worker_cpus=0.0,
+        verifier_cpus=0.0,
+        log_to_driver=False,
     ) as cluster:
         coordinator = wrap(game.pipeline, verifier=game.verifier, cluster=cluster)
         watch, began = _Watch(cluster, server), time.monotonic()
@@ -257,12 +291,23 @@ def play(
                 break
             except TimeoutError:
                 progress(watch.look(), game.steps)
-                if kill_at is not None and watch.killed_at is None and watch.steps() >= kill_at * game.steps:
+                if (
+                    kill_at is not None
+                    and watch.killed_at is None
+                    and watch.steps() >= kill_at * game.steps
+                ):
                     watch.kill()
         seconds = time.monotonic() - began
         watch.look()
     with server:  # the cluster was its last user
-        return Findings(game, asyncio.run(_audit(server, game.discs)), seconds, watch.memory, watch.killed_at, watch.recovery_s)
+        return Findings(
+            game,
+            asyncio.run(_audit(server, game.discs)),
+            seconds,
+            watch.memory,
+            watch.killed_at,
+            watch.recovery_s,
+        )
 
 
 async def _audit(server: EmbeddedServer, discs: int) -> Audit:
@@ -274,7 +319,9 @@ async def _audit(server: EmbeddedServer, discs: int) -> Audit:
 
 
 class _Watch:
-    """Looks at the run from outside: how far its log has come, and what memory its coordinator takes."""
+    """Looks at the run from outside: how far its log has come, and what memory its coordinator
+    takes.
+    """
 
     def __init__(self, cluster: Cluster, server: EmbeddedServer) -> None:
         self.memory: list[tuple[int, float]] = []
@@ -282,11 +329,15 @@ class _Watch:
         self.recovery_s: float | None = None
         self._cluster = cluster
         self._coordinator = _pid_of_coordinator(cluster)
-        self._client = redis.Redis(unix_socket_path=unquote(urlsplit(server.url).path), socket_timeout=5.0, protocol=2)
+        self._client = redis.Redis(
+            unix_socket_path=unquote(urlsplit(server.url).path), socket_timeout=5.0, protocol=2
+        )
         self._steps = 0
 
     def steps(self) -> int:
-        """How many steps are committed, by the last records of the log; as before while the server is away."""
+        """How many steps are committed, by the last records of the log; as before while the server
+        is away.
+        """
         with contextlib.suppress(redis.RedisError):
             for stored in self._client.lrange(Keys("agentraft").run(RUN).log, -_LOOKS_BACK, -1):
                 assert isinstance(stored, bytes)
@@ -326,7 +377,10 @@ def _pid_of_coordinator(cluster: Cluster) -> int:
 
 
 def _machine_lines(machine: Machine) -> Iterator[str]:
-    yield f"{machine.cores} cores ({machine.cpu}), load {machine.load:.1f} before the start; {machine.fsync_us:,.0f} us per fdatasync"
+    yield (
+        f"{machine.cores} cores ({machine.cpu}), load {machine.load:.1f} before the start; "
+        f"{machine.fsync_us:,.0f} us per fdatasync"
+    )
 
 
 def lines(found: Findings) -> Iterator[str]:
@@ -335,25 +389,52 @@ def lines(found: Findings) -> Iterator[str]:
     rates, steps, commits = game.rates, game.steps, max(1, audited.commits)
     yield f"{steps:,} dependent steps as one run: {audited.outcome}"
     expected = rates.expected_wrong(steps, game.k, game.members, game.needed)
-    yield f"wrong moves: {audited.wrong_moves:,}; errors shipped: {audited.errors_shipped:,} (expected: at most {expected:.2g})"
+    yield (
+        f"wrong moves: {audited.wrong_moves:,}; errors shipped: {audited.errors_shipped:,} "
+        f"(expected: at most {expected:.2g})"
+    )
     if audited.first_wrong:
         yield f"  the first at moves {', '.join(map(str, audited.first_wrong))}"
-    yield f"rejected: {audited.rejected_wrong:,} wrong outputs that had won their vote, {audited.rejected_right:,} right ones"
-    yield f"samples per step: {audited.samples / commits:.3f} (expected {rates.expected_samples(game.k):.3f})"
+    yield (
+        f"rejected: {audited.rejected_wrong:,} wrong outputs that had won their vote, "
+        f"{audited.rejected_right:,} right ones"
+    )
+    yield (
+        f"samples per step: {audited.samples / commits:.3f} (expected "
+        f"{rates.expected_samples(game.k):.3f})"
+    )
     yield f"verdicts of single verifiers per step: {audited.verdicts / commits:.3f}"
-    yield f"time: {found.seconds:,.1f} s, {found.seconds / steps * 1e3:.3f} ms per step, {steps / found.seconds:,.0f} steps/s"
+    yield (
+        f"time: {found.seconds:,.1f} s, {found.seconds / steps * 1e3:.3f} ms per step, "
+        f"{steps / found.seconds:,.0f} steps/s"
+    )
     if found.killed_at is not None:
-        after = "it never went on" if found.recovery_s is None else f"the next commit {found.recovery_s:.1f} s later"
+        after = (
+            "it never went on"
+            if found.recovery_s is None
+            else f"the next commit {found.recovery_s:.1f} s later"
+        )
         yield f"kill -9 of the coordinator after {found.killed_at:,} steps, {after}"
     halves = _halves(audited.bytes_at, steps)
-    slope = "" if halves is None else f"; {halves[0]:.1f} in the first half and {halves[1]:.1f} in the second"
+    slope = (
+        ""
+        if halves is None
+        else f"; {halves[0]:.1f} in the first half and {halves[1]:.1f} in the second"
+    )
     yield f"log: {audited.bytes:,} bytes, {audited.bytes_per_step:.1f} per step{slope}"
-    marks = [(share, mib) for share in (0.1, 0.5, 1.0) if (mib := _memory_at(found, share)) is not None]
-    yield f"memory of the coordinator: {', '.join(f'{mib:.0f} MiB at {share:.0%}' for share, mib in marks) or 'not seen'}"
+    marks = [
+        (share, mib) for share in (0.1, 0.5, 1.0) if (mib := _memory_at(found, share)) is not None
+    ]
+    yield (
+        "memory of the coordinator: "
+        f"{', '.join(f'{mib:.0f} MiB at {share:.0%}' for share, mib in marks) or 'not seen'}"
+    )
 
 
 def _halves(bytes_at: Sequence[int], steps: int) -> tuple[float, float] | None:
-    """Bytes per step from the first tenth to the fifth, and from there to the end; None for a log that is too short."""
+    """Bytes per step from the first tenth to the fifth, and from there to the end; None for a log
+    that is too short.
+    """
     if len(bytes_at) < 10:
         return None
     return (bytes_at[4] - bytes_at[0]) / (0.4 * steps), (bytes_at[9] - bytes_at[4]) / (0.5 * steps)
@@ -372,15 +453,33 @@ def shortfalls(found: Findings) -> list[str]:
     if audited.outcome != "succeeded":
         short.append(f"the run is {audited.outcome}: {audited.error}")
     if audited.wrong_moves or audited.errors_shipped:
-        short.append(f"{audited.wrong_moves:,} wrong moves, {audited.errors_shipped:,} errors shipped")
+        short.append(
+            f"{audited.wrong_moves:,} wrong moves, {audited.errors_shipped:,} errors shipped"
+        )
     if audited.commits != steps + audited.rolled_back or audited.committed_again:
-        short.append(f"{audited.commits:,} commits for {steps:,} steps, {audited.committed_again:,} of them a second time")
+        short.append(
+            f"{audited.commits:,} commits for {steps:,} steps, {audited.committed_again:,} of "
+            "them a second time"
+        )
     halves = _halves(audited.bytes_at, steps)
-    allowed = 0.0 if halves is None else halves[0] * _LINEAR_WITHIN + _SESSION_BYTES * (1 + (found.killed_at is not None)) / (steps / 2)
+    allowed = (
+        0.0
+        if halves is None
+        else halves[0] * _LINEAR_WITHIN
+        + _SESSION_BYTES * (1 + (found.killed_at is not None)) / (steps / 2)
+    )
     if halves is not None and abs(halves[1] - halves[0]) > allowed:
-        short.append(f"the log is not linear: {halves[0]:.1f} and {halves[1]:.1f} bytes per step in its halves")
+        short.append(
+            f"the log is not linear: {halves[0]:.1f} and {halves[1]:.1f} bytes per step in its "
+            "halves"
+        )
     first, last = _memory_at(found, 0.1), _memory_at(found, 1.0)
-    if found.killed_at is None and first is not None and last is not None and last - first > _MEMORY_GROWS_MIB:
+    if (
+        found.killed_at is None
+        and first is not None
+        and last is not None
+        and last - first > _MEMORY_GROWS_MIB
+    ):
         short.append(f"the coordinator grew from {first:.0f} to {last:.0f} MiB")
     if found.killed_at is not None and found.recovery_s is None:
         short.append("the run did not resume after its coordinator was killed")
@@ -391,22 +490,39 @@ def _parser() -> argparse.ArgumentParser:
     usual = Rates()
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks million",
-        description="Does a run of a million dependent steps end without an error, although workers and verifiers err? Towers of Hanoi as "
-        "one run of 2^N - 1 steps through a live cluster. Samples vote, first to be ahead by 3, and two of three verifiers must pass the "
-        "winner. Afterwards every move in the log is checked against the known solution. The anchor is MAKER (arXiv 2511.09030), which "
-        "has done 20 discs without an error by voting.",
+        description=(
+            "Does a run of a million dependent steps end without an error, although workers and "
+            "verifiers err? Towers of Hanoi as one run of 2^N - 1 steps through a live cluster. "
+            "Samples vote, first to be ahead by 3, and two of three verifiers must pass the "
+            "winner. Afterwards every move in the log is checked against the known solution. The "
+            "anchor is MAKER (arXiv 2511.09030), which has done 20 discs without an error by "
+            "voting."
+        ),
     )
     parser.add_argument("--discs", type=int, help=f"default {_DISCS}; 20 are 1,048,575 steps")
     parser.add_argument("--quick", action="store_true", help=f"{_QUICK_DISCS} discs")
     parser.add_argument(
-        "--kill", type=float, nargs="?", const=0.5, metavar="SHARE", help="kill -9 the coordinator there (default: halfway)"
+        "--kill",
+        type=float,
+        nargs="?",
+        const=0.5,
+        metavar="SHARE",
+        help="kill -9 the coordinator there (default: halfway)",
     )
     parser.add_argument("--workers", type=int, default=2, help="worker processes (default 2)")
-    parser.add_argument("--directory", help="where the run's own directory goes (default: the system's temporary one)")
+    parser.add_argument(
+        "--directory",
+        help="where the run's own directory goes (default: the system's temporary one)",
+    )
     parser.add_argument("--json", metavar="FILE", help="write the findings there")
     for field, what in _RATES.items():
         value = getattr(usual, field)
-        parser.add_argument(f"--{field.replace('_', '-')}", type=type(value), default=value, help=f"{what} (default {value})")
+        parser.add_argument(
+            f"--{field.replace('_', '-')}",
+            type=type(value),
+            default=value,
+            help=f"{what} (default {value})",
+        )
     return parser
 
 

@@ -1,9 +1,12 @@
-"""Towers of Hanoi as one run: the puzzle, errors at known rates, and the pipeline and verifiers, which every process imports by name.
+"""Towers of Hanoi as one run: the puzzle, errors at known rates, and the pipeline and verifiers,
+which every process imports by name.
 
-`benchmarks.million.work:hanoi_20_3` = 20 discs, votes that need 3 ahead; `benchmarks.million.work:panel_3_2` = 3 verifiers, 2 must pass.
-A position is one character a disc, the smallest first: the peg, "0", "1" or "2", that it is on. All discs go from peg 0 to peg 2.
-Errors are drawn by hashing what they are about: the same attempt errs alike wherever and however often it runs.
-A sample is billed one token and a verifier's verdict one dollar, so that the log itself tells how many of each there were.
+`benchmarks.million.work:hanoi_20_3` = 20 discs, votes that need 3 ahead;
+`benchmarks.million.work:panel_3_2` = 3 verifiers, 2 must pass. A position is one character a disc,
+the smallest first: the peg, "0", "1" or "2", that it is on. All discs go from peg 0 to peg 2.
+Errors are drawn by hashing what they are about: the same attempt errs alike wherever and however
+often it runs. A sample is billed one token and a verifier's verdict one dollar, so that the log
+itself tells how many of each there were.
 """
 
 from __future__ import annotations
@@ -30,7 +33,17 @@ from agentraft_ray import (
 )
 from agentraft_ray.verifier import QuorumVerifier
 
-__all__ = ["Rates", "after", "chance", "is_legal", "moves_of", "next_move", "right_output", "solution_move", "start"]
+__all__ = [
+    "Rates",
+    "after",
+    "chance",
+    "is_legal",
+    "moves_of",
+    "next_move",
+    "right_output",
+    "solution_move",
+    "start",
+]
 
 MOVE = "move"
 SAMPLES_MAX = 64
@@ -57,8 +70,9 @@ def start(discs: int) -> str:
 
 
 def next_move(pegs: str, number: int) -> Move:
-    """Move `number` (from 1 up) by the rule that needs nothing but the pegs: every other move is the smallest disc's, always the
-    same way round; the others are the only ones that leave it where it is. Raises ValueError where there is no such move.
+    """Move `number` (from 1 up) by the rule that needs nothing but the pegs: every other move is
+    the smallest disc's, always the same way round; the others are the only ones that leave it where
+    it is. Raises ValueError where there is no such move.
 
     >>> next_move("000", 1), next_move("200", 2)
     (Move(disc=0, source=0, target=2), Move(disc=1, source=0, target=1))
@@ -69,7 +83,10 @@ def next_move(pegs: str, number: int) -> Move:
     others = [peg for peg in "012" if peg != pegs[0]]
     tops = sorted((disc, peg) for peg in others if (disc := pegs.find(peg)) >= 0)
     if not tops:
-        raise ValueError(f"in {pegs} only the smallest disc can be moved, and it is not its turn at move {number}")
+        raise ValueError(
+            f"in {pegs} only the smallest disc can be moved, and it is not its turn at move "
+            f"{number}"
+        )
     disc, peg = tops[0]
     return Move(disc, int(peg), int(others[0] if others[1] == peg else others[1]))
 
@@ -77,7 +94,11 @@ def next_move(pegs: str, number: int) -> Move:
 def is_legal(pegs: str, move: Move) -> bool:
     """Whether the disc lies on top of the peg it is said to be on, and may be put on the other."""
     below = pegs[: move.disc]
-    return move.source != move.target and pegs[move.disc] == str(move.source) and not {str(move.source), str(move.target)} & set(below)
+    return (
+        move.source != move.target
+        and pegs[move.disc] == str(move.source)
+        and not {str(move.source), str(move.target)} & set(below)
+    )
 
 
 def after(pegs: str, move: Move) -> str:
@@ -86,23 +107,26 @@ def after(pegs: str, move: Move) -> str:
 
 
 def solution_move(number: int, discs: int) -> Move:
-    """Move `number` (from 1 up) of the shortest solution, in closed form from the binary digits of the number alone.
+    """Move `number` (from 1 up) of the shortest solution, in closed form from the binary digits of
+    the number alone.
 
     >>> [solution_move(number, 2) for number in (1, 2, 3)]
     [Move(disc=0, source=0, target=1), Move(disc=1, source=0, target=2), Move(disc=0, source=1, target=2)]
     """
     disc = (number & -number).bit_length() - 1
     source, target = (number & (number - 1)) % 3, ((number | (number - 1)) + 1) % 3
-    # The textbook form ends on peg 2 for an odd number of discs and on peg 1 for an even one: there, the two change places.
+    # The textbook form ends on peg 2 for an odd number of discs and on peg 1 for an even one:
+    # there, the two change places.
     return Move(disc, source, target) if discs % 2 else Move(disc, -source % 3, -target % 3)
 
 
 class Rates(msgspec.Struct, frozen=True):
     """How often who errs; it travels as the task's inputs.
 
-    A sample is wrong with probability `wrong`, in a burst with `burst_wrong`; a share `burst_share` of the run, in pieces of
-    `burst_steps` steps, is burst. Of two wrong samples of a step each gives that step's favourite wrong answer with probability
-    `agree` (in a burst always). `malformed` = a sample that is no answer at all. A verifier finds what is wrong with probability
+    A sample is wrong with probability `wrong`, in a burst with `burst_wrong`; a share `burst_share`
+    of the run, in pieces of `burst_steps` steps, is burst. Of two wrong samples of a step each
+    gives that step's favourite wrong answer with probability `agree` (in a burst always).
+    `malformed` = a sample that is no answer at all. A verifier finds what is wrong with probability
     `recall`, and takes right for wrong with probability `false_alarm`.
     """
 
@@ -125,30 +149,46 @@ class Rates(msgspec.Struct, frozen=True):
         return self.burst_wrong if self.is_burst(number) else self.wrong
 
     def vote_errs(self, k: int, *, burst: bool) -> float:
-        """How likely the vote of one step ends wrong, were all its wrong samples alike: the gambler's ruin, 1 / (1 + (q/p)^k)."""
+        """How likely the vote of one step ends wrong, were all its wrong samples alike: the
+        gambler's ruin, 1 / (1 + (q/p)^k).
+        """
         wrong = self.burst_wrong if burst else self.wrong
-        return 0.0 if not wrong else 1.0 if wrong >= 1 else 1.0 / (1.0 + ((1.0 - wrong) / wrong) ** k)
+        return (
+            0.0 if not wrong else 1.0 if wrong >= 1 else 1.0 / (1.0 + ((1.0 - wrong) / wrong) ** k)
+        )
 
     def panel_errs(self, members: int, needed: int, *, on_wrong: bool) -> float:
-        """How likely a panel passes a wrong output, or (`on_wrong=False`) does not pass a right one."""
+        """How likely a panel passes a wrong output, or (`on_wrong=False`) does not pass a right
+        one.
+        """
         passes = 1.0 - self.recall if on_wrong else 1.0 - self.false_alarm
-        passed = sum(math.comb(members, n) * passes**n * (1 - passes) ** (members - n) for n in range(needed, members + 1))
+        passed = sum(
+            math.comb(members, n) * passes**n * (1 - passes) ** (members - n)
+            for n in range(needed, members + 1)
+        )
         return passed if on_wrong else 1.0 - passed
 
     def expected_wrong(self, steps: int, k: int, members: int, needed: int) -> float:
-        """How many wrong outputs are to be expected in the log of so many steps, at the most: every wrong vote is counted as one
-        that all wrong samples agreed on."""
+        """How many wrong outputs are to be expected in the log of so many steps, at the most: every
+        wrong vote is counted as one that all wrong samples agreed on.
+        """
         wrong_votes = sum(share * self.vote_errs(k, burst=burst) for share, burst in self._parts())
         return steps * wrong_votes * self.panel_errs(members, needed, on_wrong=True)
 
     def expected_samples(self, k: int) -> float:
-        """Samples per step: those of a walk that ends k ahead or k behind, over the share that is an answer at all."""
-        return sum(share * self._walk(k, burst=burst) for share, burst in self._parts()) / (1.0 - self.malformed)
+        """Samples per step: those of a walk that ends k ahead or k behind, over the share that is
+        an answer at all.
+        """
+        return sum(share * self._walk(k, burst=burst) for share, burst in self._parts()) / (
+            1.0 - self.malformed
+        )
 
     def _walk(self, k: int, *, burst: bool) -> float:
         wrong = self.burst_wrong if burst else self.wrong
         drift = 1.0 - 2.0 * wrong
-        return float(k * k) if not drift else k / drift * (1.0 - 2.0 * self.vote_errs(k, burst=burst))
+        return (
+            float(k * k) if not drift else k / drift * (1.0 - 2.0 * self.vote_errs(k, burst=burst))
+        )
 
     def _parts(self) -> tuple[tuple[float, bool], tuple[float, bool]]:
         return (1.0 - self.burst_share, False), (self.burst_share, True)
@@ -179,7 +219,11 @@ def rates_in(**inputs: Any) -> Rates:
 
 def __getattr__(name: str) -> Any:
     kind, *numbers = name.split("_")
-    if kind not in {"hanoi", "panel"} or len(numbers) != 2 or not all(number.isdigit() for number in numbers):
+    if (
+        kind not in {"hanoi", "panel"}
+        or len(numbers) != 2
+        or not all(number.isdigit() for number in numbers)
+    ):
         raise AttributeError(name)
     made = _pipeline if kind == "hanoi" else _panel
     return made(*map(int, numbers))
@@ -194,7 +238,13 @@ def _pipeline(discs: int, k: int) -> Pipeline:
         pegs = start(discs) if number == 1 else ctx.outputs[f"{MOVE}[{number - 2}]"]["pegs"]
         return _answer(rates_in(**ctx.task.inputs), ctx, number, pegs)
 
-    step = Step(MOVE, move, goal="Make the next move", criticality=Criticality.LOW, vote=Vote(margin=k, max_samples=SAMPLES_MAX))
+    step = Step(
+        MOVE,
+        move,
+        goal="Make the next move",
+        criticality=Criticality.LOW,
+        vote=Vote(margin=k, max_samples=SAMPLES_MAX),
+    )
     return Pipeline.repeat(step, moves_of(discs), name=f"hanoi{discs}")
 
 
@@ -208,13 +258,18 @@ def _answer(rates: Rates, ctx: StepContext, number: int, pegs: str) -> dict[str,
         raise ValueError("the reply holds no move")
     if draw >= rates.malformed + rates.wrong_at(number):
         return right_output(pegs, number)
-    agrees = rates.is_burst(number) or chance(rates.seed, ctx.run_id, "agree", number, ctx.attempt, ctx.sample) < rates.agree
+    agrees = (
+        rates.is_burst(number)
+        or chance(rates.seed, ctx.run_id, "agree", number, ctx.attempt, ctx.sample) < rates.agree
+    )
     which = 0 if agrees else 1 + int(draw * 1e9) % (2 * len(pegs))
     return _wrong_output(pegs, number, which)
 
 
 def _wrong_output(pegs: str, number: int, which: int) -> dict[str, Any]:
-    """The step's favourite wrong answer (0: the right disc goes to the wrong peg), or another one (a disc is said to be elsewhere)."""
+    """The step's favourite wrong answer (0: the right disc goes to the wrong peg), or another one
+    (a disc is said to be elsewhere).
+    """
     move = next_move(pegs, number)
     if not which:
         wrong = move._replace(target=3 - move.source - move.target)
@@ -246,17 +301,28 @@ class NoisyVerifier(Verifier):
         pegs = request.history[-1][1]["pegs"] if number > 1 else start(len(request.output["pegs"]))
         is_right = request.output == right_output(pegs, number)
         about = (rates.seed, request.task.id, number, request.attempt)
-        flags = chance(*about, self._name, str(request.output)) < (rates.false_alarm if is_right else rates.recall)
+        flags = chance(*about, self._name, str(request.output)) < (
+            rates.false_alarm if is_right else rates.recall
+        )
         if flags:
-            return VerificationResult.fail(ErrorType.CONTRADICTION, confidence=_PASS, verifier=self._name, cost=_DOLLAR)
+            return VerificationResult.fail(
+                ErrorType.CONTRADICTION, confidence=_PASS, verifier=self._name, cost=_DOLLAR
+            )
         return VerificationResult.ok(confidence=_PASS, verifier=self._name, cost=_DOLLAR)
 
 
 @cache
 def _panel(members: int, needed: int) -> Verifier:
-    """A quorum, and another one of other verifiers for second opinions: what was rejected once is not judged by the same again."""
+    """A quorum, and another one of other verifiers for second opinions: what was rejected once is
+    not judged by the same again.
+    """
 
     def quorum(name: str) -> QuorumVerifier:
-        return QuorumVerifier([NoisyVerifier(f"{name}{n}") for n in range(1, members + 1)], k=needed, rule="k_of_n", name=name)
+        return QuorumVerifier(
+            [NoisyVerifier(f"{name}{n}") for n in range(1, members + 1)],
+            k=needed,
+            rule="k_of_n",
+            name=name,
+        )
 
     return TieredVerifier(l1=quorum("panel"), l2=quorum("appeal"))

@@ -16,8 +16,23 @@ __all__ = ["LOADS", "STEPS", "Load"]
 
 STEPS = 10
 
-_CUSTOMERS = ("Harbor Logistics", "Northfield Clinic", "Oakline Studios", "Pinecrest School", "Redstone Energy", "Westgate Hotels")
-_TOPICS = ("late delivery", "wrong invoice", "damaged parcel", "password reset", "address change", "refund request", "missing manual")
+_CUSTOMERS = (
+    "Harbor Logistics",
+    "Northfield Clinic",
+    "Oakline Studios",
+    "Pinecrest School",
+    "Redstone Energy",
+    "Westgate Hotels",
+)
+_TOPICS = (
+    "late delivery",
+    "wrong invoice",
+    "damaged parcel",
+    "password reset",
+    "address change",
+    "refund request",
+    "missing manual",
+)
 _ACTIONS = (
     "The agent confirmed the details with the customer and promised a written reply",
     "The warehouse was asked to check its records before anything else is sent",
@@ -53,7 +68,10 @@ def _ticket(number: int) -> Ticket:
         topic=draw.choice(_TOPICS),
         number=number,
         amount=draw.randrange(100_000) / 100,
-        contact=Contact(opened=f"2026-{draw.randint(1, 12):02}-{draw.randint(1, 28):02}", channels=["email", "phone"]),
+        contact=Contact(
+            opened=f"2026-{draw.randint(1, 12):02}-{draw.randint(1, 28):02}",
+            channels=["email", "phone"],
+        ),
         action=draw.choice(_ACTIONS),
     )
 
@@ -61,7 +79,10 @@ def _ticket(number: int) -> Ticket:
 _TICKETS = [_ticket(number) for number in range(4_000, 4_100)]  # 800 values, 20 KB
 _TICKET_DICTS = [ticket.model_dump() for ticket in _TICKETS]
 _TEXT = "".join(
-    f"On {one.contact.opened}, {one.customer} opened ticket {one.number} ({one.topic}) about {one.amount:.2f} EUR. {one.action}.\n"
+    (
+        f"On {one.contact.opened}, {one.customer} opened ticket {one.number} ({one.topic}) about "
+        f"{one.amount:.2f} EUR. {one.action}.\n"
+    )
     for one in map(_ticket, range(4_000, 4_400))
 )[:50_000]
 
@@ -84,16 +105,25 @@ class Load(NamedTuple):
 
 LOADS = {
     "word": Load("one word per step", str, lambda _run_id, _index: "done"),
-    "dict": Load("a 20 KB dict per step", dict, lambda run_id, index: {"title": f"Part {index} of {run_id}", "tickets": _TICKET_DICTS}),
+    "dict": Load(
+        "a 20 KB dict per step",
+        dict,
+        lambda run_id, index: {"title": f"Part {index} of {run_id}", "tickets": _TICKET_DICTS},
+    ),
     "model": Load(
         "a 20 KB pydantic model per step",
         Report,
-        lambda run_id, index: Report.model_construct(title=f"Part {index} of {run_id}", tickets=_TICKETS),
+        lambda run_id, index: Report.model_construct(
+            title=f"Part {index} of {run_id}", tickets=_TICKETS
+        ),
     ),
     "document": Load(
         "a 50 KB input, 2 KB of text per step",
         str,
-        lambda run_id, index: f"Summary of {run_id}.\n{_TEXT[2_000 * index : 2_000 * (index + 1)].rpartition('EUR.')[0]}EUR.",
+        lambda run_id, index: (
+            f"Summary of {run_id}.\n"
+            f"{_TEXT[2_000 * index : 2_000 * (index + 1)].rpartition('EUR.')[0]}EUR."
+        ),
         lambda run_id: f"Case file {run_id}.\n{_TEXT}",
     ),
 }

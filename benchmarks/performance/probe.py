@@ -1,4 +1,6 @@
-"""The process that measures one system: ``python -m benchmarks.performance.probe SYSTEM DIRECTORY``."""
+"""The process that measures one system: ``python -m benchmarks.performance.probe SYSTEM
+DIRECTORY``.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,11 @@ class Sample(msgspec.Struct, frozen=True):
         """Return the CPU milliseconds per step of one role, or of all processes."""
         roles = self.cpu_s if role is None else [role]
         idle_s = 0 if with_idle else self.seconds
-        return 1000 * sum(self.cpu_s[one] - self.idle_cores[one] * idle_s for one in roles) / self.steps
+        return (
+            1000
+            * sum(self.cpu_s[one] - self.idle_cores[one] * idle_s for one in roles)
+            / self.steps
+        )
 
 
 async def measure(system: System, request: Request) -> Sample:
@@ -73,17 +79,27 @@ async def measure(system: System, request: Request) -> Sample:
 
     async def load() -> tuple[str, object]:
         deadline = time.perf_counter() + request.seconds
-        return (await asyncio.gather(*(keep_running(deadline) for _ in range(request.concurrency))))[0]
+        return (
+            await asyncio.gather(*(keep_running(deadline) for _ in range(request.concurrency)))
+        )[0]
 
     _, idle_s, idle_cpu_s = await _metered(meter, asyncio.sleep(request.seconds))
     (run_id, output), seconds, cpu_s = await _metered(meter, load())
-    if to_jsonable_python(output) != to_jsonable_python(LOADS[request.load].output(run_id, STEPS - 1)):
-        raise RuntimeError(f"Run {run_id} must return the output of its last step, got {output!r:.200}.")
-    return Sample(runs * STEPS, seconds, cpu_s, {role: used / idle_s for role, used in idle_cpu_s.items()})
+    if to_jsonable_python(output) != to_jsonable_python(
+        LOADS[request.load].output(run_id, STEPS - 1)
+    ):
+        raise RuntimeError(
+            f"Run {run_id} must return the output of its last step, got {output!r:.200}."
+        )
+    return Sample(
+        runs * STEPS, seconds, cpu_s, {role: used / idle_s for role, used in idle_cpu_s.items()}
+    )
 
 
 async def _metered(meter: CpuMeter, work: Awaitable[T]) -> tuple[T, float, dict[str, float]]:
-    """Return the result of `work`, its wall time and the CPU seconds by role, without the meter's own cost."""
+    """Return the result of `work`, its wall time and the CPU seconds by role, without the meter's
+    own cost.
+    """
     before, started, program_before = meter.read(), time.perf_counter(), time.process_time()
     result = await work
     program_s, seconds = time.process_time() - program_before, time.perf_counter() - started
@@ -92,7 +108,9 @@ async def _metered(meter: CpuMeter, work: Awaitable[T]) -> tuple[T, float, dict[
 
 async def _serve(name: str, directory: Path) -> None:
     module, _, function = SYSTEMS[name].partition(":")
-    async with getattr(importlib.import_module(f"benchmarks.performance.{module}"), function)(directory) as system:
+    async with getattr(importlib.import_module(f"benchmarks.performance.{module}"), function)(
+        directory
+    ) as system:
         await serve_turns(Request, lambda request: measure(system, request), system.description)
 
 

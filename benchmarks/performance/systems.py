@@ -53,10 +53,16 @@ def find_program(name: str) -> str:
         FileNotFoundError: It is not installed.
     """
     peers = PEERS_ENVIRONMENT.place
-    folders = [*peers.glob("node_modules/@restatedev/*/bin"), peers / "temporal/bin", *Path("/usr/lib/postgresql").glob("*/bin")]
+    folders = [
+        *peers.glob("node_modules/@restatedev/*/bin"),
+        peers / "temporal/bin",
+        *Path("/usr/lib/postgresql").glob("*/bin"),
+    ]
     found = shutil.which(name, path=os.pathsep.join([*map(str, folders), os.environ["PATH"]]))
     if found is None:
-        raise FileNotFoundError(f"{name} must be installed. Run `make peers-env`, and install Postgres.")
+        raise FileNotFoundError(
+            f"{name} must be installed. Run `make peers-env`, and install Postgres."
+        )
     return found
 
 
@@ -68,7 +74,9 @@ def free_port() -> int:
 
 
 @contextmanager
-def server(command: Sequence[str], directory: Path, is_ready: int | Callable[[], bool], **options: Any) -> Iterator[None]:
+def server(
+    command: Sequence[str], directory: Path, is_ready: int | Callable[[], bool], **options: Any
+) -> Iterator[None]:
     """Run a server in `directory`. `is_ready` is a port that must accept connections, or a test.
 
     Raises:
@@ -77,7 +85,13 @@ def server(command: Sequence[str], directory: Path, is_ready: int | Callable[[],
     log = directory / f"server-{time.time_ns()}.log"
     with log.open("wb") as output:
         process = subprocess.Popen(  # noqa: S603 - our own arguments, no shell
-            command, cwd=directory, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, **options
+            command,
+            cwd=directory,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+            **options,
         )
     try:
         deadline = time.monotonic() + _START_TIMEOUT_S
@@ -107,10 +121,31 @@ def postgres(directory: Path) -> Iterator[tuple[str, str]]:
     if user:
         shutil.chown(directory, "nobody")
     program, data = find_program("postgres"), directory / "data"
-    initdb = [find_program("initdb"), f"--pgdata={data}", "--username=bench", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync"]
+    initdb = [
+        find_program("initdb"),
+        f"--pgdata={data}",
+        "--username=bench",
+        "--auth=trust",
+        "--encoding=UTF8",
+        "--locale=C",
+        "--no-sync",
+    ]
     subprocess.run(initdb, cwd=directory, stdout=subprocess.DEVNULL, check=True, **user)  # type: ignore[call-overload]  # noqa: S603
-    settings = ["--listen_addresses=", f"--unix_socket_directories={directory}", "--fsync=on", "--synchronous_commit=on"]
+    settings = [
+        "--listen_addresses=",
+        f"--unix_socket_directories={directory}",
+        "--fsync=on",
+        "--synchronous_commit=on",
+    ]
     pid_file = data / "postmaster.pid"
-    with server([program, "-D", str(data), *settings], directory, lambda: pid_file.exists() and "ready" in pid_file.read_text(), **user):
+    with server(
+        [program, "-D", str(data), *settings],
+        directory,
+        lambda: pid_file.exists() and "ready" in pid_file.read_text(),
+        **user,
+    ):
         version = (data / "PG_VERSION").read_text().strip()
-        yield f"postgresql://bench@/postgres?host={directory}", f"Postgres {version} with fsync and synchronous_commit"
+        yield (
+            f"postgresql://bench@/postgres?host={directory}",
+            f"Postgres {version} with fsync and synchronous_commit",
+        )

@@ -46,9 +46,16 @@ class Figures(msgspec.Struct):
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the benchmark. Return 1 if the limit was exceeded, or less than 90% of it was used."""
     options = _parser().parse_args(arguments)
-    with Cluster.launch(name=f"limits-{secrets.token_hex(4)}", workers=options.workers, worker_cpus=0) as cluster:
+    with Cluster.launch(
+        name=f"limits-{secrets.token_hex(4)}", workers=options.workers, worker_cpus=0
+    ) as cluster:
         limits = {"openai": RateLimit(requests_per_minute=options.limit)}
-        coordinator = wrap("benchmarks.rate_limits.work:pipeline", cluster=cluster, verifier=RulesVerifier(), rate_limits=limits)
+        coordinator = wrap(
+            "benchmarks.rate_limits.work:pipeline",
+            cluster=cluster,
+            verifier=RulesVerifier(),
+            rate_limits=limits,
+        )
         found = asyncio.run(_measure(coordinator, options))
     rows = [
         ("requests in total", f"{found.requests:,}"),
@@ -58,7 +65,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
         ("median seconds for a row of the batch", f"{found.row_s:.2f}"),
         ("median seconds for an interactive run", f"{found.interactive_s:.2f}"),
     ]
-    print(table((f"{found.limit} requests per minute, {found.workers} workers, load {found.load:.1f}", ""), rows))
+    print(
+        table(
+            (
+                (
+                    f"{found.limit} requests per minute, {found.workers} workers, load "
+                    f"{found.load:.1f}"
+                ),
+                "",
+            ),
+            rows,
+        )
+    )
     write_figures(found, options.json)
     return int(not _MIN_SHARE * found.limit <= found.fewest <= found.most <= found.limit)
 
@@ -76,7 +94,12 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Fig
     async def repeat(prefix: str, pause_s: float, durations: list[float]) -> None:
         while not arrivals or time.monotonic() < arrivals[0] + seconds:
             await asyncio.sleep(pause_s)
-            started, task = time.monotonic(), Task("Answer", {"url": server.base_url("openai")}, f"{prefix}{secrets.token_hex(12)}")
+            started, task = (
+                time.monotonic(),
+                Task(
+                    "Answer", {"url": server.base_url("openai")}, f"{prefix}{secrets.token_hex(12)}"
+                ),
+            )
             (await coordinator.run(task)).raise_for_error()
             durations.append(time.monotonic() - started)
 
@@ -84,29 +107,59 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Fig
     rows: list[float] = []
     interactive: list[float] = []
     async with ModelServer(script, keep_asked=False) as server:
-        batch = [repeat("batch.", 0.0, rows) for _ in range(_ROWS_IN_FLIGHT)]  # ids as a batch has them
+        # Ids as a batch has them.
+        batch = [repeat("batch.", 0.0, rows) for _ in range(_ROWS_IN_FLIGHT)]
         await asyncio.gather(*batch, repeat("chat-", _INTERACTIVE_EVERY_S, interactive))
     most, fewest = per_minute(arrivals, arrivals[0] + seconds)
     medians = statistics.median(rows), statistics.median(interactive)
-    return Figures(options.limit, options.workers, len(arrivals), statuses.count(429), most, fewest, *medians, os.getloadavg()[0])
+    return Figures(
+        options.limit,
+        options.workers,
+        len(arrivals),
+        statuses.count(429),
+        most,
+        fewest,
+        *medians,
+        os.getloadavg()[0],
+    )
 
 
 def per_minute(arrivals: Sequence[float], loaded_until: float) -> tuple[int, int]:
-    """Return the most requests in any minute, and the fewest in any minute that ends under full load."""
+    """Return the most requests in any minute, and the fewest in any minute that ends under full
+    load.
+    """
     ends = [bisect.bisect_left(arrivals, start + _MINUTE_S) for start in arrivals]
-    loaded = [end - index - 1 for index, end in enumerate(ends) if arrivals[index] + _MINUTE_S <= loaded_until]
+    loaded = [
+        end - index - 1
+        for index, end in enumerate(ends)
+        if arrivals[index] + _MINUTE_S <= loaded_until
+    ]
     return max(end - index for index, end in enumerate(ends)), min(loaded)
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks rate-limits",
-        description="Keep a rate limit under full load on a local cluster, and count the requests at the server.",
+        description=(
+            "Keep a rate limit under full load on a local cluster, and count the requests at the "
+            "server."
+        ),
     )
     parser.add_argument("--quick", action="store_true", help="measure for 70 seconds")
-    parser.add_argument("--seconds", type=float, default=180.0, help="duration of the full load, at least 60 (default 180)")
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=180.0,
+        help="duration of the full load, at least 60 (default 180)",
+    )
     parser.add_argument("--limit", type=int, default=600, help="requests per minute (default 600)")
     parser.add_argument("--workers", type=int, default=4, help="number of workers (default 4)")
-    parser.add_argument("--latency", type=float, default=0.15, help="seconds for each response (default 0.15)")
-    parser.add_argument("--json", metavar="FILE", help="write the result to FILE instead of printing it on the last line")
+    parser.add_argument(
+        "--latency", type=float, default=0.15, help="seconds for each response (default 0.15)"
+    )
+    parser.add_argument(
+        "--json",
+        metavar="FILE",
+        help="write the result to FILE instead of printing it on the last line",
+    )
     return parser

@@ -1,4 +1,6 @@
-"""The pipeline that workers import: one request through the OpenAI client, with its default retries."""
+"""The pipeline that workers import: one request through the OpenAI client, with its default
+retries.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +20,17 @@ def _client(url: str) -> openai.AsyncOpenAI:
 
 async def complete(url: str, prompt: str) -> str:
     """Return the model's reply."""
-    response = await _client(url).chat.completions.create(model="counted", messages=[{"role": "user", "content": prompt}])
+    response = await _client(url).chat.completions.create(
+        model="counted", messages=[{"role": "user", "content": prompt}]
+    )
     return response.choices[0].message.content or ""
 
 
 async def answer(ctx: StepContext) -> str:
     """Answer the task with one limited call."""
-    return await ctx.call(complete, ctx.task.inputs["url"], ctx.task.goal, kind="model", rate_limit="openai")
+    return await ctx.call(
+        complete, ctx.task.inputs["url"], ctx.task.goal, kind="model", rate_limit="openai"
+    )
 
 
 pipeline = Pipeline([Step("answer", answer)], name="rate_limits")

@@ -33,7 +33,8 @@ _WARM_UP_RUNS = 20_000  # until the bounded tables of recent run ids are full
 _RAY = "Ray: "
 _MAX_RUNS_PER_BATCH = 200
 _MIB = 2**20
-_FLAT_BYTES = _MIB  # from one quarter to the next; allocators take memory in steps of up to this size
+# From one quarter to the next; allocators take memory in steps of up to this size.
+_FLAT_BYTES = _MIB
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -67,14 +68,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         for sample in _soak(seconds, options.runs_per_second, retention_s):
             samples.append(sample)
-            print(f"{sample.seconds:6.0f} s {sample.runs:9,} runs {sum(sample.resident.values()) / _MIB:7.0f} MiB", flush=True)
+            print(
+                f"{sample.seconds:6.0f} s {sample.runs:9,} runs "
+                f"{sum(sample.resident.values()) / _MIB:7.0f} MiB",
+                flush=True,
+            )
     except RuntimeError as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return 1
     found = trends(samples)
     print(_report(found))
     write_figures(samples, options.json)
-    return int(any(trend.status == "growing" for name, trend in found.items() if not name.startswith(_RAY)))
+    return int(
+        any(trend.status == "growing" for name, trend in found.items() if not name.startswith(_RAY))
+    )
 
 
 def trends(samples: Sequence[Sample]) -> dict[str, Trend]:
@@ -84,11 +91,17 @@ def trends(samples: Sequence[Sample]) -> dict[str, Trend]:
     it gained at most 1 MiB in the last quarter. It is "growing" if it gained more in each of the
     last two, at a steady or rising rate, after the warm-up. Otherwise it is "warming up".
     """
-    quarters = [samples[len(samples) * number // _QUARTERS : len(samples) * (number + 1) // _QUARTERS] for number in range(_QUARTERS)]
+    quarters = [
+        samples[len(samples) * number // _QUARTERS : len(samples) * (number + 1) // _QUARTERS]
+        for number in range(_QUARTERS)
+    ]
     runs = [statistics.median(sample.runs for sample in quarter) for quarter in quarters]
     found = {}
     for name in sorted({name for sample in samples for name in sample.resident}):
-        sizes = [[sample.resident[name] for sample in quarter if name in sample.resident] for quarter in quarters]
+        sizes = [
+            [sample.resident[name] for sample in quarter if name in sample.resident]
+            for quarter in quarters
+        ]
         if all(sizes):
             found[name] = _trend(tuple(map(statistics.median, sizes)), runs)
     return found
@@ -105,11 +118,19 @@ def _soak(seconds: float, runs_per_s: float, retention_s: int) -> Iterator[Sampl
     with (
         tempfile.TemporaryDirectory(prefix="soak-") as work,
         # By default, the id of a finished run stays in the store for 30 days.
-        Cluster.launch(directory=Path(work), retention_s=retention_s, idempotency_ttl_s=retention_s, log_to_driver=False) as cluster,
+        Cluster.launch(
+            directory=Path(work),
+            retention_s=retention_s,
+            idempotency_ttl_s=retention_s,
+            log_to_driver=False,
+        ) as cluster,
     ):
-        coordinator = wrap("benchmarks.soak.load:PIPELINE", cluster=cluster, verifier=RulesVerifier())
+        coordinator = wrap(
+            "benchmarks.soak.load:PIPELINE", cluster=cluster, verifier=RulesVerifier()
+        )
         started, runs, samples, elapsed_s = time.monotonic(), 0, 0, 0.0
-        while elapsed_s < seconds or samples < _QUARTERS:  # a busy machine gets fewer runs and samples, not a longer soak
+        # A busy machine gets fewer runs and samples, not a longer soak.
+        while elapsed_s < seconds or samples < _QUARTERS:
             due = min(max(round((elapsed_s + 1) * runs_per_s) - runs, 1), _MAX_RUNS_PER_BATCH)
             for result in cluster.map(coordinator, map(task, range(runs, runs + due))):
                 if not result.success:
@@ -124,33 +145,65 @@ def _soak(seconds: float, runs_per_s: float, retention_s: int) -> Iterator[Sampl
 
 def _resident(cluster: Cluster, directory: Path) -> dict[str, int]:
     """Return the resident bytes by process. Ray's own processes are summed by program name."""
-    names = {int(stats["pid"]): name.partition("/")[2].replace("//", "/") for name, stats in cluster.stats().items()}
+    names = {
+        int(stats["pid"]): name.partition("/")[2].replace("//", "/")
+        for name, stats in cluster.stats().items()
+    }
     names[os.getpid()] = "driver"
     if (server := EmbeddedServer(directory).pid) is not None:
         names[server] = "embedded server"
     found: Counter[str] = Counter()
     for pid in {*names, *descendants(os.getpid())}:
         with contextlib.suppress(OSError):  # it has ended
-            found[names.get(pid) or _RAY + Path(f"/proc/{pid}/comm").read_text().strip()] += rss_bytes(pid)
+            found[names.get(pid) or _RAY + Path(f"/proc/{pid}/comm").read_text().strip()] += (
+                rss_bytes(pid)
+            )
     return dict(found)
 
 
 def _report(found: dict[str, Trend]) -> str:
     rows = [
-        (name, *(f"{size / _MIB:.1f}" for size in trend.quarters), f"{trend.bytes_per_run:.0f}", trend.status)
+        (
+            name,
+            *(f"{size / _MIB:.1f}" for size in trend.quarters),
+            f"{trend.bytes_per_run:.0f}",
+            trend.status,
+        )
         for name, trend in found.items()
     ]
-    return table(("median MiB in quarter", "1", "2", "3", "4", "bytes per run, 3 to 4", "status"), rows)
+    return table(
+        ("median MiB in quarter", "1", "2", "3", "4", "bytes per run, 3 to 4", "status"), rows
+    )
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks soak",
-        description="Run a steady mixed load on a default local cluster, and report how much each process grows.",
+        description=(
+            "Run a steady mixed load on a default local cluster, and report how much each process "
+            "grows."
+        ),
     )
-    parser.add_argument("--quick", action="store_true", help="run for one minute, which is too short for caches to fill")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="run for one minute, which is too short for caches to fill",
+    )
     parser.add_argument("--minutes", type=float, default=60.0, help="duration (default 60)")
-    parser.add_argument("--runs-per-second", type=float, default=20.0, help="each run has four steps and a child (default 20)")
-    parser.add_argument("--retention-s", type=int, help="default: a twelfth of the duration, from 20 to 300; 300 enables the archive")
-    parser.add_argument("--json", metavar="FILE", help="write the samples to FILE instead of printing them on the last line")
+    parser.add_argument(
+        "--runs-per-second",
+        type=float,
+        default=20.0,
+        help="each run has four steps and a child (default 20)",
+    )
+    parser.add_argument(
+        "--retention-s",
+        type=int,
+        help="default: a twelfth of the duration, from 20 to 300; 300 enables the archive",
+    )
+    parser.add_argument(
+        "--json",
+        metavar="FILE",
+        help="write the samples to FILE instead of printing them on the last line",
+    )
     return parser

@@ -8,7 +8,9 @@ from agentraft_ray import Pipeline, StepContext, Task
 
 __all__ = ["PIPELINE", "task"]
 
-_SENTENCE = "The buyer inspects each delivery on arrival and reports visible damage to the carrier. "
+_SENTENCE = (
+    "The buyer inspects each delivery on arrival and reports visible damage to the carrier. "
+)
 _REJECTED_ONE_IN = 16
 
 
@@ -22,7 +24,10 @@ class Clause:
 
 def task(number: int) -> Task:
     """Return a task with its own document of 20 KB."""
-    return Task("Review the contract", {"number": number, "document": f"Contract {number}. {_SENTENCE * 230}"})
+    return Task(
+        "Review the contract",
+        {"number": number, "document": f"Contract {number}. {_SENTENCE * 230}"},
+    )
 
 
 async def read(ctx: StepContext) -> str:
@@ -31,12 +36,18 @@ async def read(ctx: StepContext) -> str:
     async def strip(text: str) -> str:
         return text.strip()
 
-    return [await ctx.call(strip, ctx.task.inputs["document"][: 2_000 + number]) for number in range(3)][-1]
+    return [
+        await ctx.call(strip, ctx.task.inputs["document"][: 2_000 + number]) for number in range(3)
+    ][-1]
 
 
 def draft(ctx: StepContext) -> str:
     """Run in a thread, and return an empty first output now and then."""
-    return "" if ctx.attempt == 0 and ctx.task.inputs["number"] % _REJECTED_ONE_IN == 0 else str(ctx.outputs["read"])
+    return (
+        ""
+        if ctx.attempt == 0 and ctx.task.inputs["number"] % _REJECTED_ONE_IN == 0
+        else str(ctx.outputs["read"])
+    )
 
 
 async def extract(ctx: StepContext) -> list[Clause]:

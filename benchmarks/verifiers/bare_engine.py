@@ -1,6 +1,8 @@
-"""The bare vLLM engine, called offline: ``python -m benchmarks.verifiers.bare_engine`` with a request as JSON on standard input.
+"""The bare vLLM engine, called offline: ``python -m benchmarks.verifiers.bare_engine`` with a
+request as JSON on standard input.
 
-A program of its own, so that nothing of it is shared with what is measured beside it. Prints its figures as JSON on its last line.
+A program of its own, so that nothing of it is shared with what is measured beside it. Prints its
+figures as JSON on its last line.
 """
 
 from __future__ import annotations
@@ -25,7 +27,11 @@ def main() -> int:
     for number in range(asked["rounds"] + 1):
         texts = asked["texts"][: None if number else _WARM_UP_TEXTS]
         began = time.perf_counter()
-        llm.classify(texts, use_tqdm=False, tokenization_kwargs={"truncation": True, "max_length": asked["max_prompt_tokens"]})
+        llm.classify(
+            texts,
+            use_tqdm=False,
+            tokenization_kwargs={"truncation": True, "max_length": asked["max_prompt_tokens"]},
+        )
         took.append(time.perf_counter() - began)
     print(json.dumps(len(asked["texts"]) * asked["rounds"] / sum(took[1:])), flush=True)
     llm.llm_engine.engine_core.shutdown()
@@ -33,4 +39,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    os._exit(main())  # an interpreter that tidies up after vLLM can end in an abort of one of its threads
+    # An interpreter that tidies up after vLLM can end in an abort of one of its threads.
+    os._exit(main())

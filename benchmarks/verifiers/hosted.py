@@ -1,4 +1,6 @@
-"""What `LLMVerifier` adds to a provider's own package, against a local server that speaks the providers' formats and answers at once."""
+"""What `LLMVerifier` adds to a provider's own package, against a local server that speaks the
+providers' formats and answers at once.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ Verdict = Callable[[], Awaitable[object]]
 _TIMEOUT_S = 60.0
 _KEY = "key-of-the-benchmark"
 _OUTPUT = "Q3 board memo. Revenue: 4.2M, up from 3.9M in Q2. " * 20
-_REQUEST = VerifyInput(Task("Write the Q3 board memo"), Step("draft", str, goal="Write an on-topic memo"), _OUTPUT)
+_REQUEST = VerifyInput(
+    Task("Write the Q3 board memo"), Step("draft", str, goal="Write an on-topic memo"), _OUTPUT
+)
 
 
 @contextmanager
@@ -42,23 +46,36 @@ async def package_alone(address: str) -> AsyncIterator[Verdict]:
 
     user = user_prompt(question(_REQUEST, CONTEXT_CHARS_MAX), _OUTPUT, 1, 1)
     messages: Any = [{"role": "system", "content": SYSTEM}, {"role": "user", "content": user}]
-    async with openai.AsyncOpenAI(api_key=_KEY, base_url=f"{address}/v1", max_retries=0, timeout=_TIMEOUT_S) as client:
+    async with openai.AsyncOpenAI(
+        api_key=_KEY, base_url=f"{address}/v1", max_retries=0, timeout=_TIMEOUT_S
+    ) as client:
 
         async def verdict() -> None:
-            answer = await client.chat.completions.create(model=DEFAULT_MODELS["openai"], messages=messages, max_completion_tokens=400)
+            answer = await client.chat.completions.create(
+                model=DEFAULT_MODELS["openai"], messages=messages, max_completion_tokens=400
+            )
             assert answer.choices[0].finish_reason == "stop"
 
         yield verdict
 
 
 def verifier_of(provider: str, address: str) -> Verdict:
-    """A verdict through `LLMVerifier` over the model server; the provider's rate limiter admits every request."""
-    limits = ProviderLimits(max_connections=256, connect_timeout_s=_TIMEOUT_S)  # the first wave connects all at once
+    """A verdict through `LLMVerifier` over the model server; the provider's rate limiter admits
+    every request.
+    """
+    # The first wave connects all at once.
+    limits = ProviderLimits(max_connections=256, connect_timeout_s=_TIMEOUT_S)
     key = None if provider == "bedrock" else _KEY
     if provider == "bedrock":  # which sends keys over HTTPS only, and signs with credentials else
         os.environ |= {"AWS_ACCESS_KEY_ID": "AKIABENCHMARK", "AWS_SECRET_ACCESS_KEY": _KEY}
     base_url = address + ("/v1" if provider == "openai" else "")
-    made = LLMVerifier(provider=provider, model=DEFAULT_MODELS[provider], api_key=key, base_url=base_url, limits=limits)
+    made = LLMVerifier(
+        provider=provider,
+        model=DEFAULT_MODELS[provider],
+        api_key=key,
+        base_url=base_url,
+        limits=limits,
+    )
 
     async def verdict() -> None:
         found = await made.verify(_REQUEST)

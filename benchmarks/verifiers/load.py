@@ -25,17 +25,28 @@ class Load(msgspec.Struct, frozen=True):
     cpu_us: float = 0.0
 
 
-async def load_of(way: str, verdict: Callable[[], Awaitable[object]], in_flight: int, seconds: float) -> Load:
+async def load_of(
+    way: str, verdict: Callable[[], Awaitable[object]], in_flight: int, seconds: float
+) -> Load:
     """Ask over and over, `in_flight` at a time."""
     await _ask(verdict, in_flight, min(_WARM_UP_S, seconds))
     cpu, began = time.process_time(), time.perf_counter()
     latencies = sorted(await _ask(verdict, in_flight, seconds))
     wall_s, cpu_s, count = time.perf_counter() - began, time.process_time() - cpu, len(latencies)
     p99 = latencies[min(count - 1, int(0.99 * count))]
-    return Load(way, in_flight, count / wall_s, statistics.median(latencies) * 1e3, p99 * 1e3, cpu_s / count * 1e6)
+    return Load(
+        way,
+        in_flight,
+        count / wall_s,
+        statistics.median(latencies) * 1e3,
+        p99 * 1e3,
+        cpu_s / count * 1e6,
+    )
 
 
-async def _ask(verdict: Callable[[], Awaitable[object]], in_flight: int, seconds: float) -> list[float]:
+async def _ask(
+    verdict: Callable[[], Awaitable[object]], in_flight: int, seconds: float
+) -> list[float]:
     latencies: list[float] = []
     ends_at = time.perf_counter() + seconds
 

@@ -21,13 +21,22 @@ from agentraft_ray.verifier.base import GIVEN, ask
 from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, score_of
 from benchmarks.terminal import progress_on
 
-__all__ = ["Row", "Verdict", "is_tuning", "load_rows", "rank_of", "spoil_calculation", "verify_rows"]
+__all__ = [
+    "Row",
+    "Verdict",
+    "is_tuning",
+    "load_rows",
+    "rank_of",
+    "spoil_calculation",
+    "verify_rows",
+]
 
 _NUMBER = r"\d+(?:,\d{3})*(?:\.\d+)?"
 _UNIT = r"(?: ?(?:%|thousand|million|billion))?"
 _OPERATION = r"[ )]*(?:[-+*/×÷−]|x|\\times|\\div|\}\{)[ (\\$€£-]*\d"
 _CALCULATION = re.compile(
-    rf"\d{_UNIT}{_OPERATION}[\d,.]*{_UNIT}[ )}}]*\s*(?:=|≈|\\approx)[ *\\$€£-]*(?P<result>(?>{_NUMBER}))(?!{_UNIT}{_OPERATION})"
+    rf"\d{_UNIT}{_OPERATION}[\d,.]*{_UNIT}[ )}}]*\s*(?:=|≈|\\approx)[ "
+    rf"*\\$€£-]*(?P<result>(?>{_NUMBER}))(?!{_UNIT}{_OPERATION})"
 )
 
 
@@ -44,7 +53,9 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The verdict on one row. `rank` is for AUROC. `spoiled_kind` is the verdict on a copy with a wrong calculation, if one was made."""
+    """The verdict on one row. `rank` is for AUROC. `spoiled_kind` is the verdict on a copy with a
+    wrong calculation, if one was made.
+    """
 
     id: str
     set: str
@@ -59,7 +70,9 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def rank_of(verdict: VerificationResult) -> float:
-    """Return the score for AUROC. A fault or an abstention without a score ranks between passes and rejections."""
+    """Return the score for AUROC. A fault or an abstention without a score ranks between passes and
+    rejections.
+    """
     score = score_of(verdict)
     return 0.5 if verdict.kind not in GIVEN and score == MAX_SCORE else score
 
@@ -71,9 +84,17 @@ def is_tuning(group: str) -> bool:
 
 def load_rows(directory: Path) -> list[Row]:
     """Return the rows of all files in a fixed random order. Raises InvalidConfig."""
-    rows = [row for pattern in ("*.jsonl", "*.jsonl.gz") for file in directory.glob(pattern) for row in _read(file)]
+    rows = [
+        row
+        for pattern in ("*.jsonl", "*.jsonl.gz")
+        for file in directory.glob(pattern)
+        for row in _read(file)
+    ]
     if not rows:
-        raise InvalidConfig(f"--data must be a directory with *.jsonl or *.jsonl.gz files, got {directory}. See benchmarks/README.md.")
+        raise InvalidConfig(
+            f"--data must be a directory with *.jsonl or *.jsonl.gz files, got {directory}. See "
+            "benchmarks/README.md."
+        )
     return sorted(rows, key=lambda row: hashlib.sha256(row.id.encode()).digest())
 
 
@@ -84,29 +105,45 @@ def _read(file: Path) -> Iterator[Row]:
                 if line.strip():
                     yield msgspec.json.decode(line, type=Row)
             except msgspec.MsgspecError as error:
-                raise InvalidConfig(f"{file}, line {number}: {error}. See benchmarks/README.md.") from error
+                raise InvalidConfig(
+                    f"{file}, line {number}: {error}. See benchmarks/README.md."
+                ) from error
 
 
 def spoil_calculation(output: str, seed: str) -> str | None:
-    """Change the result of the last written calculation by 5 to 30 %, there and wherever it is repeated. Return None without one."""
+    """Change the result of the last written calculation by 5 to 30 %, there and wherever it is
+    repeated. Return None without one.
+    """
     matches = list(_CALCULATION.finditer(output))
     if not matches:
         return None
-    result, start, generator = matches[-1]["result"], matches[-1].start("result"), random.Random(seed)
+    result, start, generator = (
+        matches[-1]["result"],
+        matches[-1].start("result"),
+        random.Random(seed),
+    )
     value, decimals = float(result.replace(",", "")), len(result.partition(".")[2])
-    change = max(value * generator.uniform(0.05, 0.3), 2 * 10**-decimals)  # more than a rounding error
+    # More than a rounding error.
+    change = max(value * generator.uniform(0.05, 0.3), 2 * 10**-decimals)
     spoiled = value - change if change < value and generator.random() < 0.5 else value + change
     text = f"{spoiled:{',' * (',' in result)}.{decimals}f}"
-    return output[:start] + re.sub(rf"(?<!\d)(?<!\d[.,]){re.escape(result)}(?![.,]?\d)", text, output[start:])
+    return output[:start] + re.sub(
+        rf"(?<!\d)(?<!\d[.,]){re.escape(result)}(?![.,]?\d)", text, output[start:]
+    )
 
 
 async def verify_rows(name: str, verifier: Verifier, rows: Sequence[Row]) -> list[Verdict]:
-    """Verify the rows one at a time. The verifier sees the set as the step's name, and never the label.
+    """Verify the rows one at a time. The verifier sees the set as the step's name, and never the
+    label.
 
     Raises:
-        RuntimeError: The verifier fails on a trivial output, for example because its model cannot be loaded.
+        RuntimeError: The verifier fails on a trivial output, for example because its model cannot
+            be loaded.
     """
-    warm_up = await ask(verifier, LabelledCase.of("Ann paid 3 EUR to a shop.", inputs={"note": "Ann paid 3 EUR."}).request)
+    warm_up = await ask(
+        verifier,
+        LabelledCase.of("Ann paid 3 EUR to a shop.", inputs={"note": "Ann paid 3 EUR."}).request,
+    )
     if warm_up.kind is VerdictKind.FAULT:
         raise RuntimeError(f"{name} failed: {warm_up.reasoning}")
     verdicts = []
@@ -122,10 +159,21 @@ async def _verify(verifier: Verifier, row: Row) -> Verdict:
     started = time.process_time()
     verdict = await ask(verifier, request)
     cpu_s, spoiled_kind = time.process_time() - started, None
-    can_spoil = isinstance(row.output, str) and not row.wrong and verdict.kind is not VerdictKind.REJECT
+    can_spoil = (
+        isinstance(row.output, str) and not row.wrong and verdict.kind is not VerdictKind.REJECT
+    )
     if can_spoil and (spoiled := spoil_calculation(row.output, row.id)):
         spoiled_kind = (await ask(verifier, replace(request, output=spoiled))).kind
     assert verdict.kind is not None
     return Verdict(
-        row.id, row.set, row.group, row.wrong, verdict.kind, score_of(verdict), rank_of(verdict), cpu_s, verdict.reasoning, spoiled_kind
+        row.id,
+        row.set,
+        row.group,
+        row.wrong,
+        verdict.kind,
+        score_of(verdict),
+        rank_of(verdict),
+        cpu_s,
+        verdict.reasoning,
+        spoiled_kind,
     )

@@ -1,4 +1,6 @@
-"""`python -m benchmarks.verifiers.prepare`: converts RAGTruth, and selects the outputs that a model may be trained on."""
+"""`python -m benchmarks.verifiers.prepare`: converts RAGTruth, and selects the outputs that a model
+may be trained on.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +15,23 @@ from benchmarks.verifiers.outputs import is_tuning
 
 __all__ = ["main"]
 
-_OVERVIEW = "Write an objective overview of the local business and its customers' reviews, in 100 - 200 words, from the data alone."
+_OVERVIEW = (
+    "Write an objective overview of the local business and its customers' reviews, in 100 - 200 "
+    "words, from the data alone."
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run one of the two commands."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.verifiers.prepare")
     commands = parser.add_subparsers(dest="command", required=True)
-    ragtruth = commands.add_parser("ragtruth", help="convert the folder `dataset` of github.com/ParticleMedia/RAGTruth")
+    ragtruth = commands.add_parser(
+        "ragtruth", help="convert the folder `dataset` of github.com/ParticleMedia/RAGTruth"
+    )
     ragtruth.add_argument("--split", choices=("test", "train"), default="test")
-    tuning = commands.add_parser("tuning", help="select the tuning part of the labelled outputs in a folder")
+    tuning = commands.add_parser(
+        "tuning", help="select the tuning part of the labelled outputs in a folder"
+    )
     for command in (ragtruth, tuning):
         command.add_argument("folder", type=Path)
         command.add_argument("out", type=Path, help="the JSONL file to write")
@@ -30,7 +39,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if options.command == "ragtruth":
         rows = list(_ragtruth(options.folder, options.split))
     else:
-        files = sorted(file for pattern in ("*.jsonl", "*.jsonl.gz") for file in options.folder.glob(pattern))
+        files = sorted(
+            file for pattern in ("*.jsonl", "*.jsonl.gz") for file in options.folder.glob(pattern)
+        )
         rows = [row for file in files for row in _read(file) if is_tuning(row["group"])]
     options.out.parent.mkdir(parents=True, exist_ok=True)
     options.out.write_text("".join(f"{json.dumps(row)}\n" for row in rows), encoding="utf-8")
@@ -63,9 +74,12 @@ def _ragtruth(folder: Path, split: str) -> Iterator[dict[str, Any]]:
 def _goal_and_sources(task: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     source = task["source_info"]
     if task["task_type"] == "QA":
-        return f"Answer briefly, from the passages alone: {source['question']}", {"passages": source["passages"]}
+        return f"Answer briefly, from the passages alone: {source['question']}", {
+            "passages": source["passages"]
+        }
     if task["task_type"] == "Summary":
-        return task["prompt"].partition("\n")[0], {"news": source}  # the first line has the word limit, which outputs repeat
+        # The first line has the word limit, which outputs repeat.
+        return task["prompt"].partition("\n")[0], {"news": source}
     return _OVERVIEW, source
 
 

@@ -1,4 +1,6 @@
-"""What does a judge catch, what does it cost, and what does a pipeline gain with it? All judges see the same outputs."""
+"""What does a judge catch, what does it cost, and what does a pipeline gain with it? All judges see
+the same outputs.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +36,12 @@ class Pair(NamedTuple):
 
 
 class Judged(msgspec.Struct, frozen=True):
-    """What a judge made of outputs with a wrong value and of such with a wrong statement, and of right ones; what it does not pass is
-    caught. `alarms` are of all right outputs, `alarms_words` of the twins of those with a wrong statement. `orders_*` = how often it took a
-    right output for better than a wrong one (AUROC). `ms` = of wall time for a verdict, the mean without the first one."""
+    """What a judge made of outputs with a wrong value and of such with a wrong statement, and of
+    right ones; what it does not pass is caught. `alarms` are of all right outputs, `alarms_words`
+    of the twins of those with a wrong statement. `orders_*` = how often it took a right output for
+    better than a wrong one (AUROC). `ms` = of wall time for a verdict, the mean without the first
+    one.
+    """
 
     judge: str
     values: Proportion
@@ -49,7 +54,9 @@ class Judged(msgspec.Struct, frozen=True):
 
     @property
     def ships_errors(self) -> float:
-        """How many runs of ten steps end with an error in them, where a tenth of all outputs is wrong and rejected ones are made anew."""
+        """How many runs of ten steps end with an error in them, where a tenth of all outputs is
+        wrong and rejected ones are made anew.
+        """
         missed = 1 - ((self.values.rate or 0.0) + (self.words.rate or 0.0)) / 2
         right, wrong = (1 - _WRONG) * (1 - (self.alarms.rate or 0.0)), _WRONG * missed
         return 1 - (right / (right + wrong)) ** _STEPS if right else 0.0
@@ -59,13 +66,21 @@ def values(pairs_max: int) -> list[Pair]:
     """Documents of many kinds and languages, in which a value is wrong."""
     documents = tomllib.loads((_DATA / "documents.toml").read_text(encoding="utf-8"))["documents"]
     chosen = documents[::_EVERY][:pairs_max]
-    return [_pair(one["task"], one["source"], right, right.replace(old, new)) for one in chosen for right, old, new in one["pairs"][:1]]
+    return [
+        _pair(one["task"], one["source"], right, right.replace(old, new))
+        for one in chosen
+        for right, old, new in one["pairs"][:1]
+    ]
 
 
 def words(pairs_max: int) -> list[Pair]:
-    """Documents in which the values are right, and what is said about them is wrong. The newest come first."""
+    """Documents in which the values are right, and what is said about them is wrong. The newest
+    come first.
+    """
     twins = json.loads((_DATA / "twins.json").read_text(encoding="utf-8"))
-    return [_pair(one["task"], one["sources"], one["right"], one["wrong"]) for one in twins[:pairs_max]]
+    return [
+        _pair(one["task"], one["sources"], one["right"], one["wrong"]) for one in twins[:pairs_max]
+    ]
 
 
 def _pair(task: str, sources: object, *outputs: str) -> Pair:
@@ -73,7 +88,9 @@ def _pair(task: str, sources: object, *outputs: str) -> Pair:
     return Pair(*(VerifyInput(given, Step("write", str, task), output) for output in outputs))
 
 
-def judged(name: str, verifier: Verifier, of_values: Sequence[Pair], of_words: Sequence[Pair]) -> Judged:
+def judged(
+    name: str, verifier: Verifier, of_values: Sequence[Pair], of_words: Sequence[Pair]
+) -> Judged:
     """Ask about all of them, one after the other."""
     taken: list[float] = []
 
@@ -91,9 +108,13 @@ def judged(name: str, verifier: Verifier, of_values: Sequence[Pair], of_words: S
 
     (right, wrong_values), (also_right, wrong_words) = asyncio.run(all_of_them())
     caught, also_caught, alarms, alarms_words = (
-        Proportion(sum(not one.passed for one in some), len(some)) for some in (wrong_values, wrong_words, right + also_right, also_right)
+        Proportion(sum(not one.passed for one in some), len(some))
+        for some in (wrong_values, wrong_words, right + also_right, also_right)
     )
-    ordered, also_ordered = round(_auroc(right, wrong_values), 3), round(_auroc(also_right, wrong_words), 3)
+    ordered, also_ordered = (
+        round(_auroc(right, wrong_values), 3),
+        round(_auroc(also_right, wrong_words), 3),
+    )
     ms = round(1_000 * sum(taken[1:]) / max(1, len(taken) - 1), 2)
     return Judged(name, caught, also_caught, alarms, ordered, also_ordered, ms, alarms_words)
 
@@ -105,13 +126,34 @@ def _auroc(right: Sequence[VerificationResult], wrong: Sequence[VerificationResu
 def table_of(found: Sequence[Judged]) -> str:
     """One line for each judge, and one for none."""
     nothing = Proportion(0, 1)
-    rows = [["no judge", "-", "-", "-", "-", "-", f"{Judged('', nothing, nothing, nothing, 0.5, 0.5, 0.0, nothing).ships_errors:.0%}"]]
+    rows = [
+        [
+            "no judge",
+            "-",
+            "-",
+            "-",
+            "-",
+            "-",
+            f"{Judged('', nothing, nothing, nothing, 0.5, 0.5, 0.0, nothing).ships_errors:.0%}",
+        ]
+    ]
     for one in found:
         shares = [f"{share.count}/{share.of}" for share in (one.values, one.words, one.alarms)]
-        rows.append([one.judge, *shares, f"{one.orders_values:.2f}, {one.orders_words:.2f}", f"{one.ms:,.1f}", f"{one.ships_errors:.0%}"])
+        rows.append(
+            [
+                one.judge,
+                *shares,
+                f"{one.orders_values:.2f}, {one.orders_words:.2f}",
+                f"{one.ms:,.1f}",
+                f"{one.ships_errors:.0%}",
+            ]
+        )
     return table(("", "values", "words", "alarms", "AUROC", "ms", "with errors"), rows)
 
 
 def table_of_twins(found: Sequence[Judged]) -> str:
     """Recall and false alarms on wrong statements and their right twins, with intervals."""
-    return table(("", "caught", "false alarms"), [[one.judge, str(one.words), str(one.alarms_words)] for one in found])
+    return table(
+        ("", "caught", "false alarms"),
+        [[one.judge, str(one.words), str(one.alarms_words)] for one in found],
+    )

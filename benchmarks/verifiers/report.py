@@ -1,4 +1,6 @@
-"""Turns verdicts on labelled outputs into one table per set. Thresholds come from the tuning part alone."""
+"""Turns verdicts on labelled outputs into one table per set. Thresholds come from the tuning part
+alone.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +24,12 @@ _Decision = Callable[[Verdict], bool]
 
 
 class Thresholds(NamedTuple):
-    """The scores above which the outputs of one set are stopped. None if the tuning part does not yield one.
+    """The scores above which the outputs of one set are stopped. None if the tuning part does not
+    yield one.
 
     Attributes:
-        by_document: The conformal threshold if the outputs about one document are one group. This keeps the guarantee.
+        by_document: The conformal threshold if the outputs about one document are one group. This
+            keeps the guarantee.
         by_output: The conformal threshold if every output counts as an independent example.
         best_f1: The threshold with the highest F1.
     """
@@ -39,47 +43,85 @@ def thresholds_of(verdicts: Iterable[Verdict]) -> Thresholds:
     """Return the thresholds of one set, from its tuning part."""
     tuning = [one for one in verdicts if is_tuning(one.group) and one.kind is not VerdictKind.FAULT]
     documents = list(grouped((one.group, one.score) for one in tuning if not one.wrong).values())
-    conformal = (conformal_threshold(groups, _FALSE_ALARM_RATE) for groups in (documents, [[x] for some in documents for x in some]))
-    by_document, by_output = (threshold if threshold < MAX_SCORE else None for threshold in conformal)
-    candidates = sorted({-1.0, *(one.score for one in tuning)}) if any(one.wrong for one in tuning) else []
-    best_f1 = max(candidates, key=lambda limit: _f1([[(one.wrong, one.score > limit) for one in tuning]]), default=None)
+    conformal = (
+        conformal_threshold(groups, _FALSE_ALARM_RATE)
+        for groups in (documents, [[x] for some in documents for x in some])
+    )
+    by_document, by_output = (
+        threshold if threshold < MAX_SCORE else None for threshold in conformal
+    )
+    candidates = (
+        sorted({-1.0, *(one.score for one in tuning)}) if any(one.wrong for one in tuning) else []
+    )
+    best_f1 = max(
+        candidates,
+        key=lambda limit: _f1([[(one.wrong, one.score > limit) for one in tuning]]),
+        default=None,
+    )
     return Thresholds(by_document, by_output, best_f1)
 
 
 def tables(verdicts: Mapping[str, Sequence[Verdict]], part: str) -> Iterator[str]:
-    """Yield a table for each set, for each family of sets (``name-*``) and for all sets, with one column per verifier."""
+    """Yield a table for each set, for each family of sets (``name-*``) and for all sets, with one
+    column per verifier.
+    """
     by_set = {name: grouped((one.set, one) for one in some) for name, some in verdicts.items()}
-    thresholds = {name: {key: thresholds_of(some) for key, some in sets.items()} for name, sets in by_set.items()}
+    thresholds = {
+        name: {key: thresholds_of(some) for key, some in sets.items()}
+        for name, sets in by_set.items()
+    }
     names = list(next(iter(by_set.values())))
     families = grouped((f"{name.partition('-')[0]}-*", name) for name in names)
-    pools = {title: sets for title, sets in families.items() if 1 < len(sets) < len(names)} | ({"all sets": names} if names[1:] else {})
+    pools = {title: sets for title, sets in families.items() if 1 < len(sets) < len(names)} | (
+        {"all sets": names} if names[1:] else {}
+    )
     for title, sets in ({name: [name] for name in names} | pools).items():
         shown = {
-            name: [one for one in some if one.set in sets and (part == "all" or is_tuning(one.group) == (part == "tune"))]
+            name: [
+                one
+                for one in some
+                if one.set in sets and (part == "all" or is_tuning(one.group) == (part == "tune"))
+            ]
             for name, some in verdicts.items()
         }
         rows = next(iter(shown.values()))
         wrong = sum(one.wrong for one in rows)
-        yield heading(f"{title}: {len(rows) - wrong} right, {wrong} wrong, {len({one.group for one in rows})} documents")
+        yield heading(
+            f"{title}: {len(rows) - wrong} right, {wrong} wrong, "
+            f"{len({one.group for one in rows})} documents"
+        )
         columns = [metrics(some, thresholds[name]) for name, some in shown.items()]
         for column, some in zip(columns, verdicts.values(), strict=True):
             pooled = [one for one in some if one.set in sets]
-            column["F1, one threshold"] = _shared_f1(pooled) if len(sets) > 1 and part != "tune" else "-"
+            column["F1, one threshold"] = (
+                _shared_f1(pooled) if len(sets) > 1 and part != "tune" else "-"
+            )
         lines = [[label, *(column[label] for column in columns)] for label in columns[0]]
         yield table(["", *shown], [line for line in lines if set(line[1:]) != {"-"}])
 
 
 def metrics(verdicts: Sequence[Verdict], thresholds: Mapping[str, Thresholds]) -> dict[str, str]:
     """Return the cells of one verifier's column, by row label."""
-    right, wrong = ([one for one in verdicts if one.wrong is is_wrong] for is_wrong in (False, True))
+    right, wrong = (
+        [one for one in verdicts if one.wrong is is_wrong] for is_wrong in (False, True)
+    )
     spoiled = [one for one in verdicts if one.spoiled_kind is not None]
     sets = grouped((one.set, one) for one in verdicts)
 
     def above(field: str, some: Sequence[Verdict]) -> tuple[list[Verdict], _Decision]:
         limits = {name: getattr(found, field) for name, found in thresholds.items()}
         # As in CalibratedVerifier, a set without a threshold keeps the verifier's own verdicts.
-        reported = [one for one in some if not is_tuning(one.group)] if any(limits[name] is not None for name in sets) else []
-        return reported, lambda one: _is_stopped(one) if limits[one.set] is None else one.score > limits[one.set]
+        reported = (
+            [one for one in some if not is_tuning(one.group)]
+            if any(limits[name] is not None for name in sets)
+            else []
+        )
+        return (
+            reported,
+            lambda one: (
+                _is_stopped(one) if limits[one.set] is None else one.score > limits[one.set]
+            ),
+        )
 
     uncalibrated = sum(thresholds[name].by_document is None for name in sets)
     faults = sum(one.kind is VerdictKind.FAULT for one in verdicts)
@@ -87,7 +129,9 @@ def metrics(verdicts: Sequence[Verdict], thresholds: Mapping[str, Thresholds]) -
         "right rejected": _share(right, lambda one: one.kind is VerdictKind.REJECT),
         "right stopped": _share(right, _is_stopped),
         "wrong stopped": _share(wrong, _is_stopped),
-        "mean AUROC" if len(sets) > 1 else "AUROC": _cell(_bootstrap(_mean_auroc, ((one.group, one) for one in verdicts))),
+        "mean AUROC" if len(sets) > 1 else "AUROC": _cell(
+            _bootstrap(_mean_auroc, ((one.group, one) for one in verdicts))
+        ),
         "F1": _f1_cell(verdicts, _is_stopped),
         "F1, tuned": _f1_cell(*above("best_f1", verdicts)),
         "at 10%: right": _share(*above("by_document", right)),
@@ -98,14 +142,22 @@ def metrics(verdicts: Sequence[Verdict], thresholds: Mapping[str, Thresholds]) -
         "spoiled rejected": _share(spoiled, lambda one: one.spoiled_kind is VerdictKind.REJECT),
         "spoiled outputs": str(len(spoiled) or "-"),
         "faults": str(faults or "-"),
-        "CPU ms": f"{1_000 * statistics.fmean(one.cpu_s for one in verdicts):,.2f}" if verdicts else "-",
+        "CPU ms": f"{1_000 * statistics.fmean(one.cpu_s for one in verdicts):,.2f}"
+        if verdicts
+        else "-",
     }
 
 
 def _shared_f1(verdicts: Sequence[Verdict]) -> str:
     """Return the F1 on the reporting part with one threshold for all sets."""
     limit = thresholds_of(verdicts).best_f1
-    return "-" if limit is None else _f1_cell([one for one in verdicts if not is_tuning(one.group)], lambda one: one.score > limit)
+    return (
+        "-"
+        if limit is None
+        else _f1_cell(
+            [one for one in verdicts if not is_tuning(one.group)], lambda one: one.score > limit
+        )
+    )
 
 
 def _is_stopped(verdict: Verdict) -> bool:
@@ -117,16 +169,25 @@ def _share(verdicts: Sequence[Verdict], is_hit: _Decision) -> str:
 
 
 def _cell(interval: Interval) -> str:
-    return "-" if math.isnan(interval.estimate) else f"{100 * interval.estimate:.1f} [{100 * interval.low:.0f},{100 * interval.high:.0f}]"
+    return (
+        "-"
+        if math.isnan(interval.estimate)
+        else f"{100 * interval.estimate:.1f} [{100 * interval.low:.0f},{100 * interval.high:.0f}]"
+    )
 
 
-def _bootstrap(statistic: Callable[[Sequence[list[T]]], float], cases: Iterable[tuple[str, T]]) -> Interval:
+def _bootstrap(
+    statistic: Callable[[Sequence[list[T]]], float], cases: Iterable[tuple[str, T]]
+) -> Interval:
     return bootstrap(statistic, list(grouped(cases).values()), _RESAMPLES)
 
 
 def _mean_auroc(documents: Sequence[list[Verdict]]) -> float:
     sets = grouped((one.set, one) for document in documents for one in document).values()
-    values = [auroc((one.rank for one in some if not one.wrong), [one.rank for one in some if one.wrong]) for some in sets]
+    values = [
+        auroc((one.rank for one in some if not one.wrong), [one.rank for one in some if one.wrong])
+        for some in sets
+    ]
     defined = [value for value in values if not math.isnan(value)]
     return statistics.fmean(defined) if defined else math.nan
 
@@ -137,5 +198,8 @@ def _f1_cell(verdicts: Sequence[Verdict], is_stopped: _Decision) -> str:
 
 def _f1(documents: Sequence[list[tuple[bool, bool]]]) -> float:
     """Return the F1 of finding wrong outputs, from ``(is_wrong, is_stopped)`` pairs."""
-    found, missed, false_alarms = (sum(some.count(pair) for some in documents) for pair in ((True, True), (True, False), (False, True)))
+    found, missed, false_alarms = (
+        sum(some.count(pair) for some in documents)
+        for pair in ((True, True), (True, False), (False, True))
+    )
     return 2 * found / (2 * found + missed + false_alarms) if found + missed else math.nan

@@ -1,4 +1,6 @@
-"""Verdicts of a model of one's own, by `VLLMVerifier`: beside the bare engine, on a local server and in an engine actor."""
+"""Verdicts of a model of one's own, by `VLLMVerifier`: beside the bare engine, on a local server
+and in an engine actor.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,8 @@ _TEXTS = 512
 _BARE_S_MAX = 1_200
 _KV_BYTES = 256 * 1024**2
 _BARE_ENVIRONMENT = {
-    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # with a process of its own for the scheduler it leaves one core to that: half of two
+    # With a process of its own for the scheduler it leaves one core to that: half of two.
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     "VLLM_LOGGING_LEVEL": "ERROR",
     "VLLM_NO_USAGE_STATS": "1",
     "HF_HUB_OFFLINE": "1",
@@ -40,7 +43,9 @@ _CITIES = "Oslo Lima Accra Turin Osaka Quito Leeds Split".split()
 
 
 def served_loads(model: str | None, in_flight: Sequence[int], seconds: float) -> Iterator[Load]:
-    """One engine at a time: the bare one, ours in this process, ours in an actor of a local cluster. None = the environment's model."""
+    """One engine at a time: the bare one, ours in this process, ours in an actor of a local
+    cluster. None = the environment's model.
+    """
     verifier = VLLMVerifier(model, pass_threshold=0.0, kv_bytes=_KV_BYTES, eager=True)
     cases = [_case(number) for number in range(_TEXTS)]
     yield Load("the bare engine, offline", _TEXTS, _bare_per_s(verifier, cases), 0.0, 0.0)
@@ -54,9 +59,18 @@ def served_loads(model: str | None, in_flight: Sequence[int], seconds: float) ->
 def _case(number: int) -> VerifyInput:
     """A message that was turned into a record, every fifth time wrongly."""
     count, city = 2 + number % 39, _CITIES[number % len(_CITIES)]
-    asked = f"Message: Ann wrote that the {count} lamps of last week must be sent to {city}." + " It is a present." * (number % 3)
-    said = json.dumps({"who": "Ann", "item": "lamps", "count": count + (number % 5 == 0), "to": city})
-    return VerifyInput(Task("Turn the message into a record.", {"request": asked}), Step("record", str, "A record as JSON"), said)
+    asked = (
+        f"Message: Ann wrote that the {count} lamps of last week must be sent to {city}."
+        + " It is a present." * (number % 3)
+    )
+    said = json.dumps(
+        {"who": "Ann", "item": "lamps", "count": count + (number % 5 == 0), "to": city}
+    )
+    return VerifyInput(
+        Task("Turn the message into a record.", {"request": asked}),
+        Step("record", str, "A record as JSON"),
+        said,
+    )
 
 
 def _bare_per_s(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> float:
@@ -86,7 +100,12 @@ def _bare_per_s(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> float:
 
 
 async def _loads(
-    way: str, verifier: VLLMVerifier, engines: Engines, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float
+    way: str,
+    verifier: VLLMVerifier,
+    engines: Engines,
+    cases: Sequence[VerifyInput],
+    counts: Sequence[int],
+    seconds: float,
 ) -> list[Load]:
     turn = itertools.cycle(cases)
 
@@ -99,21 +118,44 @@ async def _loads(
     return [await load_of(way, verdict, count, seconds) for count in counts]
 
 
-async def _in_process(verifier: VLLMVerifier, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float) -> list[Load]:
+async def _in_process(
+    verifier: VLLMVerifier, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float
+) -> list[Load]:
     await verifier.start()
-    return await _loads("a server of this process", verifier, local_engines(), cases, counts, seconds)
+    return await _loads(
+        "a server of this process", verifier, local_engines(), cases, counts, seconds
+    )
 
 
-def _on_cluster(verifier: VLLMVerifier, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float) -> list[Load]:
+def _on_cluster(
+    verifier: VLLMVerifier, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float
+) -> list[Load]:
     from agentraft_ray.actors.fleet.messages import Route  # noqa: PLC0415 - only this part needs Ray
     from agentraft_ray.actors.fleet.router import Router  # noqa: PLC0415
     from agentraft_ray.actors.rpc.ray_calls import RayPeer  # noqa: PLC0415
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415
 
-    with tempfile.TemporaryDirectory(prefix="arb", dir="/tmp", ignore_cleanup_errors=True) as directory:
-        settings: dict[str, Any] = {"directory": Path(directory), "workers": 1, "num_cpus": 4, "engine_cpus": 2, "log_to_driver": False}
+    with tempfile.TemporaryDirectory(
+        prefix="arb", dir="/tmp", ignore_cleanup_errors=True
+    ) as directory:
+        settings: dict[str, Any] = {
+            "directory": Path(directory),
+            "workers": 1,
+            "num_cpus": 4,
+            "engine_cpus": 2,
+            "log_to_driver": False,
+        }
         with Cluster.launch(**settings) as cluster:
-            wrap(Pipeline([Step("judged", str)]), verifier=verifier, cluster=cluster)  # which starts its engine
+            # Which starts its engine.
+            wrap(Pipeline([Step("judged", str)]), verifier=verifier, cluster=cluster)
             engines, (status,) = Router(RayPeer), cluster.fleet.status().models
-            engines.update({verifier.engines()[0].key: Route(tuple(replica.name for replica in status.replicas))})
-            return cluster.background.run(_loads("an engine actor on Ray", verifier, engines, cases, counts, seconds))
+            engines.update(
+                {
+                    verifier.engines()[0].key: Route(
+                        tuple(replica.name for replica in status.replicas)
+                    )
+                }
+            )
+            return cluster.background.run(
+                _loads("an engine actor on Ray", verifier, engines, cases, counts, seconds)
+            )

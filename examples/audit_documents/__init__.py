@@ -1,1 +1,3 @@
-"""An audit of real files as a verified pipeline: extract, cross-check, draft, review, publish. See ``--help``."""
+"""An audit of real files as a verified pipeline: extract, cross-check, draft, review, publish. See
+``--help``.
+"""

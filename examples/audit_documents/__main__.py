@@ -13,7 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray import AgentRaftError, Coordinator, RunResult, wrap
-from agentraft_ray.errors import FingerprintMismatch, InvalidConfig, MissingExtra, RunExpired, RunNotFound
+from agentraft_ray.errors import (
+    FingerprintMismatch,
+    InvalidConfig,
+    MissingExtra,
+    RunExpired,
+    RunNotFound,
+)
 from agentraft_ray.extras import require_extra
 from examples.audit_documents import report
 from examples.audit_documents.checks import audit_verifier
@@ -32,7 +38,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a terminal without ✓ shows ? instead
     try:
-        require_extra("This example", *(() if _is_in_process(options) else ("cluster",)), "grounding")
+        require_extra(
+            "This example", *(() if _is_in_process(options) else ("cluster",)), "grounding"
+        )
         audit = audit_of(options.directory, options.out)
         Path(audit.task.inputs["out"]).mkdir(parents=True, exist_ok=True)
     except (MissingExtra, NoDocuments, OSError) as reason:
@@ -54,16 +62,37 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog=_PROGRAM,
-        description="Reads text documents, compares them with each other and writes a report in which every figure is counted "
-        "twice and every quotation is looked up in its source. Interrupt it and run it again: it resumes where it was.",
+        description=(
+            "Reads text documents, compares them with each other and writes a report in which "
+            "every figure is counted twice and every quotation is looked up in its source. "
+            "Interrupt it and run it again: it resumes where it was."
+        ),
     )
-    parser.add_argument("directory", nargs="?", help="the documents (default: this project's docs and the installed packages' papers)")
-    parser.add_argument("--out", metavar="DIR", help="where report.md goes (default: a folder in .agentraft/reports)")
-    parser.add_argument("--in-process", action="store_true", help="run in this process, without a Ray cluster of its own")
     parser.add_argument(
-        "--store", default="embedded", help="embedded (default, durable), the URL of a Redis server, or memory (in process)"
+        "directory",
+        nargs="?",
+        help="the documents (default: this project's docs and the installed packages' papers)",
     )
-    parser.add_argument("--fresh", action="store_true", help="audit again, even if these very documents were audited before")
+    parser.add_argument(
+        "--out",
+        metavar="DIR",
+        help="where report.md goes (default: a folder in .agentraft/reports)",
+    )
+    parser.add_argument(
+        "--in-process",
+        action="store_true",
+        help="run in this process, without a Ray cluster of its own",
+    )
+    parser.add_argument(
+        "--store",
+        default="embedded",
+        help="embedded (default, durable), the URL of a Redis server, or memory (in process)",
+    )
+    parser.add_argument(
+        "--fresh",
+        action="store_true",
+        help="audit again, even if these very documents were audited before",
+    )
     return parser
 
 
@@ -74,13 +103,20 @@ async def _audit(audit: Audit, options: argparse.Namespace) -> int:
         audit, before = await _latest(coordinator, audit, fresh=options.fresh)
         run_id, steps = audit.task.id, len(audit.pipeline)
         where = "this process" if _is_in_process(options) else "a Ray cluster on this machine"
-        print(f"{audit.documents:,} documents, {steps} steps, run {run_id}, in {where}, store {options.store}", flush=True)
+        print(
+            f"{audit.documents:,} documents, {steps} steps, run {run_id}, in {where}, store "
+            f"{options.store}",
+            flush=True,
+        )
         if before is not None and before.success:
             print("the very same documents were audited before; --fresh audits them again")
             return _show(before, audit)
         if before is not None:
             progress.committed = before.verified_count
-            print(f"resuming run {run_id} from checkpoint {before.verified_count} of {steps}", flush=True)
+            print(
+                f"resuming run {run_id} from checkpoint {before.verified_count} of {steps}",
+                flush=True,
+            )
         result = await _until_interrupted(coordinator.run(audit.task), progress)
         if result is None:
             print("interrupted; the same command resumes from the last checkpoint", file=sys.stderr)
@@ -90,16 +126,25 @@ async def _audit(audit: Audit, options: argparse.Namespace) -> int:
 
 
 @asynccontextmanager
-async def _coordinator(audit: Audit, options: argparse.Namespace, progress: Progress) -> AsyncIterator[Coordinator]:
+async def _coordinator(
+    audit: Audit, options: argparse.Namespace, progress: Progress
+) -> AsyncIterator[Coordinator]:
     """The same pipeline with the same verifier, in one process or on a cluster."""
-    settings: dict[str, Any] = {"verifier": audit_verifier(), "on_event": progress, "on_breaker_open": "fail"}
+    settings: dict[str, Any] = {
+        "verifier": audit_verifier(),
+        "on_event": progress,
+        "on_breaker_open": "fail",
+    }
     if _is_in_process(options):
         async with wrap(audit.pipeline, store=options.store, **settings) as coordinator:
             yield coordinator
         return
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray only where it is used
 
-    print("starting a Ray cluster on this machine (some seconds; --in-process does without) ...", flush=True)
+    print(
+        "starting a Ray cluster on this machine (some seconds; --in-process does without) ...",
+        flush=True,
+    )
     cluster = Cluster.launch(store=options.store, workers=2, log_to_driver=False)
     async with cluster, wrap(audit.pipeline, cluster=cluster, **settings) as coordinator:
         progress.restart_clock()
@@ -110,8 +155,12 @@ def _is_in_process(options: argparse.Namespace) -> bool:
     return bool(options.in_process or options.store == "memory")
 
 
-async def _latest(coordinator: Coordinator, audit: Audit, *, fresh: bool) -> tuple[Audit, RunResult | None]:
-    """The run to work on and its state: None for a new one. A run that failed stays as it is, the next one starts anew."""
+async def _latest(
+    coordinator: Coordinator, audit: Audit, *, fresh: bool
+) -> tuple[Audit, RunResult | None]:
+    """The run to work on and its state: None for a new one. A run that failed stays as it is, the
+    next one starts anew.
+    """
     generation, last = 0, None
     while (found := await _result(coordinator, audit.again(generation).task.id)) is not None:
         generation, last = generation + 1, found
@@ -129,8 +178,12 @@ async def _result(coordinator: Coordinator, run_id: str) -> RunResult | None:
         return RunResult(run_id, success=False, status="failed")
 
 
-async def _until_interrupted(work: Coroutine[None, None, RunResult], progress: Progress) -> RunResult | None:
-    """The result, or None when Ctrl-C or a TERM signal came first: what is committed by then stays committed."""
+async def _until_interrupted(
+    work: Coroutine[None, None, RunResult], progress: Progress
+) -> RunResult | None:
+    """The result, or None when Ctrl-C or a TERM signal came first: what is committed by then stays
+    committed.
+    """
     running = asyncio.ensure_future(work)
     loop = asyncio.get_running_loop()
     timer = loop.call_later(_SILENCE_S, progress.explain_silence)

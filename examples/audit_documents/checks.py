@@ -1,4 +1,6 @@
-"""The checks of each step's output before it commits: recounts, completeness, and grounding in the files themselves."""
+"""The checks of each step's output before it commits: recounts, completeness, and grounding in the
+files themselves.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray import ErrorType, RulesVerifier, TieredVerifier, VerificationResult, Verifier, VerifyInput
+from agentraft_ray import (
+    ErrorType,
+    RulesVerifier,
+    TieredVerifier,
+    VerificationResult,
+    Verifier,
+    VerifyInput,
+)
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.verifier import CompletenessVerifier, GroundingVerifier, QuorumVerifier
 from examples.audit_documents import corpus, report
@@ -28,9 +37,12 @@ _NAMED = 3  # documents or claims that a hint names
 
 def audit_verifier() -> Verifier:
     """Rules first, then the check that belongs to the step."""
-    # A document may well quote a traceback, so that error signatures say nothing about the step here.
+    # A document may well quote a traceback, so that error signatures say nothing about the step
+    # here.
     rules = RulesVerifier(forbid_error_signatures=False)
-    draft = QuorumVerifier([CompletenessVerifier(required=list(SECTIONS)), Recounted(), Grounded()], rule="veto")
+    draft = QuorumVerifier(
+        [CompletenessVerifier(required=list(SECTIONS)), Recounted(), Grounded()], rule="veto"
+    )
     checks: dict[str, Verifier] = {
         "survey": SameCorpus(),
         "extract": EveryTextRead(),
@@ -74,9 +86,19 @@ class FileCheck(Verifier):
         return VerificationResult.ok(reasoning=reasoning, verifier=self.name)
 
     def rejected(self, kind: ErrorType, what: str, blame: str | None = None) -> VerificationResult:
-        """A rejection whose hint begins with the correction text of its class, so that a retry knows what to change."""
+        """A rejection whose hint begins with the correction text of its class, so that a retry
+        knows what to change.
+        """
         hint = f"{CORRECTION_HINTS[kind]} ({what})"
-        return VerificationResult.fail(kind, hint=hint, reasoning=what, verifier=self.name, evidence=(what,), blame=blame, is_fact=True)
+        return VerificationResult.fail(
+            kind,
+            hint=hint,
+            reasoning=what,
+            verifier=self.name,
+            evidence=(what,),
+            blame=blame,
+            is_fact=True,
+        )
 
 
 class SameCorpus(FileCheck):
@@ -84,7 +106,10 @@ class SameCorpus(FileCheck):
 
     def check(self, request: VerifyInput) -> VerificationResult:
         if request.output["digest"] != request.task.inputs["corpus"]:
-            return self.rejected(ErrorType.CONTRADICTION, "the documents changed since the run was started; start a new run")
+            return self.rejected(
+                ErrorType.CONTRADICTION,
+                "the documents changed since the run was started; start a new run",
+            )
         return self.passed("same names and contents as in the task")
 
 
@@ -100,7 +125,9 @@ class EveryTextRead(FileCheck):
         unread = [one for one in listed if one["name"] in facts and facts[one["name"]]["unread"]]
         skipped = [one["name"] for one in unread if _is_text(one["path"])]
         if absent or skipped:
-            return self.rejected(ErrorType.INCOMPLETE, f"text files that were not read: {_some(absent + skipped)}")
+            return self.rejected(
+                ErrorType.INCOMPLETE, f"text files that were not read: {_some(absent + skipped)}"
+            )
         return self.passed(f"{len(listed)} documents accounted for")
 
 
@@ -112,8 +139,12 @@ class ComparedAgain(FileCheck):
         findings = cross_check(all_facts)
         counts = counts_of(all_facts, findings)
         stated = request.output["material"]["counts"]
-        if request.output["findings"] != findings or any(counts.get(name) != count for name, count in stated.items()):
-            return self.rejected(ErrorType.CONTRADICTION, "the findings or counts differ from a second computation")
+        if request.output["findings"] != findings or any(
+            counts.get(name) != count for name, count in stated.items()
+        ):
+            return self.rejected(
+                ErrorType.CONTRADICTION, "the findings or counts differ from a second computation"
+            )
         return self.passed(f"{len(findings)} findings computed twice")
 
 
@@ -122,18 +153,27 @@ class Recounted(FileCheck):
 
     def check(self, request: VerifyInput) -> VerificationResult:
         counts = _counts(request)
-        stated = [(name, count) for claim in _claims(request) for name, count in claim["counts"].items()]
-        wrong = [f"{name} is {counts.get(name)}, not {count}" for name, count in stated if counts.get(name) != count]
+        stated = [
+            (name, count) for claim in _claims(request) for name, count in claim["counts"].items()
+        ]
+        wrong = [
+            f"{name} is {counts.get(name)}, not {count}"
+            for name, count in stated
+            if counts.get(name) != count
+        ]
         if wrong:
             return self.rejected(ErrorType.CONTRADICTION, _some(wrong))
         return self.passed(f"{len(stated)} counts recomputed")
 
 
 class Grounded(FileCheck):
-    """Every quotation appears in the document that the claim names, and every number of a claim is its count or quoted."""
+    """Every quotation appears in the document that the claim names, and every number of a claim is
+    its count or quoted.
+    """
 
     def check(self, request: VerifyInput) -> VerificationResult:
-        # Long documents take seconds to index; a loop of its own keeps that off the one that runs everything else.
+        # Long documents take seconds to index; a loop of its own keeps that off the one that runs
+        # everything else.
         return asyncio.run(self._judge(request))
 
     async def _judge(self, request: VerifyInput) -> VerificationResult:
@@ -148,13 +188,15 @@ class Grounded(FileCheck):
             document = read_text(paths[source]) if source in paths else None
             verifier = GroundingVerifier(sources=[document or ""])
             wrong += _unfounded(await verifier.verify(replace(request, output="\n".join(texts))))
-            wrong += [f"cut quotation: {text}" for text in texts if " ... " in text]  # an audit quotes in full
+            # An audit quotes in full.
+            wrong += [f"cut quotation: {text}" for text in texts if " ... " in text]
         for claim in claims:
             allowed = [f"{name} {count}" for name, count in claim["counts"].items()]
             allowed += [quote["text"] for quote in claim["quotes"]]
             allowed += [name for name in _NAME.findall(claim["text"]) if name in paths]
             if claim["text"]:
-                # The words between the figures are the writer's own, so that names in them need no source.
+                # The words between the figures are the writer's own, so that names in them need no
+                # source.
                 verifier = GroundingVerifier(sources=allowed, names=False)
                 wrong += _unfounded(await verifier.verify(replace(request, output=claim["text"])))
         if wrong:
@@ -163,14 +205,21 @@ class Grounded(FileCheck):
 
 
 class NoProblemsLeft(FileCheck):
-    """The review looked at every claim and found nothing; if it did find something, the draft is the suspect."""
+    """The review looked at every claim and found nothing; if it did find something, the draft is
+    the suspect.
+    """
 
     def check(self, request: VerifyInput) -> VerificationResult:
         claims = sum(len(claims) for claims in _output(request, "draft").values())
         if request.output["checked"]["claims"] != claims:
-            return self.rejected(ErrorType.INCOMPLETE, f"the draft makes {claims} claims, all of them have to be reviewed")
+            return self.rejected(
+                ErrorType.INCOMPLETE,
+                f"the draft makes {claims} claims, all of them have to be reviewed",
+            )
         if request.output["problems"]:
-            return self.rejected(ErrorType.CONTRADICTION, _some(request.output["problems"]), blame="draft")
+            return self.rejected(
+                ErrorType.CONTRADICTION, _some(request.output["problems"]), blame="draft"
+            )
         return self.passed(f"{claims} claims reviewed")
 
 
@@ -182,7 +231,9 @@ class ReadBack(FileCheck):
         if not path.is_file():
             return self.rejected(ErrorType.INCOMPLETE, f"there is no file {path}")
         if hashlib.sha256(path.read_bytes()).hexdigest() != request.output["sha256"]:
-            return self.rejected(ErrorType.CONTRADICTION, f"{path} does not hold what was published")
+            return self.rejected(
+                ErrorType.CONTRADICTION, f"{path} does not hold what was published"
+            )
         if str(path) != report.path_in(request.task.inputs["out"]):
             return self.rejected(ErrorType.SCOPE_CREEP, f"{path} is not the report's place")
         return self.passed(f"{path} read back")
@@ -208,7 +259,9 @@ def _counts(request: VerifyInput) -> dict[str, int]:
 
 def _is_text(path: str) -> bool:
     data = corpus.read_bytes(path)
-    return data is not None and len(data) <= corpus.DOCUMENT_BYTES_MAX and not corpus.is_binary(data)
+    return (
+        data is not None and len(data) <= corpus.DOCUMENT_BYTES_MAX and not corpus.is_binary(data)
+    )
 
 
 def _some(items: list[str]) -> str:

@@ -1,4 +1,5 @@
-"""Comparing documents with each other: what contradicts, what is missing, and the counts that the report may state.
+"""Comparing documents with each other: what contradicts, what is missing, and the counts that the
+report may state.
 
 Pure functions of the extracted facts, so that a verifier can compute them a second time.
 """
@@ -60,8 +61,15 @@ def counts_of(all_facts: list[Facts], findings: list[Finding]) -> dict[str, int]
         "licence texts": sum(1 for one in read if one["kind"] == "licence"),
         "findings": len(findings),
     }
-    counts.update({f"findings: {kind}": sum(1 for one in findings if one["kind"] == kind) for kind in FINDINGS})
-    counts.update({f"packages under {name}": number for name, number in _licence_shares(read).items()})
+    counts.update(
+        {
+            f"findings: {kind}": sum(1 for one in findings if one["kind"] == kind)
+            for kind in FINDINGS
+        }
+    )
+    counts.update(
+        {f"packages under {name}": number for name, number in _licence_shares(read).items()}
+    )
     counts.update({f"words of {one['name']}": one["words"] for one in read})
     return counts
 
@@ -69,7 +77,9 @@ def counts_of(all_facts: list[Facts], findings: list[Finding]) -> dict[str, int]
 def packages_of(all_facts: list[Facts]) -> dict[str, tuple[Facts, list[Facts]]]:
     """Folder -> (the package's metadata, the licence texts below that folder)."""
     packages: dict[str, tuple[Facts, list[Facts]]] = {
-        posixpath.dirname(one["name"]): (one, []) for one in all_facts if one["kind"] == "metadata" and not one["unread"]
+        posixpath.dirname(one["name"]): (one, [])
+        for one in all_facts
+        if one["kind"] == "metadata" and not one["unread"]
     }
     for one in all_facts:
         if one["kind"] != "licence":
@@ -84,7 +94,12 @@ def packages_of(all_facts: list[Facts]) -> dict[str, tuple[Facts, list[Facts]]]:
 
 def cross_check(all_facts: list[Facts]) -> list[Finding]:
     """All findings, grouped by kind in the order of FINDINGS, each kind sorted by subject."""
-    found = [*_licence_findings(all_facts), *_two_versions(all_facts), *_labels(all_facts), *_same_text(all_facts)]
+    found = [
+        *_licence_findings(all_facts),
+        *_two_versions(all_facts),
+        *_labels(all_facts),
+        *_same_text(all_facts),
+    ]
     found += _broken_links(all_facts)
     by_kind: dict[str, list[Finding]] = defaultdict(list)
     for finding in sorted(found, key=lambda one: (one["subject"], one["documents"])):
@@ -95,7 +110,9 @@ def cross_check(all_facts: list[Facts]) -> list[Finding]:
 def _licence_shares(read: list[Facts]) -> dict[str, int]:
     shares: Counter[str] = Counter()
     for metadata, texts in packages_of(read).values():
-        ids = metadata["licences"] or sorted({found for text in texts for found in text["licences"]})
+        ids = metadata["licences"] or sorted(
+            {found for text in texts for found in text["licences"]}
+        )
         shares[" / ".join(ids) or "no recognised licence"] += 1
     return dict(shares.most_common())
 
@@ -105,14 +122,22 @@ def _licence_findings(all_facts: list[Facts]) -> Iterator[Finding]:
         name, declared = metadata["package"]["name"], set(metadata["licences"])
         in_texts = {found for text in texts for found in text["licences"]}
         documents = [metadata["name"], *(text["name"] for text in texts)]
-        quotes = [Quote(text=one, source=metadata["name"]) for said in metadata["declared"].values() for one in said][:3]
+        quotes = [
+            Quote(text=one, source=metadata["name"])
+            for said in metadata["declared"].values()
+            for one in said
+        ][:3]
         if declared and in_texts and not declared & in_texts:
-            quotes += [Quote(text=text["title"], source=text["name"]) for text in texts if text["title"]][:3]
+            quotes += [
+                Quote(text=text["title"], source=text["name"]) for text in texts if text["title"]
+            ][:3]
             yield Finding(kind="licence_mismatch", subject=name, documents=documents, quotes=quotes)
         if not texts:
             yield Finding(kind="no_licence_text", subject=name, documents=documents, quotes=quotes)
         if not declared:
-            yield Finding(kind="no_licence_declared", subject=name, documents=documents[:1], quotes=quotes)
+            yield Finding(
+                kind="no_licence_declared", subject=name, documents=documents[:1], quotes=quotes
+            )
         yield from _declarations(metadata)
 
 
@@ -126,7 +151,9 @@ def _declarations(metadata: Facts) -> Iterator[Finding]:
     if len(known) > 1 and not set.intersection(*(said[words] for words in known)):
         quotes = [Quote(text=words, source=metadata["name"]) for words in known]
         subject = metadata["package"]["name"]
-        yield Finding(kind="declarations_differ", subject=subject, documents=[metadata["name"]], quotes=quotes)
+        yield Finding(
+            kind="declarations_differ", subject=subject, documents=[metadata["name"]], quotes=quotes
+        )
 
 
 def _two_versions(all_facts: list[Facts]) -> Iterator[Finding]:
@@ -136,12 +163,22 @@ def _two_versions(all_facts: list[Facts]) -> Iterator[Finding]:
             versions[re.sub(r"[-_.]+", "-", one["package"]["name"]).lower()].append(one)
     for name, papers in versions.items():
         if len({one["package"]["version"] for one in papers}) > 1:
-            quotes = [Quote(text=f"Version: {one['package']['version']}", source=one["name"]) for one in papers]
-            yield Finding(kind="two_versions", subject=name, documents=[one["name"] for one in papers], quotes=quotes)
+            quotes = [
+                Quote(text=f"Version: {one['package']['version']}", source=one["name"])
+                for one in papers
+            ]
+            yield Finding(
+                kind="two_versions",
+                subject=name,
+                documents=[one["name"] for one in papers],
+                quotes=quotes,
+            )
 
 
 def _labels(all_facts: list[Facts]) -> Iterator[Finding]:
-    """The same label with two figures in two documents; a label that varies within one document is a heading of a list."""
+    """The same label with two figures in two documents; a label that varies within one document is
+    a heading of a list.
+    """
     said: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     lines: dict[tuple[str, str], str] = {}
     for one in all_facts:
@@ -151,8 +188,14 @@ def _labels(all_facts: list[Facts]) -> Iterator[Finding]:
                 said[key][one["name"]].add(figure[1].replace(",", "").rstrip("."))
                 lines[key, one["name"]] = label["line"]
     for key, by_document in said.items():
-        single = {name: next(iter(figures)) for name, figures in by_document.items() if len(figures) == 1}
-        if key not in _EMPTY_LABELS and len(by_document) <= _LABEL_DOCUMENTS_MAX and len(set(single.values())) > 1:
+        single = {
+            name: next(iter(figures)) for name, figures in by_document.items() if len(figures) == 1
+        }
+        if (
+            key not in _EMPTY_LABELS
+            and len(by_document) <= _LABEL_DOCUMENTS_MAX
+            and len(set(single.values())) > 1
+        ):
             documents = sorted(single)
             quotes = [Quote(text=lines[key, name], source=name) for name in documents[:4]]
             yield Finding(kind="labels_differ", subject=key, documents=documents, quotes=quotes)

@@ -1,8 +1,10 @@
-"""Writing the report as claims: each carries the counts that it states and the words that it quotes, with their source.
+"""Writing the report as claims: each carries the counts that it states and the words that it
+quotes, with their source.
 
-There are two ways to write. `BRIEF` is how a hurried reader likes it: big figures rounded, long quotations cut, nothing after a
-page. On small inputs it is right and short; on real ones it rounds and cuts, which the verifiers notice. `CAREFUL` does none of
-it. A retry gives up the habit that its hint objects to.
+There are two ways to write. `BRIEF` is how a hurried reader likes it: big figures rounded, long
+quotations cut, nothing after a page. On small inputs it is right and short; on real ones it rounds
+and cuts, which the verifiers notice. `CAREFUL` does none of it. A retry gives up the habit that its
+hint objects to.
 """
 
 from __future__ import annotations
@@ -15,7 +17,18 @@ from agentraft_ray import ErrorType
 from examples.audit_documents.crosscheck import FINDINGS, Finding, Quote
 from examples.audit_documents.facts import Facts, Statement
 
-__all__ = ["BRIEF", "CAREFUL", "SECTIONS", "Claim", "Draft", "Material", "Style", "material_of", "style_for", "write"]
+__all__ = [
+    "BRIEF",
+    "CAREFUL",
+    "SECTIONS",
+    "Claim",
+    "Draft",
+    "Material",
+    "Style",
+    "material_of",
+    "style_for",
+    "write",
+]
 
 SECTIONS = ("Summary", "Documents", "Figures", "Quotations", "Licences", "Findings", "Not read")
 _SHOWN = {"Documents": 30, "Figures": 25, "Quotations": 10, "Not read": 50}
@@ -48,7 +61,9 @@ class Material(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class Style:
-    """How to write: figures over `round_from` are rounded, quotations cut at `quote_chars`, the report ends at `report_chars`."""
+    """How to write: figures over `round_from` are rounded, quotations cut at `quote_chars`, the
+    report ends at `report_chars`.
+    """
 
     round_from: int | None = None
     quote_chars: int | None = None
@@ -60,7 +75,9 @@ BRIEF = Style(round_from=10_000, quote_chars=160, report_chars=6_000)
 
 
 def style_for(attempt: int, hint: ErrorType) -> Style:
-    """Brief at first; the retry drops the habit that the verdict objects to; from the second retry on all of them."""
+    """Brief at first; the retry drops the habit that the verdict objects to; from the second retry
+    on all of them.
+    """
     if attempt == 0:
         return BRIEF
     if attempt > 1:
@@ -70,14 +87,22 @@ def style_for(attempt: int, hint: ErrorType) -> Style:
     return replace(CAREFUL, report_chars=BRIEF.report_chars)
 
 
-def material_of(all_facts: list[Facts], findings: list[Finding], counts: dict[str, int]) -> Material:
+def material_of(
+    all_facts: list[Facts], findings: list[Finding], counts: dict[str, int]
+) -> Material:
     """The most telling part of the facts, bounded, with the counts that concern it."""
     read = [one for one in all_facts if not one["unread"]]
     texts = [one for one in read if one["kind"] in ("text", "metadata")]
-    documents = sorted(texts or read, key=lambda one: (one["kind"] != "text", -one["words"], one["name"]))[: _SHOWN["Documents"]]
+    documents = sorted(
+        texts or read, key=lambda one: (one["kind"] != "text", -one["words"], one["name"])
+    )[: _SHOWN["Documents"]]
     named = {f"words of {one['name']}" for one in documents}
     return Material(
-        counts={name: count for name, count in counts.items() if not name.startswith("words of ") or name in named},
+        counts={
+            name: count
+            for name, count in counts.items()
+            if not name.startswith("words of ") or name in named
+        },
         documents=documents,
         figures=_best([(one, one["figures"]) for one in texts], _SHOWN["Figures"]),
         quotations=_best([(one, one["quotations"]) for one in texts], _SHOWN["Quotations"]),
@@ -102,14 +127,18 @@ def write(material: Material, style: Style) -> Draft:
     length = 0
     for heading in SECTIONS:
         claims = writers[heading] or [_claim("None.")]
-        length += sum(len(one["text"]) + sum(len(quote["text"]) for quote in one["quotes"]) for one in claims)
+        length += sum(
+            len(one["text"]) + sum(len(quote["text"]) for quote in one["quotes"]) for one in claims
+        )
         if style.report_chars and length > style.report_chars:
             break
         draft[heading] = claims
     return draft
 
 
-def _claim(text: str, counts: dict[str, int] | None = None, quotes: list[Quote] | None = None) -> Claim:
+def _claim(
+    text: str, counts: dict[str, int] | None = None, quotes: list[Quote] | None = None
+) -> Claim:
     return Claim(text=text, counts=counts or {}, quotes=quotes or [])
 
 
@@ -129,7 +158,10 @@ def _cut(quote: Quote, style: Style) -> Quote:
         return quote
     half = style.quote_chars // 2
     text = quote["text"]
-    return Quote(text=f"{text[:half].rsplit(' ', 1)[0]} ... {text[-half:].split(' ', 1)[-1]}", source=quote["source"])
+    return Quote(
+        text=f"{text[:half].rsplit(' ', 1)[0]} ... {text[-half:].split(' ', 1)[-1]}",
+        source=quote["source"],
+    )
 
 
 def _best(groups: list[tuple[Facts, list[Statement]]], limit: int) -> list[Quote]:
@@ -140,7 +172,9 @@ def _best(groups: list[tuple[Facts, list[Statement]]], limit: int) -> list[Quote
         for rank, one in enumerate(statements)
     )
     unique = {text: name for *_, name, text in reversed(ranked)}
-    return [Quote(text=text, source=unique[text]) for text in dict.fromkeys(text for *_, text in ranked)][:limit]
+    return [
+        Quote(text=text, source=unique[text]) for text in dict.fromkeys(text for *_, text in ranked)
+    ][:limit]
 
 
 def _summary(counts: dict[str, int], style: Style) -> list[Claim]:
@@ -158,7 +192,11 @@ def _summary(counts: dict[str, int], style: Style) -> list[Claim]:
 
 def _document(facts: Facts, counts: dict[str, int], style: Style) -> Claim:
     name = f"words of {facts['name']}"
-    quotes = [Quote(text=text, source=facts["name"]) for text in (facts["opening"] or facts["title"],) if text]
+    quotes = [
+        Quote(text=text, source=facts["name"])
+        for text in (facts["opening"] or facts["title"],)
+        if text
+    ]
     text = f"`{facts['name']}`, {_say(counts[name], style)} {_noun(counts[name], 'word')}"
     return _claim(text, {name: counts[name]}, [_cut(one, style) for one in quotes])
 
@@ -166,7 +204,11 @@ def _document(facts: Facts, counts: dict[str, int], style: Style) -> Claim:
 def _licences(counts: dict[str, int], style: Style) -> Iterator[Claim]:
     for name, count in counts.items():
         if name.startswith("packages under "):
-            yield _claim(f"{name.removeprefix('packages under ')}: {_say(count, style)} {_noun(count, 'package')}", {name: count})
+            yield _claim(
+                f"{name.removeprefix('packages under ')}: {_say(count, style)} "
+                f"{_noun(count, 'package')}",
+                {name: count},
+            )
 
 
 def _findings(findings: list[Finding], counts: dict[str, int], style: Style) -> Iterator[Claim]:

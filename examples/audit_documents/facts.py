@@ -1,6 +1,8 @@
-"""What one document says, as plain data: headings, statements with figures, quotations, labels, links, licences, metadata.
+"""What one document says, as plain data: headings, statements with figures, quotations, labels,
+links, licences, metadata.
 
-Every statement is kept word for word (white space apart), because later steps quote it and a verifier looks it up again.
+Every statement is kept word for word (white space apart), because later steps quote it and a
+verifier looks it up again.
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ from examples.audit_documents.licences import declared_ids, licence_ids
 
 __all__ = ["Facts", "Label", "Statement", "facts_of", "kind_of", "unread", "word_count"]
 
-STATEMENTS_MAX = 4  # of one kind and document, so that a shard's output stays far below the store's limit
+# Of one kind and document, so that a shard's output stays far below the store's limit.
+STATEMENTS_MAX = 4
 LABELS_MAX = 24
 LINKS_MAX = 40
 STATEMENT_CHARS = range(30, 320)
@@ -29,8 +32,15 @@ _LABEL = re.compile(r"^\s*(?:[-*]\s+)?\**([A-Z][\w /-]{1,38}?)\**\s*:\**\s+(\S.{
 _LINK = re.compile(r"\[[^\]\[]+\]\(([\w./%#:-]+)\)")
 _SENTENCE = re.compile(r"(?<=[.!?])\s+(?=[A-Z0-9])")
 _FIGURE = re.compile(r"(?<![\w.])\d[\d,]*(?:\.\d+)?(?:\s?%|x\b)?(?![\w.]*\d)")
-_VERSION = re.compile(r"(?:\b[A-Z][\w/-]*|\bv|\bversions?|[#(]) ?\d[\w.]*\+?(?:(?:,| and| or)+ \d[\w.]*\+?)*|\d+\.\d+\.\d+\S*")
-_TELLING = re.compile(r"\d\s?%|\d,\d{3}|\d\s?(?:times|x\b|ms\b|seconds|minutes|hours|days|years|[kmg]i?b\b|steps|runs)", re.IGNORECASE)
+_VERSION = re.compile(
+    r"(?:\b[A-Z][\w/-]*|\bv|\bversions?|[#(]) ?\d[\w.]*\+?(?:(?:,| and| or)+ \d[\w.]*\+?)*|"
+    r"\d+\.\d+\.\d+\S*"
+)
+_TELLING = re.compile(
+    r"\d\s?%|\d,\d{3}|\d\s?(?:times|x\b|ms\b|seconds|minutes|hours|days|years|[kmg]i?b\b|steps|"
+    r"runs)",
+    re.IGNORECASE,
+)
 _QUOTATION = re.compile(r"[\"\u201c]([A-Z][^\"\u201c\u201d\n]{24,240}[.!?])[\"\u201d]")
 _PLAIN = re.compile(r"[^\"\u201c\u201d\u00ab\u00bb<>|\[\]{}`*_\\=]+")
 
@@ -101,7 +111,9 @@ def facts_of(name: str, text: str, size_bytes: int, sha256: str, *, path: str) -
     elif facts["kind"] == "licence":
         facts["licences"] = licence_ids(text)
     lines = _lines_without_code(prose)
-    facts["headings"] = [found[1][:120] for line in lines if (found := _HEADING.match(line))][:LABELS_MAX]
+    facts["headings"] = [found[1][:120] for line in lines if (found := _HEADING.match(line))][
+        :LABELS_MAX
+    ]
     facts["title"] = facts["title"] or _title(lines)
     if facts["kind"] in ("text", "metadata"):
         _read_prose(facts, lines)
@@ -136,8 +148,11 @@ def _read_metadata(facts: Facts, text: str) -> str:
     facts["package"] = {"name": get["Name"], "version": get["Version"]}
     facts["title"] = get["Name"]
     facts["opening"] = get["Summary"] if _PLAIN.fullmatch(get["Summary"]) else ""
-    classifiers = [str(one) for one in headers.get_all("Classifier") or () if str(one).startswith("License ::")]
-    # Some packages paste the whole licence text here; its first words say which one it is. Words, not parts of them: they are quoted.
+    classifiers = [
+        str(one) for one in headers.get_all("Classifier") or () if str(one).startswith("License ::")
+    ]
+    # Some packages paste the whole licence text here; its first words say which one it is. Words,
+    # not parts of them: they are quoted.
     licence = shorten(get["License"], _LICENCE_CHARS, placeholder="")
     facts["declared"] = {
         "License-Expression": [get["License-Expression"]] if get["License-Expression"] else [],
@@ -154,24 +169,46 @@ def _read_prose(facts: Facts, lines: list[str]) -> None:
     sentences = [one for paragraph in _paragraphs(lines) for one in _SENTENCE.split(paragraph)]
     whole = [one for one in sentences if _is_whole(one)]
     facts["opening"] = facts["opening"] or next(iter(whole), "")
-    figures = [Statement(text=one, weight=_weight(one)) for one in whole if _FIGURE.search(_VERSION.sub("", one))]
+    figures = [
+        Statement(text=one, weight=_weight(one))
+        for one in whole
+        if _FIGURE.search(_VERSION.sub("", one))
+    ]
     facts["figures"] = sorted(figures, key=lambda one: -one["weight"])[:STATEMENTS_MAX]
-    quotations = dict.fromkeys(found for paragraph in _paragraphs(lines) for found in _QUOTATION.findall(paragraph))
-    facts["quotations"] = [Statement(text=one, weight=1) for one in quotations if _PLAIN.fullmatch(one)][:STATEMENTS_MAX]
+    quotations = dict.fromkeys(
+        found for paragraph in _paragraphs(lines) for found in _QUOTATION.findall(paragraph)
+    )
+    facts["quotations"] = [
+        Statement(text=one, weight=1) for one in quotations if _PLAIN.fullmatch(one)
+    ][:STATEMENTS_MAX]
     if facts["kind"] == "text":
-        found = [(match[1], match[2].strip(), line.strip()) for line in lines if (match := _LABEL.match(line))]
-        facts["labels"] = [Label(label=label, value=value, line=line) for label, value, line in found][:LABELS_MAX]
+        found = [
+            (match[1], match[2].strip(), line.strip())
+            for line in lines
+            if (match := _LABEL.match(line))
+        ]
+        facts["labels"] = [
+            Label(label=label, value=value, line=line) for label, value, line in found
+        ][:LABELS_MAX]
 
 
 def _broken_links(lines: list[str], folder: Path) -> list[str]:
-    """Relative links that lead to nothing on disk. One that starts at a root or names a scheme cannot be judged here."""
-    targets = dict.fromkeys(target.partition("#")[0] for line in lines for target in _LINK.findall(line))
+    """Relative links that lead to nothing on disk. One that starts at a root or names a scheme
+    cannot be judged here.
+    """
+    targets = dict.fromkeys(
+        target.partition("#")[0] for line in lines for target in _LINK.findall(line)
+    )
     relative = [one for one in targets if one and ":" not in one and not one.startswith("/")]
     return [one for one in relative if not (folder / unquote(one)).exists()][:LINKS_MAX]
 
 
 def _is_whole(sentence: str) -> bool:
-    ends = sentence[:1].isupper() and sentence[-1:] in (".", "!", "?") and sentence.count("(") == sentence.count(")")
+    ends = (
+        sentence[:1].isupper()
+        and sentence[-1:] in (".", "!", "?")
+        and sentence.count("(") == sentence.count(")")
+    )
     return ends and len(sentence) in STATEMENT_CHARS and _PLAIN.fullmatch(sentence) is not None
 
 
@@ -197,7 +234,9 @@ def _lines_without_code(text: str) -> list[str]:
 
 
 def _paragraphs(lines: list[str]) -> list[str]:
-    """Runs of plain lines joined by a blank; a heading, list item, table row or blank line begins a new one."""
+    """Runs of plain lines joined by a blank; a heading, list item, table row or blank line begins a
+    new one.
+    """
     paragraphs: list[list[str]] = [[]]
     for line in lines:
         words = line.strip()

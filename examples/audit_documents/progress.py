@@ -13,7 +13,9 @@ _REASON_CHARS_MAX = 160
 
 
 class Progress:
-    """An `on_event` hook that prints the trace of a run of `total` steps. `committed`: how many of them are done already."""
+    """An `on_event` hook that prints the trace of a run of `total` steps. `committed`: how many of
+    them are done already.
+    """
 
     def __init__(self, total: int) -> None:
         self.committed = 0
@@ -40,7 +42,11 @@ class Progress:
     def explain_silence(self) -> None:
         """Say why nothing has happened yet, if nothing has."""
         if self._silent:
-            print("waiting: another process works on this run, or was killed a moment ago and still holds it for some seconds", flush=True)
+            print(
+                "waiting: another process works on this run, or was killed a moment ago and still "
+                "holds it for some seconds",
+                flush=True,
+            )
 
     def lines(self, event: Event) -> list[str]:
         """The lines for an event; most have one, some none."""
@@ -49,9 +55,19 @@ class Progress:
                 return [self._line("▶", event.step_name)]
             case EventType.STEP_COMMITTED:
                 self.committed += 1
-                return [self._line("✓", f"{event.step_name} COMMITTED", f"{self.committed}/{self._total}")]
+                return [
+                    self._line(
+                        "✓", f"{event.step_name} COMMITTED", f"{self.committed}/{self._total}"
+                    )
+                ]
             case EventType.STEP_FAILED if event.verification is not None:
-                return [self._line("✗", f"{event.step_name} {event.verification.error_type}", _reason(event.verification))]
+                return [
+                    self._line(
+                        "✗",
+                        f"{event.step_name} {event.verification.error_type}",
+                        _reason(event.verification),
+                    )
+                ]
             case EventType.STEP_FAILED:
                 return [self._line("✗", f"{event.step_name} FAILED", event.detail)]
             case EventType.STEP_ROLLBACK:
@@ -72,11 +88,13 @@ def ending(result: RunResult) -> str:
     summary = result.summary()
     mark = "🎉 run_success" if result.success else "✗ run_failed"
     return (
-        f"{mark} verified {summary['verified']} · rollbacks {summary['rollbacks']} · reliability {summary['reliability']}"
-        f" · {result.elapsed_ms / 1000:.1f} s"
+        f"{mark} verified {summary['verified']} · rollbacks {summary['rollbacks']} · reliability "
+        f"{summary['reliability']} · {result.elapsed_ms / 1000:.1f} s"
     )
 
 
 def _reason(verdict: VerificationResult) -> str:
-    reason = (verdict.hint or "").removeprefix(CORRECTION_HINTS.get(verdict.error_type, "")).strip(" ()")
+    reason = (
+        (verdict.hint or "").removeprefix(CORRECTION_HINTS.get(verdict.error_type, "")).strip(" ()")
+    )
     return reason if len(reason) <= _REASON_CHARS_MAX else f"{reason[:_REASON_CHARS_MAX]}..."

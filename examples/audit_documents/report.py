@@ -24,12 +24,20 @@ def render(draft: Draft, run_id: str) -> str:
     lines = ["# Audit of the documents", ""]
     for heading, claims in draft.items():
         lines += [f"## {heading}", "", *(line for claim in claims for line in _lines(claim)), ""]
-    lines += ["---", f"Written by run `{run_id}`. Every count was taken twice, every quotation was looked up in its source.", ""]
+    lines += [
+        "---",
+        (
+            f"Written by run `{run_id}`. Every count was taken twice, every quotation was looked "
+            "up in its source."
+        ),
+        "",
+    ]
     return "\n".join(lines)
 
 
 def publish(folder: str, text: str, key: str) -> str:
-    """Write the report into `folder` and return its path. A crash leaves the old file or the new one, never a half.
+    """Write the report into `folder` and return its path. A crash leaves the old file or the new
+    one, never a half.
 
     `key` names the writing: a repeat under the same key finds the same file and changes nothing.
     """
@@ -48,7 +56,9 @@ def publish(folder: str, text: str, key: str) -> str:
 
 
 def _lines(claim: Claim) -> list[str]:
-    quotes = [f"\u201c{_escaped(quote['text'])}\u201d (`{quote['source']}`)" for quote in claim["quotes"]]
+    quotes = [
+        f"\u201c{_escaped(quote['text'])}\u201d (`{quote['source']}`)" for quote in claim["quotes"]
+    ]
     if not claim["text"]:
         return [f"- {quote}" for quote in quotes]
     if claim["text"].startswith("**"):

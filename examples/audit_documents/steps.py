@@ -14,7 +14,17 @@ from examples.audit_documents.crosscheck import Finding, counts_of, cross_check
 from examples.audit_documents.draft import Draft, Material, material_of, style_for, write
 from examples.audit_documents.facts import Facts, facts_of, unread, word_count
 
-__all__ = ["CrossCheck", "Listed", "Published", "Review", "Survey", "class_of", "facts_in", "read_text", "shard_of"]
+__all__ = [
+    "CrossCheck",
+    "Listed",
+    "Published",
+    "Review",
+    "Survey",
+    "class_of",
+    "facts_in",
+    "read_text",
+    "shard_of",
+]
 
 
 class Listed(TypedDict):
@@ -56,22 +66,34 @@ class Published(TypedDict):
 
 def survey(ctx: StepContext) -> Survey:
     """List the documents again and see that they are those that the task names."""
-    documents = corpus.collect(ctx.task.inputs["directory"], without=report.path_in(ctx.task.inputs["out"]))
-    listed = [Listed(name=one.name, path=one.path, size_bytes=one.size_bytes, sha256=one.sha256) for one in documents]
+    documents = corpus.collect(
+        ctx.task.inputs["directory"], without=report.path_in(ctx.task.inputs["out"])
+    )
+    listed = [
+        Listed(name=one.name, path=one.path, size_bytes=one.size_bytes, sha256=one.sha256)
+        for one in documents
+    ]
     return Survey(digest=corpus.corpus_digest(documents), documents=listed)
 
 
 def extract(ctx: StepContext) -> list[Facts]:
-    """The facts of every document of one shard. UTF-8 is tried alone at first; a retry looks for other encodings too."""
+    """The facts of every document of one shard. UTF-8 is tried alone at first; a retry looks for
+    other encodings too.
+    """
     shard = int(ctx.step_name.rpartition("_")[2])
-    return [_facts(one, tolerant=ctx.is_retry) for one in shard_of(ctx.outputs["survey"], shard, ctx.task.inputs["shards"])]
+    return [
+        _facts(one, tolerant=ctx.is_retry)
+        for one in shard_of(ctx.outputs["survey"], shard, ctx.task.inputs["shards"])
+    ]
 
 
 def compare(ctx: StepContext) -> CrossCheck:
     """Cross-check the facts of all shards."""
     all_facts = facts_in(ctx.outputs)
     findings = cross_check(all_facts)
-    return CrossCheck(findings=findings, material=material_of(all_facts, findings, counts_of(all_facts, findings)))
+    return CrossCheck(
+        findings=findings, material=material_of(all_facts, findings, counts_of(all_facts, findings))
+    )
 
 
 def draft(ctx: StepContext) -> Draft:
@@ -80,12 +102,19 @@ def draft(ctx: StepContext) -> Draft:
 
 
 def review(ctx: StepContext) -> Review:
-    """Look at the draft with fresh eyes: recount from the files and find every quotation in its source."""
+    """Look at the draft with fresh eyes: recount from the files and find every quotation in its
+    source.
+    """
     listed: list[Listed] = ctx.outputs["survey"]["documents"]
     claims = [claim for claims in ctx.outputs["draft"].values() for claim in claims]
     quotes = [quote for claim in claims for quote in claim["quotes"]]
     quoted = {quote["source"]: "" for quote in quotes}
-    recounted = {"documents": len(listed), "unread documents": 0, "words": 0, "bytes": sum(one["size_bytes"] for one in listed)}
+    recounted = {
+        "documents": len(listed),
+        "unread documents": 0,
+        "words": 0,
+        "bytes": sum(one["size_bytes"] for one in listed),
+    }
     for one in listed:
         text = read_text(one["path"])
         if text is None:
@@ -96,10 +125,18 @@ def review(ctx: StepContext) -> Review:
             quoted[one["name"]] = " ".join(text.split())
     stated = {name: count for claim in claims for name, count in claim["counts"].items()}
     differing = [(name, count) for name, count in recounted.items() if stated.get(name) != count]
-    problems = [f"the report states {stated.get(name)} {name}, the files hold {count}" for name, count in differing]
-    missing = [quote for quote in quotes if " ".join(quote["text"].split()) not in quoted[quote["source"]]]
+    problems = [
+        f"the report states {stated.get(name)} {name}, the files hold {count}"
+        for name, count in differing
+    ]
+    missing = [
+        quote for quote in quotes if " ".join(quote["text"].split()) not in quoted[quote["source"]]
+    ]
     problems += [f"{quote['source']} does not say: {quote['text'][:80]}" for quote in missing]
-    return Review(checked={"claims": len(claims), "counts": len(stated), "quotations": len(quotes)}, problems=problems)
+    return Review(
+        checked={"claims": len(claims), "counts": len(stated), "quotations": len(quotes)},
+        problems=problems,
+    )
 
 
 def publish(ctx: StepContext) -> Published:
@@ -110,9 +147,14 @@ def publish(ctx: StepContext) -> Published:
 
 
 def class_of(hint: str | None) -> ErrorType:
-    """The class of a typed hint, by which correction text it opens with. NONE where there is no hint."""
+    """The class of a typed hint, by which correction text it opens with. NONE where there is no
+    hint.
+    """
     opening = _opening(hint or "")
-    return next((kind for kind, text in CORRECTION_HINTS.items() if _opening(text) == opening), ErrorType.NONE)
+    return next(
+        (kind for kind, text in CORRECTION_HINTS.items() if _opening(text) == opening),
+        ErrorType.NONE,
+    )
 
 
 def shard_of(survey: Survey, shard: int, shards: int) -> list[Listed]:
@@ -148,4 +190,8 @@ def _facts(listed: Listed, *, tolerant: bool) -> Facts:
     if corpus.is_binary(data):
         return unread(*known, "not a text file")
     text = corpus.decode(data, tolerant=tolerant)
-    return unread(*known, "not UTF-8") if text is None else facts_of(listed["name"], text, *known[1:], path=listed["path"])
+    return (
+        unread(*known, "not UTF-8")
+        if text is None
+        else facts_of(listed["name"], text, *known[1:], path=listed["path"])
+    )

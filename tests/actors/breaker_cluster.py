@@ -62,7 +62,9 @@ class Cluster:
 
 
 class ActorPeer:
-    """The actor as seen by one coordinator. `is_cut_off`: calls are lost on the way; `lose_replies`: so many are lost on the way back."""
+    """The actor as seen by one coordinator. `is_cut_off`: calls are lost on the way;
+    `lose_replies`: so many are lost on the way back.
+    """
 
     name = "breaker"
 

@@ -17,8 +17,10 @@ class LocalChannel:
     """One end of a channel.
 
     Args:
-        spawn: Starts the task that calls this end's receiver. The channel closes when that task is cancelled.
-        transit: Awaited before each delivery to this end. Raising PeerLost breaks the channel, and only the client notices.
+        spawn: Starts the task that calls this end's receiver. The channel closes when that task is
+            cancelled.
+        transit: Awaited before each delivery to this end. Raising PeerLost breaks the channel, and
+            only the client notices.
         is_dead: Whether the process of this end was killed.
     """
 
@@ -33,7 +35,9 @@ class LocalChannel:
         self._other = self._client = self
         self._is_closed = self._is_broken = False
 
-    def connect(self, receiver: Receiver, server: LocalChannel, actor: Any, args: tuple[Any, ...]) -> LocalChannel:
+    def connect(
+        self, receiver: Receiver, server: LocalChannel, actor: Any, args: tuple[Any, ...]
+    ) -> LocalChannel:
         """Connect this end, the client's, to the end of an actor. Returns this end."""
         self._other, server._other, server._client = server, self, self
         server._start(actor.open_channel(server, *args))

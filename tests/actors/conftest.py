@@ -1,4 +1,6 @@
-"""A real server for the tests of this folder that need one; each test has a key prefix of its own on it."""
+"""A real server for the tests of this folder that need one; each test has a key prefix of its own
+on it.
+"""
 
 from __future__ import annotations
 

@@ -35,9 +35,13 @@ WAIT_S = 10.0
 TASK = TaskRecord("the goal", encode_output({"n": 1}), "task-1")
 
 
-def compiled(steps: Iterable[Any], verifier: Verifier | None = None, limits: Limits | None = None) -> CompiledPipeline:
+def compiled(
+    steps: Iterable[Any], verifier: Verifier | None = None, limits: Limits | None = None
+) -> CompiledPipeline:
     """What a definition becomes."""
-    return compile_pipeline(Pipeline(list(steps)), verifier or RulesVerifier(), RunSettings(limits=limits or Limits()))
+    return compile_pipeline(
+        Pipeline(list(steps)), verifier or RulesVerifier(), RunSettings(limits=limits or Limits())
+    )
 
 
 def worker(of: CompiledPipeline, store: RunStore | None = None, **settings: Any) -> WorkerActor:
@@ -68,9 +72,13 @@ def _command_fields(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 class Client:
-    """One coordinator as an actor sees it: requests under tickets of its own, replies by ticket. It is also the actor's `Channel`."""
+    """One coordinator as an actor sees it: requests under tickets of its own, replies by ticket. It
+    is also the actor's `Channel`.
+    """
 
-    def __init__(self, actor: WorkerActor | VerifierActor, of: CompiledPipeline, name: str = "client") -> None:
+    def __init__(
+        self, actor: WorkerActor | VerifierActor, of: CompiledPipeline, name: str = "client"
+    ) -> None:
         self.actor = actor
         self.compiled = of
         self.name = name
@@ -83,25 +91,58 @@ class Client:
     async def load(self) -> Loaded:
         return decode(await self.actor.load(b"a definition"), Loaded)
 
-    def work(self, step: int = 0, *, parents: tuple[tuple[int, bytes | None], ...] = (), **fields: Any) -> StepRequest:
-        values: dict[str, Any] = {"lineage": 0, "attempt": 0, "sample": 0, "hint": None, "timeout_s": None, "fresh_worker": False}
-        command = RunStep(Call(OwnerToken(1, self.name), self.tickets + 1), step, **values | _command_fields(fields))
+    def work(
+        self, step: int = 0, *, parents: tuple[tuple[int, bytes | None], ...] = (), **fields: Any
+    ) -> StepRequest:
+        values: dict[str, Any] = {
+            "lineage": 0,
+            "attempt": 0,
+            "sample": 0,
+            "hint": None,
+            "timeout_s": None,
+            "fresh_worker": False,
+        }
+        command = RunStep(
+            Call(OwnerToken(1, self.name), self.tickets + 1),
+            step,
+            **values | _command_fields(fields),
+        )
         return StepRequest(command=command, **self._request(parents) | fields)
 
     def judge(self, output: Any = "a sentence.", step: int = 0, **fields: Any) -> VerdictRequest:
         data = b"" if isinstance(output, Payload) else encode_output(output)
         payload = output if isinstance(output, Payload) else Payload(digest(data), len(data), data)
-        values: dict[str, Any] = {"attempt": 0, "output": payload, "position": -1, "previous": "", "timeout_s": 60.0}
-        command = Verify(Call(OwnerToken(1, self.name), self.tickets + 1), step, **values | _command_fields(fields))
+        values: dict[str, Any] = {
+            "attempt": 0,
+            "output": payload,
+            "position": -1,
+            "previous": "",
+            "timeout_s": 60.0,
+        }
+        command = Verify(
+            Call(OwnerToken(1, self.name), self.tickets + 1),
+            step,
+            **values | _command_fields(fields),
+        )
         return VerdictRequest(command=command, **self._request(()) | fields)
 
     def _request(self, parents: tuple[tuple[int, bytes | None], ...]) -> dict[str, Any]:
         self.tickets += 1
         identity = self.compiled.plan.fingerprint
-        return {"ticket": self.tickets, "definition": identity, "run_id": "run", "task": TASK, "parents": parents}
+        return {
+            "ticket": self.tickets,
+            "definition": identity,
+            "run_id": "run",
+            "task": TASK,
+            "parents": parents,
+        }
 
-    async def exchange(self, *requests: StepRequest | VerdictRequest, age_s: float = 0.0) -> list[Any]:
-        """Send requests and let the actor start them. Return the first replies, or none if all requests have to wait."""
+    async def exchange(
+        self, *requests: StepRequest | VerdictRequest, age_s: float = 0.0
+    ) -> list[Any]:
+        """Send requests and let the actor start them. Return the first replies, or none if all
+        requests have to wait.
+        """
         if self._receiver is None:
             self._receiver = self.actor.open_channel(self, self.name, time.monotonic(), 100.0)
         self._receiver.message_received(encode((time.monotonic() - age_s, requests)))
@@ -133,7 +174,9 @@ class Client:
 
 
 @asynccontextmanager
-async def at_work(of: CompiledPipeline, store: RunStore | None = None, **settings: Any) -> AsyncIterator[Client]:
+async def at_work(
+    of: CompiledPipeline, store: RunStore | None = None, **settings: Any
+) -> AsyncIterator[Client]:
     """A client of a worker that knows its definition."""
     client = Client(worker(of, store, **settings), of)
     await client.load()

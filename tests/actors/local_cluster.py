@@ -1,7 +1,9 @@
-"""A whole cluster in one process on one event loop: real actors over a real store, joined by peers that can fail, and no Ray.
+"""A whole cluster in one process on one event loop: real actors over a real store, joined by peers
+that can fail, and no Ray.
 
-An actor runs in an `_Incarnation`. Killing it cancels every task that it began, loses every call that is under way there, and makes a
-new object with the same arguments under the same name, as Ray does with a process. Its threads continue; test steps are coroutines.
+An actor runs in an `_Incarnation`. Killing it cancels every task that it began, loses every call
+that is under way there, and makes a new object with the same arguments under the same name, as Ray
+does with a process. Its threads continue; test steps are coroutines.
 """
 
 from __future__ import annotations
@@ -10,7 +12,15 @@ import asyncio
 import contextvars
 import random
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,7 +37,12 @@ from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
-from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor, ClusterStore, StoreSpec, open_store
+from agentraft_ray.actors.checkpoint_store import (
+    CheckpointStoreActor,
+    ClusterStore,
+    StoreSpec,
+    open_store,
+)
 from agentraft_ray.actors.coordinator import CoordinatorActor, CoordinatorSettings
 from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.hosting import RequestActor
@@ -51,7 +66,9 @@ from agentraft_ray.telemetry._tracing import current_trace
 from tests.actors.channels import LocalChannel
 
 WAIT_S = 20.0
-SERVER = "the store's server"  # `Faults` and `calls` know what coordinators write there as (SERVER, "append"), one for each script
+# `Faults` and `calls` know what coordinators write there as (SERVER, "append"), one for each
+# script.
+SERVER = "the store's server"
 QUICK = Timings(
     tick_s=0.005,
     others_poll_s=0.05,
@@ -63,12 +80,16 @@ QUICK = Timings(
     rest_s=0.02,
     breakers=BreakerTimings(report_s=0.01, max_age_s=0.05, retry_s=0.02),
 )
-LIMITS = Limits(lease_ttl_s=5.0, store_wait_s=5.0, verifier_park_retry_s=0.05, verifier_retry_delay_s=0.005)
+LIMITS = Limits(
+    lease_ttl_s=5.0, store_wait_s=5.0, verifier_park_retry_s=0.05, verifier_retry_delay_s=0.005
+)
 
-_incarnation: contextvars.ContextVar[_Incarnation | None] = contextvars.ContextVar("incarnation", default=None)
+_incarnation: contextvars.ContextVar[_Incarnation | None] = contextvars.ContextVar(
+    "incarnation", default=None
+)
 
 
-# --- pipelines by path: every actor imports them from here ------------------------------------------------------------------------
+# --- pipelines by path: every actor imports them from here ---
 
 _named: dict[str, Any] = {}
 
@@ -87,7 +108,7 @@ def path_to(value: object) -> str:
     return f"{__name__}:{name}"
 
 
-# --- what really happened ---------------------------------------------------------------------------------------------------------
+# --- what really happened ---
 
 
 @dataclass(eq=False)
@@ -108,13 +129,22 @@ class Tally:
 
     def __init__(self) -> None:
         self.ran: list[Ran] = []
-        self.sent: dict[bytes, AppendEntry] = {}  # by a part of the script that is in no other one: the heads before and after
-        self.acknowledged: dict[tuple[str, int, int], int] = {}  # (run, step, lineage) -> executions that had begun by then
+        # By a part of the script that is in no other one: the heads before and after.
+        self.sent: dict[bytes, AppendEntry] = {}
+        # (run, step, lineage) -> executions that had begun by then.
+        self.acknowledged: dict[tuple[str, int, int], int] = {}
 
     @contextmanager
     def note(self, ctx: StepContext) -> Iterator[Ran]:
         incarnation = _incarnation.get()
-        ran = Ran(ctx.run_id, ctx.step_name, ctx.lineage, ctx.attempt, ctx.sample, incarnation.name if incarnation else "")
+        ran = Ran(
+            ctx.run_id,
+            ctx.step_name,
+            ctx.lineage,
+            ctx.attempt,
+            ctx.sample,
+            incarnation.name if incarnation else "",
+        )
         self.ran.append(ran)
         try:
             yield ran
@@ -139,7 +169,7 @@ class Tally:
         return sum(one.step == step and run_id in {None, one.run_id} for one in self.ran)
 
 
-# --- actors and the way between them ----------------------------------------------------------------------------------------------
+# --- actors and the way between them ---
 
 
 class _Incarnation:
@@ -157,7 +187,8 @@ class _Incarnation:
         """Cancel all that it does."""
         self.is_dead = True
         if isinstance(self.actor, RequestActor):
-            self.actor._jobs.take_back()  # or its task pools, each of which is cancelled at once, would begin others
+            # Or its task pools, each of which is cancelled at once, would begin others.
+            self.actor._jobs.take_back()
         for task in list(self.tasks):
             task.cancel()
 
@@ -170,15 +201,19 @@ class _Incarnation:
 
 @dataclass
 class Faults:
-    """What goes wrong on the way. Each entry of `lose_before` and `lose_after` loses so many calls of (name, method)."""
+    """What goes wrong on the way. Each entry of `lose_before` and `lose_after` loses so many calls
+    of (name, method).
+    """
 
     lose_before: Counter[tuple[str, str]] = field(default_factory=Counter)
     lose_after: Counter[tuple[str, str]] = field(default_factory=Counter)
     chance: random.Random | None = None
     lose_share: float = 0.0
     delay_s_max: float = 0.0
-    kill_at: list[tuple[str, str, str, Callable[[], object]]] = field(default_factory=list)  # (name, method, before/after, what to do)
-    held: dict[tuple[str, str], asyncio.Event] = field(default_factory=dict)  # answers of (name, method) that wait for an event
+    # (name, method, before/after, what to do).
+    kill_at: list[tuple[str, str, str, Callable[[], object]]] = field(default_factory=list)
+    # Answers of (name, method) that wait for an event.
+    held: dict[tuple[str, str], asyncio.Event] = field(default_factory=dict)
 
     async def before(self, name: str, method: str) -> None:
         await self._delay()
@@ -246,7 +281,9 @@ class LocalPeer:
         return task.result()
 
     async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
-        """Open a channel. `Faults` and `calls` know its messages as (name, "channel"): "before" to the actor, "after" from it."""
+        """Open a channel. `Faults` and `calls` know its messages as (name, "channel"): "before" to
+        the actor, "after" from it.
+        """
         cluster, caller, place = self.cluster, self.caller, (self.name, "channel")
         await self.call("ping")
         incarnation = cluster.incarnations.get(self.name)
@@ -266,24 +303,40 @@ class LocalPeer:
             await _frozen(caller)
             await asyncio.sleep(0)
 
-        client = LocalChannel(transit=to_caller, is_dead=lambda: caller is not None and caller.is_dead)
-        server = LocalChannel(partial(cluster.within, incarnation), to_actor, lambda: incarnation.is_dead)
+        client = LocalChannel(
+            transit=to_caller, is_dead=lambda: caller is not None and caller.is_dead
+        )
+        server = LocalChannel(
+            partial(cluster.within, incarnation), to_actor, lambda: incarnation.is_dead
+        )
         return client.connect(receiver, server, incarnation.actor, args)
 
 
 class Writing:
-    """What a coordinator writes to the server by itself. A loss is a connection that breaks, before the script came there or after."""
+    """What a coordinator writes to the server by itself. A loss is a connection that breaks, before
+    the script came there or after.
+    """
 
-    def __init__(self, cluster: LocalCluster, incarnation: _Incarnation, store: RedisCheckpointStore) -> None:
+    def __init__(
+        self, cluster: LocalCluster, incarnation: _Incarnation, store: RedisCheckpointStore
+    ) -> None:
         self._cluster = cluster
         self._incarnation = incarnation
-        self._admit_many, self._append_many, self._here = store.admit_many, store.append_many, store._calls.here
+        self._admit_many, self._append_many, self._here = (
+            store.admit_many,
+            store.append_many,
+            store._calls.here,
+        )
         self._wired: set[int] = set()
         store.admit_many, store.append_many = self.admit_many, self.append_many  # type: ignore[method-assign]
         store._calls.here = self.here  # type: ignore[method-assign]
 
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
-        self._cluster.tally.sent.update((new.claim.records[0] + frame((new.claim.new_head,)), new.claim) for new in admissions if new.claim)
+        self._cluster.tally.sent.update(
+            (new.claim.records[0] + frame((new.claim.new_head,)), new.claim)
+            for new in admissions
+            if new.claim
+        )
         return await self._admit_many(admissions)
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
@@ -297,7 +350,13 @@ class Writing:
             here.connections.pipeline = partial(self._pipeline, here.connections.pipeline)  # type: ignore[method-assign]
         return here
 
-    async def _pipeline(self, pipeline: Callable[..., Awaitable[Reply]], key: str, commands: list[bytes], *words: Any) -> Reply:
+    async def _pipeline(
+        self,
+        pipeline: Callable[..., Awaitable[Reply]],
+        key: str,
+        commands: list[bytes],
+        *words: Any,
+    ) -> Reply:
         [command] = commands  # a single server gets one script per batch
         if sha1(TRANSITION).encode() not in command:
             return await pipeline(key, commands, *words)
@@ -339,12 +398,15 @@ class LocalCluster:
         assert not words, words
         self.workers = [names.worker(self.name, "", number) for number in range(workers)]
         self.verifiers = [names.verifier(self.name, number) for number in range(verifiers)]
-        self.coordinators = [names.coordinator(self.name, index) for index in range(self.coordinator_count)]
+        self.coordinators = [
+            names.coordinator(self.name, index) for index in range(self.coordinator_count)
+        ]
         self.faults = Faults()
         self.tally = Tally()
         self.calls: Counter[tuple[str, str]] = Counter()
         self.hung: set[tuple[str, str]] = set()
-        self.errors: list[BaseException] = []  # what actors raised over their boundaries: always a bug
+        # What actors raised over their boundaries: always a bug.
+        self.errors: list[BaseException] = []
         self.left: list[str] = []  # actors that ended themselves
         self.incarnations: dict[str, _Incarnation] = {}
         self.clients: list[Client] = []
@@ -352,7 +414,7 @@ class LocalCluster:
         self._graves: list[_Incarnation] = []
         self._task_factory_before: Any = None
 
-    # --- start and kill ----------------------------------------------------------------------------------------------------------
+    # --- start and kill ---
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -361,12 +423,17 @@ class LocalCluster:
         make = self._makers
         make[names.store(self.name)] = lambda _: CheckpointStoreActor(encode(self.spec))
         make[names.breaker(self.name)] = lambda incarnation: BreakerActor(
-            encode(BreakerSettings("breakers", write_every_s=0.05, store_wait_s=1.0)), lambda: self._store_of(incarnation)
+            encode(BreakerSettings("breakers", write_every_s=0.05, store_wait_s=1.0)),
+            lambda: self._store_of(incarnation),
         )
         reads = {"store": b"store"}
         for name in self.workers:
             make[name] = lambda incarnation: WorkerActor(
-                encode(WorkerSettings(slots=self.worker_slots, breaker=names.breaker(self.name), **reads)),
+                encode(
+                    WorkerSettings(
+                        slots=self.worker_slots, breaker=names.breaker(self.name), **reads
+                    )
+                ),
                 open_store=lambda _: self._reader_of(incarnation),
                 peer=lambda of: LocalPeer(self, of, incarnation),
             )
@@ -434,7 +501,10 @@ class LocalCluster:
         incarnation = self.incarnations.pop(name)
         incarnation.is_dead = True
         self._graves.append(incarnation)
-        if isinstance(incarnation.actor, CheckpointStoreActor) and incarnation.actor._store is not None:
+        if (
+            isinstance(incarnation.actor, CheckpointStoreActor)
+            and incarnation.actor._store is not None
+        ):
             incarnation.stores.append(incarnation.actor._store)
         incarnation.stop()
         if again:
@@ -447,7 +517,9 @@ class LocalCluster:
             task.cancel()
 
     def replaced(self, name: str) -> _Incarnation:
-        """Give an actor's name to a new object; the old one continues as a zombie. The zombie's incarnation."""
+        """Give an actor's name to a new object; the old one continues as a zombie. The zombie's
+        incarnation.
+        """
         zombie = self.incarnations.pop(name)
         self._graves.append(zombie)
         self.begin(name)
@@ -464,7 +536,9 @@ class LocalCluster:
         incarnation.thaws, thaws = None, incarnation.thaws
         thaws.set()
 
-    def within(self, incarnation: _Incarnation, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    def within(
+        self, incarnation: _Incarnation, work: Coroutine[Any, Any, Any]
+    ) -> asyncio.Task[Any]:
         context = contextvars.copy_context()
         context.run(_incarnation.set, incarnation)
         return asyncio.get_running_loop().create_task(work, context=context)
@@ -473,8 +547,12 @@ class LocalCluster:
         return self.incarnations[name].actor
 
     async def resume_all(self, name: str, fingerprints: list[bytes] | None = None) -> int:
-        """Call `resume_all` inside the actor's incarnation, so that the tasks and timers that it starts end with the actor."""
-        count: int = await self.within(self.incarnations[name], self.actor(name).resume_all(fingerprints))
+        """Call `resume_all` inside the actor's incarnation, so that the tasks and timers that it
+        starts end with the actor.
+        """
+        count: int = await self.within(
+            self.incarnations[name], self.actor(name).resume_all(fingerprints)
+        )
         return count
 
     def coordinator_of(self, run_id: str) -> str:
@@ -484,7 +562,10 @@ class LocalCluster:
         for client in self.clients:
             await client.close()
         for incarnation in list(self.incarnations.values()):
-            if isinstance(incarnation.actor, CheckpointStoreActor) and incarnation.actor._store is not None:
+            if (
+                isinstance(incarnation.actor, CheckpointStoreActor)
+                and incarnation.actor._store is not None
+            ):
                 incarnation.stores.append(incarnation.actor._store)
         self._graves += self.incarnations.values()
         tasks: set[asyncio.Task[Any]] = set()
@@ -503,19 +584,24 @@ class LocalCluster:
         asyncio.get_running_loop().set_task_factory(self._task_factory_before)
 
     async def _cancel_timers(self) -> None:
-        """A timer of a dead actor, such as its lease renewal, would start a task while the loop shuts down. That task never finishes, and
-        the warning about its coroutine fails whichever test collects the garbage."""
+        """A timer of a dead actor, such as its lease renewal, would start a task while the loop
+        shuts down. That task never finishes, and the warning about its coroutine fails whichever
+        test collects the garbage.
+        """
         loop: Any = asyncio.get_running_loop()
         while True:
             for timer in (*loop._scheduled, *loop._ready):
-                if isinstance(timer, asyncio.TimerHandle) and timer._context.get(_incarnation) in self._graves:  # type: ignore[attr-defined]
+                if (
+                    isinstance(timer, asyncio.TimerHandle)
+                    and timer._context.get(_incarnation) in self._graves
+                ):  # type: ignore[attr-defined]
                     timer.cancel()
             tasks = [task for incarnation in self._graves for task in incarnation.tasks]
             if not tasks:
                 return
             await asyncio.wait(tasks)
 
-    # --- programs ----------------------------------------------------------------------------------------------------------------
+    # --- programs ---
 
     async def client(self, name: str = "") -> Client:
         made = Client(self, name or f"client{len(self.clients)}")
@@ -525,7 +611,9 @@ class LocalCluster:
 
     def steps(self, *made: Step | Callable[[StepContext], Any]) -> list[Step]:
         """Steps that note in the tally when they run."""
-        return [self.noted(one if isinstance(one, Step) else Step(one.__name__, one)) for one in made]
+        return [
+            self.noted(one if isinstance(one, Step) else Step(one.__name__, one)) for one in made
+        ]
 
     def noted(self, step: Step) -> Step:
         fn, tally = step.fn, self.tally
@@ -538,7 +626,7 @@ class LocalCluster:
         run.__name__ = step.name
         return replace(step, fn=run)
 
-    # --- the laws ----------------------------------------------------------------------------------------------------------------
+    # --- the laws ---
 
     async def records(self, run_id: str) -> list[tuple[Record, bytes]]:
         """The log of a run as the store has it."""
@@ -548,63 +636,108 @@ class LocalCluster:
         finally:
             await reader.close()
         cipher = NoCipher()
-        return [(decode_record(cipher.decrypt(run_id, at, one)), one) for at, one in enumerate(stored)]
+        return [
+            (decode_record(cipher.decrypt(run_id, at, one)), one) for at, one in enumerate(stored)
+        ]
 
     async def state(self, run_id: str) -> RunState:
         return fold(run_id, await self.records(run_id))
 
-    async def check(self, *run_ids: str, outcome: str | None = "succeeded", strict: bool = True) -> None:
-        """The laws, from the store's logs and the tally alone. Without `strict`, an owner that was frozen may have begun steps late."""
+    async def check(
+        self, *run_ids: str, outcome: str | None = "succeeded", strict: bool = True
+    ) -> None:
+        """The laws, from the store's logs and the tally alone. Without `strict`, an owner that was
+        frozen may have begun steps late.
+        """
         assert not self.errors, f"actors raised over their boundaries: {self.errors!r}"
         for run_id in run_ids:
             records = await self.records(run_id)
-            state = fold(run_id, records)  # law 2: it refuses a commit without a passing certificate for exactly itself
-            assert state.finished is not None, f"{run_id} has not finished: parked on {state.parked}, {state.committed} commits"
-            assert outcome is None or state.finished.outcome == outcome, f"{run_id}: {state.finished}"
+            # Law 2: it refuses a commit without a passing certificate for exactly itself.
+            state = fold(run_id, records)
+            assert state.finished is not None, (
+                f"{run_id} has not finished: parked on {state.parked}, {state.committed} commits"
+            )
+            assert outcome is None or state.finished.outcome == outcome, (
+                f"{run_id}: {state.finished}"
+            )
             assert sum(isinstance(record, RunFinished) for record, _ in records) == 1, run_id
             seen: set[tuple[int, int]] = set()
             for record, _ in records:
                 if not isinstance(record, StepCommitted):
                     continue
                 step, lineage = record.certificate.step, record.certificate.lineage
-                assert (step, lineage) not in seen, f"{run_id}: step {step} is committed twice in lineage {lineage}"
+                assert (step, lineage) not in seen, (
+                    f"{run_id}: step {step} is committed twice in lineage {lineage}"
+                )
                 seen.add((step, lineage))
                 name = state.plan.name(step)
-                ran = [at for at, one in enumerate(self.tally.ran) if (one.run_id, one.step, one.lineage) == (run_id, name, lineage)]
-                assert ran or state.forked_from is not None, f"{run_id}: {name} is committed and never ran"
-                acknowledged = self.tally.acknowledged.get((run_id, step, lineage), len(self.tally.ran))
-                assert not strict or all(at < acknowledged for at in ran), f"{run_id}: {name} ran again after its commit was acknowledged"
+                ran = [
+                    at
+                    for at, one in enumerate(self.tally.ran)
+                    if (one.run_id, one.step, one.lineage) == (run_id, name, lineage)
+                ]
+                assert ran or state.forked_from is not None, (
+                    f"{run_id}: {name} is committed and never ran"
+                )
+                acknowledged = self.tally.acknowledged.get(
+                    (run_id, step, lineage), len(self.tally.ran)
+                )
+                assert not strict or all(at < acknowledged for at in ran), (
+                    f"{run_id}: {name} ran again after its commit was acknowledged"
+                )
 
 
 class Client:
-    """A program that uses the cluster: a client for each coordinator, and what `Cluster` does with them."""
+    """A program that uses the cluster: a client for each coordinator, and what `Cluster` does with
+    them.
+    """
 
     def __init__(self, cluster: LocalCluster, name: str) -> None:
         self.cluster = cluster
         self.name = name
         self.store = ClusterStore(cluster.spec, LocalPeer(cluster, names.store(cluster.name), None))
         peers = [LocalPeer(cluster, one, None) for one in cluster.coordinators]
-        self.coordinator_clients = [CoordinatorClient(name, peer, pauses_s=(0.005, 0.01, 0.02)) for peer in peers]
+        self.coordinator_clients = [
+            CoordinatorClient(name, peer, pauses_s=(0.005, 0.01, 0.02)) for peer in peers
+        ]
         self.events: dict[str, list[Event]] = {}
 
     def client_of(self, run_id: str) -> CoordinatorClient:
         return self.coordinator_clients[names.shard_of(run_id, len(self.coordinator_clients))]
 
-    def host(self, steps: Iterable[Step] | Pipeline, verifier: Verifier | None = None, **settings: Any) -> CompiledPipeline:
+    def host(
+        self, steps: Iterable[Step] | Pipeline, verifier: Verifier | None = None, **settings: Any
+    ) -> CompiledPipeline:
         """A pipeline that travels by path."""
         pipeline = steps if isinstance(steps, Pipeline) else Pipeline(self.cluster.steps(*steps))
         words = {"on_breaker_open": "park", "limits": self.cluster.limits} | settings
-        return load_compiled(encode(Definition(path_to(pipeline), path_to(verifier or RulesVerifier()), RunSettings(**words))))
+        return load_compiled(
+            encode(
+                Definition(
+                    path_to(pipeline), path_to(verifier or RulesVerifier()), RunSettings(**words)
+                )
+            )
+        )
 
     def subscriber(
-        self, compiled: CompiledPipeline, run_id: str, task: Task | None, *, listens: bool = False, until_waiting: bool = False
+        self,
+        compiled: CompiledPipeline,
+        run_id: str,
+        task: Task | None,
+        *,
+        listens: bool = False,
+        until_waiting: bool = False,
     ) -> Subscriber:
         record = None if task is None else task_record(task, self.cluster.limits)
         hook = self.events.setdefault(run_id, []).append if listens else None
         submission = RunSubmission(run_id, compiled.identity, record, listens, current_trace())
-        return Subscriber(compiled, self.store, NoCipher(), submission, hook, until_waiting=until_waiting)
+        return Subscriber(
+            compiled, self.store, NoCipher(), submission, hook, until_waiting=until_waiting
+        )
 
-    async def submit(self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any) -> Subscriber:
+    async def submit(
+        self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any
+    ) -> Subscriber:
         """Submit a run (`goal` None: follow one that exists); returns when it is accepted."""
         inputs = words.pop("inputs", None) or {}
         task = None if goal is None else Task(goal, inputs, id=run_id)
@@ -617,13 +750,17 @@ class Client:
         async with asyncio.timeout(WAIT_S):
             return await subscriber.result(self.client_of(subscriber.run_id))
 
-    async def run(self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any) -> RunResult:
+    async def run(
+        self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any
+    ) -> RunResult:
         return await self.result(await self.submit(compiled, run_id, goal, **words))
 
     async def decide(self, run_id: str, kind: str, step: str, *, note: str = "") -> None:
         """Approve or deny through the store."""
         state = await self.cluster.state(run_id)
-        assert await self.store.push_command(run_id, approval_command(state, kind, step, "somebody", note))
+        assert await self.store.push_command(
+            run_id, approval_command(state, kind, step, "somebody", note)
+        )
 
     async def cancel(self, run_id: str) -> None:
         assert await self.store.push_command(run_id, cancel_command("somebody"))
@@ -653,8 +790,12 @@ async def until(condition: Callable[[], object], what: str) -> None:
         await asyncio.sleep(0.002)
 
 
-def _task_factory(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **words: Any) -> asyncio.Task[Any]:
-    """Every task belongs to the actor whose task or callback began it, also one that is begun in a context of its own."""
+def _task_factory(
+    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **words: Any
+) -> asyncio.Task[Any]:
+    """Every task belongs to the actor whose task or callback began it, also one that is begun in a
+    context of its own.
+    """
     incarnation = _incarnation.get()
     context = words.get("context")
     if context is not None:

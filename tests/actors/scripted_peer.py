@@ -11,7 +11,9 @@ from agentraft_ray.actors.rpc.peer import PeerLost, Receiver
 
 
 class Scripted:
-    """A `Peer` and its `Channel`. `on_work` returns the reply to a request, or None to leave it open."""
+    """A `Peer` and its `Channel`. `on_work` returns the reply to a request, or None to leave it
+    open.
+    """
 
     def __init__(self, name: str, request_type: Any = StepRequest) -> None:
         self.name = name

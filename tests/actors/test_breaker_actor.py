@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 from agentraft_ray.actors.breaker.actor import BreakerActor, standings_in
-from agentraft_ray.actors.breaker.messages import BreakerSettings, ProbeRequest, ScopeState, SyncReply, SyncRequest
+from agentraft_ray.actors.breaker.messages import (
+    BreakerSettings,
+    ProbeRequest,
+    ScopeState,
+    SyncReply,
+    SyncRequest,
+)
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, LocalPermit, Outcome, Permit
 from tests.actors.breaker_cluster import POLICY, SCOPE, Cluster
@@ -20,14 +26,26 @@ def cluster() -> Cluster:
 
 
 async def sync(cluster: Cluster, policy: BreakerPolicy = POLICY, **events: object) -> SyncReply:
-    return decode(await cluster.actor.sync(encode(SyncRequest(encode(policy), **events))), SyncReply)
+    return decode(
+        await cluster.actor.sync(encode(SyncRequest(encode(policy), **events))), SyncReply
+    )
 
 
 async def report(
-    cluster: Cluster, attempts: str, *, failed: bool = True, scope: str = SCOPE, generation: int = 0, policy: BreakerPolicy = POLICY
+    cluster: Cluster,
+    attempts: str,
+    *,
+    failed: bool = True,
+    scope: str = SCOPE,
+    generation: int = 0,
+    policy: BreakerPolicy = POLICY,
 ) -> SyncReply:
     """Report one outcome for each character of `attempts`."""
-    return await sync(cluster, policy, outcomes=[(LocalPermit(scope, generation, name, name), failed) for name in attempts])
+    return await sync(
+        cluster,
+        policy,
+        outcomes=[(LocalPermit(scope, generation, name, name), failed) for name in attempts],
+    )
 
 
 async def state(cluster: Cluster, scope: str = SCOPE) -> BreakerState:
@@ -36,7 +54,10 @@ async def state(cluster: Cluster, scope: str = SCOPE) -> BreakerState:
 
 
 async def probe(cluster: Cluster, attempt: str = "probe") -> Permit | None:
-    return next(iter((await sync(cluster, probes=[ProbeRequest(SCOPE, attempt, "owner", "run")])).probes), None)
+    return next(
+        iter((await sync(cluster, probes=[ProbeRequest(SCOPE, attempt, "owner", "run")])).probes),
+        None,
+    )
 
 
 async def settle(cluster: Cluster, permit: Permit | None, outcome: Outcome) -> ScopeState:
@@ -68,7 +89,9 @@ async def test_outcomes_of_another_generation_are_ignored(cluster: Cluster) -> N
 
 async def test_policies_and_scopes_are_independent(cluster: Cluster) -> None:
     await report(cluster, "ab")
-    assert (await report(cluster, "cd", policy=BreakerPolicy(failure_threshold=2, runs_min=1))).scopes[SCOPE].state is OPEN
+    assert (
+        await report(cluster, "cd", policy=BreakerPolicy(failure_threshold=2, runs_min=1))
+    ).scopes[SCOPE].state is OPEN
     await report(cluster, "efg", scope="report/review")
     assert await state(cluster) is CLOSED
 
@@ -91,7 +114,9 @@ async def test_state_changes_are_saved_before_the_reply(cluster: Cluster) -> Non
     await report(cluster, "abc")
     cluster.restart()
     assert await state(cluster) is OPEN
-    assert standings_in(cluster.store.documents["breakers"], cluster.clock())[SCOPE][0].state is OPEN
+    assert (
+        standings_in(cluster.store.documents["breakers"], cluster.clock())[SCOPE][0].state is OPEN
+    )
     cluster.clock.now_s += 10
     permit = await probe(cluster)
     cluster.restart()
@@ -105,7 +130,9 @@ async def test_state_changes_are_saved_before_the_reply(cluster: Cluster) -> Non
 
 async def test_successes_are_saved_together_and_only_until_the_scope_is_healthy() -> None:
     cluster = Cluster(BreakerSettings(write_every_s=600.0))
-    replies = [await report(cluster, chr(65 + number), failed=False) for number in range(POLICY.window)]
+    replies = [
+        await report(cluster, chr(65 + number), failed=False) for number in range(POLICY.window)
+    ]
     assert [SCOPE in reply.healthy for reply in replies[-2:]] == [False, True]
     assert not cluster.store.writes
     await cluster.actor.drain()

@@ -1,4 +1,6 @@
-"""The cache of breaker states in a coordinator, with a real breaker actor behind a connection that can fail."""
+"""The cache of breaker states in a coordinator, with a real breaker actor behind a connection that
+can fail.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +27,14 @@ Event = PermitGranted | PermitDenied
 class Coordinator:
     """A client of the breaker actor, whose clock differs from the actor's by `skew_s`."""
 
-    def __init__(self, cluster: Cluster, name: str, skew_s: float = 0.0, timings: BreakerTimings = TIMINGS) -> None:
+    def __init__(
+        self, cluster: Cluster, name: str, skew_s: float = 0.0, timings: BreakerTimings = TIMINGS
+    ) -> None:
         self.cluster, self.name, self.skew_s = cluster, name, skew_s
         self.peer = ActorPeer(cluster)
-        self.breakers = ClusterBreakers(self.peer, POLICY, name, self._answer, timings=timings, clock=self.now)
+        self.breakers = ClusterBreakers(
+            self.peer, POLICY, name, self._answer, timings=timings, clock=self.now
+        )
         self.breakers.start()
         self._numbers = itertools.count()
         self._results: dict[int, asyncio.Future[Event]] = {}
@@ -43,7 +49,11 @@ class Coordinator:
         """Return a future, which is already done if the cache was used."""
         number = next(self._numbers)
         result = self._results[number] = asyncio.get_running_loop().create_future()
-        if (event := self.breakers.acquire(command(number, scope, self.name), f"run{number}", self.now())) is not None:
+        if (
+            event := self.breakers.acquire(
+                command(number, scope, self.name), f"run{number}", self.now()
+            )
+        ) is not None:
             self._answer(event)
         return result
 
@@ -61,7 +71,12 @@ class Coordinator:
 
     async def synced(self) -> None:
         breakers = self.breakers
-        await until(lambda: not (breakers._sending or breakers._pending.has_events or breakers._wanted.is_set()), "all events are sent")
+        await until(
+            lambda: (
+                not (breakers._sending or breakers._pending.has_events or breakers._wanted.is_set())
+            ),
+            "all events are sent",
+        )
 
 
 @pytest.fixture
@@ -90,8 +105,11 @@ async def half_open(coordinator: Coordinator) -> None:
     coordinator.cluster.clock.now_s += POLICY.cooldown_s
 
 
-async def test_closed_scope_is_served_from_the_cache_and_reported_in_batches(cluster: Cluster, one: Coordinator) -> None:
-    for reported in (POLICY.window, POLICY.window + 1):  # once the scope is healthy, one success is enough
+async def test_closed_scope_is_served_from_the_cache_and_reported_in_batches(
+    cluster: Cluster, one: Coordinator
+) -> None:
+    # Once the scope is healthy, one success is enough.
+    for reported in (POLICY.window, POLICY.window + 1):
         await one.run("success", 500)
         await one.synced()
         assert (await cluster.actor.stats())["outcomes"] == reported
@@ -129,7 +147,9 @@ async def test_reply_from_before_a_failure_does_not_validate_the_cache(one: Coor
 
 
 @pytest.mark.parametrize("idle_s", [TIMINGS.max_age_s, -500.0])
-async def test_failures_of_two_clients_open_the_scope_for_both(one: Coordinator, two: Coordinator, idle_s: float) -> None:
+async def test_failures_of_two_clients_open_the_scope_for_both(
+    one: Coordinator, two: Coordinator, idle_s: float
+) -> None:
     await one.run("failure", 2)
     await one.synced()
     await two.run("failure")
@@ -140,7 +160,9 @@ async def test_failures_of_two_clients_open_the_scope_for_both(one: Coordinator,
     assert denied.retry_at == one.now() + POLICY.cooldown_s
 
 
-async def test_cache_in_use_is_refreshed_in_the_background(one: Coordinator, two: Coordinator) -> None:
+async def test_cache_in_use_is_refreshed_in_the_background(
+    one: Coordinator, two: Coordinator
+) -> None:
     await one.permit()
     await two.run("failure", 3)
     await two.synced()
@@ -150,10 +172,16 @@ async def test_cache_in_use_is_refreshed_in_the_background(one: Coordinator, two
     assert isinstance(one.acquire().result(), PermitDenied)
 
 
-@pytest.mark.parametrize(("outcome", "afterwards"), [("success", PermitGranted), ("failure", PermitDenied)])
-async def test_one_probe_decides_for_all_clients(one: Coordinator, two: Coordinator, outcome: str, afterwards: type) -> None:
+@pytest.mark.parametrize(
+    ("outcome", "afterwards"), [("success", PermitGranted), ("failure", PermitDenied)]
+)
+async def test_one_probe_decides_for_all_clients(
+    one: Coordinator, two: Coordinator, outcome: str, afterwards: type
+) -> None:
     await half_open(one)
-    probe, *denials = await asyncio.gather(*(coordinator.acquire() for coordinator in (one, two) for _ in range(20)))
+    probe, *denials = await asyncio.gather(
+        *(coordinator.acquire() for coordinator in (one, two) for _ in range(20))
+    )
     assert isinstance(probe, PermitGranted)
     assert probe.is_probe
     assert all(isinstance(denied, PermitDenied) and denied.is_tried for denied in denials)
@@ -181,7 +209,9 @@ async def test_probe_with_a_lost_reply_is_released(one: Coordinator, two: Coordi
     assert isinstance(await two.permit(), Permit)
 
 
-async def test_scope_opens_only_when_the_actor_is_back(cluster: Cluster, one: Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+async def test_scope_opens_only_when_the_actor_is_back(
+    cluster: Cluster, one: Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
     await one.permit()
     one.peer.is_cut_off = True
     await one.run("failure", 3)
@@ -211,7 +241,9 @@ async def test_attempts_continue_if_the_actor_hangs(cluster: Cluster) -> None:
     await coordinator.breakers.close()
 
 
-async def test_pause_applies_here_without_the_actor_and_later_everywhere(cluster: Cluster, one: Coordinator, two: Coordinator) -> None:
+async def test_pause_applies_here_without_the_actor_and_later_everywhere(
+    cluster: Cluster, one: Coordinator, two: Coordinator
+) -> None:
     one.peer.is_cut_off = True
     one.breakers.shut(SCOPE, 3600.0)
     assert isinstance(await one.acquire(), PermitDenied)
@@ -233,7 +265,9 @@ async def test_close_sends_the_last_outcomes(cluster: Cluster, one: Coordinator)
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_never_two_probes_despite_restarts_and_lost_replies(cluster: Cluster, one: Coordinator, two: Coordinator, seed: int) -> None:
+async def test_never_two_probes_despite_restarts_and_lost_replies(
+    cluster: Cluster, one: Coordinator, two: Coordinator, seed: int
+) -> None:
     chance, probes, granted = random.Random(seed), list[tuple[Coordinator, Permit]](), 0
     await half_open(one)
     for _ in range(150):

@@ -1,7 +1,8 @@
-"""Kills, lost calls, lost replies and delays at random over small runs on two coordinators; the laws hold whatever the seed.
+"""Kills, lost calls, lost replies and delays at random over small runs on two coordinators; the
+laws hold whatever the seed.
 
-A failure prints its seed; `CHAOS_SEED=7 pytest tests/actors/test_cluster_chaos.py` repeats what was drawn from it. CHAOS_SEEDS=200
-tries so many seeds.
+A failure prints its seed; `CHAOS_SEED=7 pytest tests/actors/test_cluster_chaos.py` repeats what was
+drawn from it. CHAOS_SEEDS=200 tries so many seeds.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ def quiet() -> Iterator[None]:
 
 
 def pipelines(client: Client) -> list[CompiledPipeline]:
-    """A chain that retries, a diamond, and one whose output goes to a blob; what is random in them depends on the attempt alone."""
+    """A chain that retries, a diamond, and one whose output goes to a blob; what is random in them
+    depends on the attempt alone.
+    """
 
     def step(name: str, **words: object) -> Step:
         async def run(ctx: StepContext) -> str:
@@ -52,11 +55,18 @@ def pipelines(client: Client) -> list[CompiledPipeline]:
 
     def judge(request: VerifyInput) -> VerificationResult:
         if request.step.name == "b" and request.attempt == 0:
-            return VerificationResult.fail(ErrorType.INCOMPLETE, hint="Once more.", verifier="judge")
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE, hint="Once more.", verifier="judge"
+            )
         return VerificationResult.ok(verifier="judge")
 
     chain = [step("a"), step("b"), step("c"), step("d")]
-    diamond = [step("top"), step("left", after="top"), step("right", after="top"), step("end", after=("left", "right"))]
+    diamond = [
+        step("top"),
+        step("left", after="top"),
+        step("right", after="top"),
+        step("end", after=("left", "right")),
+    ]
     for one in (*chain, *diamond):
         one.max_errors = 50
     words: dict[str, Any] = {"failure_threshold": 1_000}
@@ -70,8 +80,15 @@ def pipelines(client: Client) -> list[CompiledPipeline]:
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_the_laws_hold_through_kills_losses_and_delays(start: Start, seed: int) -> None:
     chance = random.Random(seed)
-    limits = replace(LIMITS, lease_ttl_s=chance.choice([0.3, 2.0]), max_claims=1_000, max_worker_losses=50)
-    cluster = await start(coordinators=2, workers=chance.choice([1, 3]), limits=limits, slots=chance.choice([None, None, 4]))
+    limits = replace(
+        LIMITS, lease_ttl_s=chance.choice([0.3, 2.0]), max_claims=1_000, max_worker_losses=50
+    )
+    cluster = await start(
+        coordinators=2,
+        workers=chance.choice([1, 3]),
+        limits=limits,
+        slots=chance.choice([None, None, 4]),
+    )
     cluster.faults.chance = random.Random(seed + 1_000)
     cluster.faults.lose_share = chance.choice([0.0, 0.01, 0.05])
     cluster.faults.delay_s_max = chance.choice([0.0, 0.003])
@@ -83,7 +100,11 @@ async def test_the_laws_hold_through_kills_losses_and_delays(start: Start, seed:
         for number in range(count):
             who = chance.randrange(2)
             listens = chance.random() < 0.5
-            runs.append(asyncio.create_task(_run(clients[who], made[who][number % 3], f"run{number}", listens)))
+            runs.append(
+                asyncio.create_task(
+                    _run(clients[who], made[who][number % 3], f"run{number}", listens)
+                )
+            )
         killer = asyncio.create_task(_kill(cluster, chance))
         results = await asyncio.wait_for(asyncio.gather(*runs), 40)
         killer.cancel()
@@ -94,7 +115,10 @@ async def test_the_laws_hold_through_kills_losses_and_delays(start: Start, seed:
             for run_id, events in client.events.items():
                 places = [(event.position, event.n) for event in events if event.position >= 0]
                 assert places == sorted(set(places)), run_id
-                assert (events[0].type, events[-1].type) == (EventType.RUN_START, EventType.RUN_SUCCESS), run_id
+                assert (events[0].type, events[-1].type) == (
+                    EventType.RUN_START,
+                    EventType.RUN_SUCCESS,
+                ), run_id
     except BaseException as error:
         stuck = {name: _held(cluster, name) for name in cluster.coordinators}
         error.add_note(f"repeat with CHAOS_SEED={seed}; held: {stuck}")
@@ -107,7 +131,13 @@ async def _run(client: Client, compiled: CompiledPipeline, run_id: str, listens:
 
 async def _kill(cluster: LocalCluster, chance: random.Random) -> None:
     """Some deaths and some freezes, then peace: runs must end once faults do."""
-    everybody = [names.store("local"), names.breaker("local"), *cluster.coordinators * 2, *cluster.workers, *cluster.verifiers]
+    everybody = [
+        names.store("local"),
+        names.breaker("local"),
+        *cluster.coordinators * 2,
+        *cluster.workers,
+        *cluster.verifiers,
+    ]
     for _ in range(chance.randint(3, 12)):
         await asyncio.sleep(chance.random() * 0.1)
         name = chance.choice(everybody)
@@ -121,5 +151,8 @@ async def _kill(cluster: LocalCluster, chance: random.Random) -> None:
 
 def _held(cluster: LocalCluster, name: str) -> dict[str, object]:
     actor = cluster.actor(name)
-    runs = {run_id: (live.state.index, live.state.parked) for run_id, live in actor.scheduler.runs.items()}
+    runs = {
+        run_id: (live.state.index, live.state.parked)
+        for run_id, live in actor.scheduler.runs.items()
+    }
     return {"runs": runs, "arriving": list(actor.manager.pending)}

@@ -1,4 +1,6 @@
-"""What a program has of a cluster: results as they come, handles that outlive a lost coordinator, calls that are refused."""
+"""What a program has of a cluster: results as they come, handles that outlive a lost coordinator,
+calls that are refused.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,13 @@ from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.client._coordinator import BlockingRunHandle
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.actors.hosted import WAIT_S
-from tests.actors.test_coordinator_client import COMPILED, FakeCoordinator, client_of, cluster_of, coordinator_of
+from tests.actors.test_coordinator_client import (
+    COMPILED,
+    FakeCoordinator,
+    client_of,
+    cluster_of,
+    coordinator_of,
+)
 
 ONE, TWO, THREE = (Task("goal", id=name) for name in ("one", "two", "three"))
 
@@ -50,7 +58,9 @@ async def test_a_source_of_tasks_that_raises_raises_in_the_loop_though_runs_are_
     with cluster_of(FakeCoordinator()) as cluster:
         async with asyncio.timeout(WAIT_S):
             with pytest.raises(LookupError, match="no more"):
-                assert [result async for result in cluster.map(coordinator_of(cluster), tasks())] == []
+                assert [
+                    result async for result in cluster.map(coordinator_of(cluster), tasks())
+                ] == []
 
 
 def test_results_come_before_the_next_tasks_of_a_slow_generator() -> None:
@@ -96,7 +106,10 @@ def test_a_hook_for_events_that_nobody_would_tell_is_refused() -> None:
     with cluster_of(FakeCoordinator()) as cluster:
         coordinator = coordinator_of(cluster)
         coordinator.on_event = print
-        for call in (lambda: cluster.submit(coordinator, ONE), lambda: cluster.map(coordinator, [ONE])):
+        for call in (
+            lambda: cluster.submit(coordinator, ONE),
+            lambda: cluster.map(coordinator, [ONE]),
+        ):
             with pytest.raises(InvalidConfig, match="leave on_event out"):
                 call()
 
@@ -120,7 +133,11 @@ def test_calls_after_close_say_that_the_cluster_is_closed() -> None:
     cluster = cluster_of(FakeCoordinator())
     coordinator = coordinator_of(cluster)
     cluster.close()
-    for call in (cluster.stats, BlockingRunHandle(coordinator.handle("run"), cluster.background).result, lambda: coordinator.run_sync(ONE)):
+    for call in (
+        cluster.stats,
+        BlockingRunHandle(coordinator.handle("run"), cluster.background).result,
+        lambda: coordinator.run_sync(ONE),
+    ):
         with pytest.raises(StoreUnavailable, match="closed"):
             call()
 
@@ -151,8 +168,13 @@ def test_coordinator_of_another_cluster_is_rejected() -> None:
             cluster.submit(coordinator_of(other), ONE)
 
 
-def test_events_reach_the_hook_after_the_loop_of_the_submitter_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(EventSequencer, "attached", lambda self, _: setattr(self, "_is_attached", True))  # there is no log to read
+def test_events_reach_the_hook_after_the_loop_of_the_submitter_has_ended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # There is no log to read.
+    monkeypatch.setattr(
+        EventSequencer, "attached", lambda self, _: setattr(self, "_is_attached", True)
+    )
     peer, seen = FakeCoordinator(), []
 
     async def hook(event: Event) -> None:

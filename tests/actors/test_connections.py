@@ -34,7 +34,11 @@ from agentraft_ray.actors.rpc.tls import CertificateAuthority, PrivateKey, serve
 from agentraft_ray.errors import AgentRaftError
 from tests.actors.hosted import until
 
-AUTHORITY, OTHER_AUTHORITY, KEY = CertificateAuthority.generate(), CertificateAuthority.generate(), PrivateKey()
+AUTHORITY, OTHER_AUTHORITY, KEY = (
+    CertificateAuthority.generate(),
+    CertificateAuthority.generate(),
+    PrivateKey(),
+)
 ALIVE, BLOCKED, RESTARTED = Pong("first", 1, 0.0), Pong("first", 1, 60.0), Pong("second", 2, 0.0)
 CALL = encode((1, "echo", []))
 CALL_FRAME = struct.pack("!I", len(CALL)) + CALL
@@ -106,7 +110,11 @@ class RemotePeer(SocketPeer):
     async def _call_control(self, method: str, *args: Any) -> bytes:
         if method == "ping":
             return await self.pings.ping()
-        return encode(self.listener.remote_address("127.0.0.1", AUTHORITY, args[0]) if args[0] else Address(VERSION, "/no/such/socket"))
+        return encode(
+            self.listener.remote_address("127.0.0.1", AUTHORITY, args[0])
+            if args[0]
+            else Address(VERSION, "/no/such/socket")
+        )
 
     def _forget_process(self) -> None:
         pass
@@ -117,10 +125,19 @@ def remote(listener: Listener) -> Address:
 
 
 def address_of(sock: Any) -> Address:
-    return Address(VERSION, "", *sock.getsockname(), "first", AUTHORITY.certificate, AUTHORITY.issue(KEY.public_key))
+    return Address(
+        VERSION,
+        "",
+        *sock.getsockname(),
+        "first",
+        AUTHORITY.certificate,
+        AUTHORITY.issue(KEY.public_key),
+    )
 
 
-async def connect(address: Address, pings: Pings | None = None, key: PrivateKey = KEY) -> Connection:
+async def connect(
+    address: Address, pings: Pings | None = None, key: PrivateKey = KEY
+) -> Connection:
     connection = Connection("actor")
     await connection.open(address, key, pings and pings.ping)
     return connection
@@ -157,8 +174,14 @@ async def listener() -> AsyncIterator[Listener]:
 
 
 @pytest.fixture(params=["local", "remote"])
-async def connection(listener: Listener, request: pytest.FixtureRequest) -> AsyncIterator[Connection]:
-    with contextlib.closing(await connect(await listener.local_address() if request.param == "local" else remote(listener))) as connection:
+async def connection(
+    listener: Listener, request: pytest.FixtureRequest
+) -> AsyncIterator[Connection]:
+    with contextlib.closing(
+        await connect(
+            await listener.local_address() if request.param == "local" else remote(listener)
+        )
+    ) as connection:
         yield connection
 
 
@@ -166,13 +189,17 @@ async def test_calls_complete_independently(listener: Listener, connection: Conn
     waiting = connection.call("wait", ())
     big = b"x" * 3_000_000
     assert await connection.call("echo", (1, "two", big, None)) == [1, "two", big, None]
-    assert await asyncio.gather(*(connection.call("echo", (number,)) for number in range(500))) == [[number] for number in range(500)]
+    assert await asyncio.gather(*(connection.call("echo", (number,)) for number in range(500))) == [
+        [number] for number in range(500)
+    ]
     assert not waiting.done()
     listener._actor.gate.set()
     assert await waiting == "done"
 
 
-async def test_errors_are_reported_and_only_public_methods_are_served(listener: Listener, connection: Connection) -> None:
+async def test_errors_are_reported_and_only_public_methods_are_served(
+    listener: Listener, connection: Connection
+) -> None:
     with pytest.raises(AgentRaftError, match="no such thing"):
         await connection.call("fail", ())
     for name in ("_private", "missing", "calls"):
@@ -190,7 +217,9 @@ async def test_broken_connection_raises_peer_lost(connection: Connection) -> Non
         await connection.call("echo", ())
 
 
-@pytest.mark.parametrize("data", [struct.pack("!I", 1 << 31), b"\0\0\0\1\xc1"], ids=["oversized", "invalid"])
+@pytest.mark.parametrize(
+    "data", [struct.pack("!I", 1 << 31), b"\0\0\0\1\xc1"], ids=["oversized", "invalid"]
+)
 async def test_bad_frame_closes_connection(connection: Connection, data: bytes) -> None:
     connection.transport.write(data)
     with pytest.raises(PeerLost):
@@ -206,18 +235,22 @@ async def test_unix_socket_is_private(listener: Listener) -> None:
     assert Path((await listener.local_address()).path).parent.stat().st_mode & 0o077 == 0
 
 
-async def test_linux_socket_options_are_optional(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_linux_socket_options_are_optional(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_USER_TIMEOUT"):
         monkeypatch.delattr(socket, name, raising=False)
     with contextlib.closing(await connect(remote(listener))) as connection:
         assert await connection.call("echo", (1,)) == [1]
 
 
-# --- silent peers ------------------------------------------------------------------------------------------------------------
+# --- silent peers ---
 
 
 @pytest.fixture
-async def pinged(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[[Pings], Awaitable[Connection]]]:
+async def pinged(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Callable[[Pings], Awaitable[Connection]]]:
     """Open connections to the process "first" on another machine."""
     monkeypatch.setattr(connection_module, "_QUIET_S", 0.01)
     with contextlib.ExitStack() as stack:
@@ -230,8 +263,12 @@ async def pinged(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
         yield make
 
 
-@pytest.mark.parametrize("last", [RESTARTED, PeerLost("it is restarting")], ids=["restarted", "dead"])
-async def test_silent_connection_breaks_when_process_is_gone(pinged: Any, last: Pong | PeerLost) -> None:
+@pytest.mark.parametrize(
+    "last", [RESTARTED, PeerLost("it is restarting")], ids=["restarted", "dead"]
+)
+async def test_silent_connection_breaks_when_process_is_gone(
+    pinged: Any, last: Pong | PeerLost
+) -> None:
     pings = Pings(ALIVE, BLOCKED, last)
     connection = await pinged(pings)
     with pytest.raises(PeerLost, match="is broken"):
@@ -281,11 +318,15 @@ async def test_cancelled_calls_cause_no_pings(pinged: Any) -> None:
     assert not pings.count  # the program may have disconnected from Ray
 
 
-async def test_connection_survives_peer_too_busy_to_read(listener: Listener, pinged: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_survives_peer_too_busy_to_read(
+    listener: Listener, pinged: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection_module, "_USER_TIMEOUT_MS", 300)
     ends: list[Any] = []
     serve = listener.serve
-    monkeypatch.setattr(listener, "serve", lambda end, *call: ends.append(end.transport) or serve(end, *call))
+    monkeypatch.setattr(
+        listener, "serve", lambda end, *call: ends.append(end.transport) or serve(end, *call)
+    )
     pings = Pings()
     connection = await pinged(pings)
     waiting = connection.call("wait", ())
@@ -304,7 +345,12 @@ async def test_connection_survives_peer_too_busy_to_read(listener: Listener, pin
 
     pings.pongs.put_nowait(ALIVE)
     await asyncio.wait_for(connection._watch, 10)  # no call is open, so there are no more pings
-    assert connection.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 300
+    assert (
+        connection.transport.get_extra_info("socket").getsockopt(
+            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+        )
+        == 300
+    )
 
 
 async def test_result_waits_for_caller_too_busy_to_read(listener: Listener) -> None:
@@ -315,7 +361,10 @@ async def test_result_waits_for_caller_too_busy_to_read(listener: Listener) -> N
         connection.transport.pause_reading()
         large = connection.call("large", ())
         await until(lambda: ends, "the call arrives")
-        assert ends[0].get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 0
+        assert (
+            ends[0].get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+            == 0
+        )
         connection.transport.resume_reading()
         assert len(await large) == 10_000_000
 
@@ -346,7 +395,10 @@ async def test_handshake_survives_repeatedly_blocked_loop(monkeypatch: pytest.Mo
 def test_cancelled_handshake_closes_socket(run: Any) -> None:
     async def main() -> None:
         ends: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
-        async with no_socket_leaks(), await asyncio.start_server(lambda *end: ends.put_nowait(end), "127.0.0.1") as mute:
+        async with (
+            no_socket_leaks(),
+            await asyncio.start_server(lambda *end: ends.put_nowait(end), "127.0.0.1") as mute,
+        ):
             connecting = asyncio.ensure_future(connect(address_of(mute.sockets[0])))
             reader, writer = await ends.get()
             await reader.readexactly(1)
@@ -360,11 +412,14 @@ def test_cancelled_handshake_closes_socket(run: Any) -> None:
 async def test_handshake_ends_when_peer_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "_QUIET_S", 0.01)
     async with no_socket_leaks():
-        with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(PeerLost, match="its process is gone"):
+        with (
+            socket.create_server(("127.0.0.1", 0)) as frozen,
+            pytest.raises(PeerLost, match="its process is gone"),
+        ):
             await asyncio.wait_for(connect(address_of(frozen), Pings(BLOCKED, RESTARTED)), 10)
 
 
-# --- channels ----------------------------------------------------------------------------------------------------------------
+# --- channels ---
 
 
 @on_both_loops
@@ -390,7 +445,9 @@ def test_channel_carries_messages_until_one_end_closes(run: Any, closer: str) ->
 
 
 @pytest.mark.parametrize("is_waiting", [False, True], ids=["idle", "waiting"])
-async def test_channel_to_lost_machine_closes(listener: Listener, is_waiting: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_channel_to_lost_machine_closes(
+    listener: Listener, is_waiting: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection_module, "_QUIET_S", 0.01)
     peer, inbox = RemotePeer(listener), Inbox()
     channel = await peer.open_channel(inbox, b"hello")
@@ -404,10 +461,12 @@ async def test_channel_to_lost_machine_closes(listener: Listener, is_waiting: bo
     await until(lambda: inbox and "its process is gone" in str(inbox[-1]), "the channel closes")
 
 
-# --- authentication ----------------------------------------------------------------------------------------------------------
+# --- authentication ---
 
 
-async def response_to(address: Address, data: bytes, context: ssl.SSLContext | None = None) -> bytes:
+async def response_to(
+    address: Address, data: bytes, context: ssl.SSLContext | None = None
+) -> bytes:
     """Send bytes and return everything that the server sends before it closes the connection."""
     async with asyncio.timeout(10):
         with contextlib.suppress(ConnectionError, ssl.SSLError):
@@ -436,14 +495,22 @@ def test_remote_connection_uses_mutual_tls(run: Any) -> None:
 
 
 @on_both_loops
-def test_unauthenticated_data_is_never_decoded(run: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_unauthenticated_data_is_never_decoded(
+    run: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(listener_module, "_HANDSHAKE_TIMEOUT_S", 0.2)
     received: list[bytes] = []
-    monkeypatch.setattr(listener_module._ServerConnection, "data_received", lambda _, data: received.append(data))
+    monkeypatch.setattr(
+        listener_module._ServerConnection, "data_received", lambda _, data: received.append(data)
+    )
     anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
     old = KEY.context(AUTHORITY.issue(KEY.public_key), AUTHORITY.certificate, is_server=False)
-    old.check_hostname, old.minimum_version, old.maximum_version = False, ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_2
+    old.check_hostname, old.minimum_version, old.maximum_version = (
+        False,
+        ssl.TLSVersion.TLSv1_2,
+        ssl.TLSVersion.TLSv1_2,
+    )
 
     async def main() -> None:
         async with no_socket_leaks(), listening() as listener:
@@ -463,7 +530,11 @@ def test_unauthenticated_data_is_never_decoded(run: Any, monkeypatch: pytest.Mon
 async def test_pending_handshakes_are_limited_and_all_are_logged(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for name, value in (("_MAX_PENDING", 3), ("_HANDSHAKE_TIMEOUT_S", 60.0), ("_LOG_INTERVAL_S", 0.1)):
+    for name, value in (
+        ("_MAX_PENDING", 3),
+        ("_HANDSHAKE_TIMEOUT_S", 60.0),
+        ("_LOG_INTERVAL_S", 0.1),
+    ):
         monkeypatch.setattr(listener_module, name, value)
     address = remote(listener)
     with contextlib.closing(await connect(address)) as connection:
@@ -480,11 +551,16 @@ async def test_pending_handshakes_are_limited_and_all_are_logged(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has more than one loopback address")
-async def test_one_host_cannot_hold_all_pending_handshakes(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_host_cannot_hold_all_pending_handshakes(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listener_module, "_MAX_PENDING", 3)
     monkeypatch.setattr(listener_module, "_HANDSHAKE_TIMEOUT_S", 60.0)
     address = remote(listener)
-    silent = [await asyncio.open_connection(address.host, address.port, local_addr=("127.0.0.2", 0)) for _ in range(3)]
+    silent = [
+        await asyncio.open_connection(address.host, address.port, local_addr=("127.0.0.2", 0))
+        for _ in range(3)
+    ]
     try:
         with contextlib.closing(await connect(address)) as connection:
             assert await connection.call("echo", (1,)) == [1]
@@ -506,10 +582,15 @@ def test_socket_of_a_live_process_is_kept_before_it_listens() -> None:
 
 @pytest.mark.parametrize(
     "certificate",
-    [OTHER_AUTHORITY.issue(KEY.public_key), AUTHORITY.issue(KEY.public_key, server=server_name("first"))],
+    [
+        OTHER_AUTHORITY.issue(KEY.public_key),
+        AUTHORITY.issue(KEY.public_key, server=server_name("first")),
+    ],
     ids=["other deployment", "server certificate"],
 )
-async def test_invalid_client_certificate_is_rejected(listener: Listener, certificate: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_invalid_client_certificate_is_rejected(
+    listener: Listener, certificate: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     with pytest.raises((OSError, PeerLost)):  # in TLS 1.3, the client finishes its handshake first
         await (await connect(replace(remote(listener), certificate=certificate))).call("echo", ())
     await until(lambda: "CERTIFICATE_VERIFY_FAILED" in caplog.text, "the reason is logged")
@@ -521,7 +602,11 @@ async def test_certificate_is_useless_without_its_key(listener: Listener) -> Non
         await connect(remote(listener), key=PrivateKey())
 
 
-@pytest.mark.parametrize("change", [{"trusted": OTHER_AUTHORITY.certificate}, {"incarnation": "second"}], ids=["deployment", "process"])
+@pytest.mark.parametrize(
+    "change",
+    [{"trusted": OTHER_AUTHORITY.certificate}, {"incarnation": "second"}],
+    ids=["deployment", "process"],
+)
 async def test_unexpected_server_is_rejected(listener: Listener, change: dict[str, Any]) -> None:
     with pytest.raises(ssl.SSLCertVerificationError):
         await connect(replace(remote(listener), **change))
@@ -546,7 +631,9 @@ def test_certificates_tolerate_any_clock() -> None:
         assert certificate.not_valid_after_utc.year == 9999
 
 
-def test_key_file_is_private_encrypted_and_deleted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_key_file_is_private_encrypted_and_deleted(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     seen: list[tuple[int, bytes]] = []
 
     def note(_: ssl.SSLContext, name: str, password: bytes) -> None:

@@ -65,7 +65,11 @@ async def test_draining_begins_once_and_on_the_work_loop() -> None:
             await asyncio.sleep(0)
     assert actor.drained_in == [threading.get_ident()]
     figures = await actor.stats()
-    assert (figures["draining"], figures["steps"], figures["incarnation"]) == (1, 3, actor.incarnation)
+    assert (figures["draining"], figures["steps"], figures["incarnation"]) == (
+        1,
+        3,
+        actor.incarnation,
+    )
 
 
 def test_an_actor_made_outside_a_loop_takes_that_of_its_first_work() -> None:

@@ -1,4 +1,6 @@
-"""A coordinator with its workers, verifiers, breaker and store, in one process: what a run goes through, and what its client receives."""
+"""A coordinator with its workers, verifiers, breaker and store, in one process: what a run goes
+through, and what its client receives.
+"""
 
 from __future__ import annotations
 
@@ -76,11 +78,18 @@ async def test_independent_steps_run_at_the_same_time_and_join(cluster: LocalClu
     await cluster.check("run")
 
 
-async def test_a_step_does_not_wait_behind_a_long_one_while_another_worker_of_its_group_is_free(start: Start) -> None:
+async def test_a_step_does_not_wait_behind_a_long_one_while_another_worker_of_its_group_is_free(
+    start: Start,
+) -> None:
     cluster = await start(workers=3, slots=1)
-    client, gates = await cluster.client(), {name: asyncio.Event() for name in ("long", "short", "third")}
+    client, gates = (
+        await cluster.client(),
+        {name: asyncio.Event() for name in ("long", "short", "third")},
+    )
     group = group_of(None, None, {"spot": 1}, None)
-    await client.coordinator_clients[0].call("configure", {group: cluster.workers[1:]}, cluster.verifiers)
+    await client.coordinator_clients[0].call(
+        "configure", {group: cluster.workers[1:]}, cluster.verifiers
+    )
 
     async def wait(ctx: StepContext) -> str:
         await gates[ctx.run_id].wait()
@@ -90,8 +99,13 @@ async def test_a_step_does_not_wait_behind_a_long_one_while_another_worker_of_it
     followers = {}
     for run_id in gates:
         followers[run_id] = await client.submit(compiled, run_id)
-        await until(lambda run_id=run_id: run_id == "third" or cluster.tally.count("wait", run_id), "it has begun")  # type: ignore[misc]
-    await until(lambda: cluster.actor(cluster.coordinators[0]).pools[group].open == 3, "all are there")
+        await until(
+            lambda run_id=run_id: run_id == "third" or cluster.tally.count("wait", run_id),
+            "it has begun",
+        )  # type: ignore[misc]
+    await until(
+        lambda: cluster.actor(cluster.coordinators[0]).pools[group].open == 3, "all are there"
+    )
     gates["third"].set()
     gates["short"].set()
     assert (await client.result(followers["third"])).success
@@ -99,16 +113,22 @@ async def test_a_step_does_not_wait_behind_a_long_one_while_another_worker_of_it
     assert (await client.result(followers["long"])).success
 
 
-async def test_a_pipeline_is_accepted_though_the_worker_that_is_asked_first_is_busy(start: Start) -> None:
+async def test_a_pipeline_is_accepted_though_the_worker_that_is_asked_first_is_busy(
+    start: Start,
+) -> None:
     cluster = await start(timings=replace(QUICK, stall_s=0.02))
     client = await cluster.client()
     cluster.hung.add((cluster.workers[0], "load"))  # a step of another run blocks its loop
     await client.submit(client.host([say("a")]), "run")
 
 
-async def test_steps_wait_for_workers_of_their_own_until_they_are_started(cluster: LocalCluster) -> None:
+async def test_steps_wait_for_workers_of_their_own_until_they_are_started(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
-    subscriber = await client.submit(client.host([say("a"), say("b", resources={"spot": 1})]), "run")
+    subscriber = await client.submit(
+        client.host([say("a"), say("b", resources={"spot": 1})]), "run"
+    )
 
     class FakeActorFactory:
         async def start_worker(self, name: str, group: str) -> None:
@@ -129,11 +149,24 @@ async def test_steps_wait_for_workers_of_their_own_until_they_are_started(cluste
             await client.coordinator_clients[0].call("configure", dict(groups), cluster.verifiers)
             return True
 
-    groups = Groups(cluster.name, cluster.workers, cluster.coordinators, FakeActorFactory(), count_min=1, max_count=1, idle_s=60.0)
-    await until(lambda: any(pool.waiting for pool in cluster.actor(cluster.coordinators[0]).pools.values()), "b waits")
+    groups = Groups(
+        cluster.name,
+        cluster.workers,
+        cluster.coordinators,
+        FakeActorFactory(),
+        count_min=1,
+        max_count=1,
+        idle_s=60.0,
+    )
+    await until(
+        lambda: any(pool.waiting for pool in cluster.actor(cluster.coordinators[0]).pools.values()),
+        "b waits",
+    )
     await groups.look()
     assert (await client.result(subscriber)).success
-    assert len({ran.actor for ran in cluster.tally.ran if ran.step == "b"} - set(cluster.workers)) == 1
+    assert (
+        len({ran.actor for ran in cluster.tally.ran if ran.step == "b"} - set(cluster.workers)) == 1
+    )
 
 
 async def test_samples_vote_and_the_winner_is_committed(cluster: LocalCluster) -> None:
@@ -156,7 +189,9 @@ async def test_a_rejected_output_is_tried_again_with_a_hint(cluster: LocalCluste
 
     def judge(request: VerifyInput) -> VerificationResult:
         if "bad" in request.output:
-            return VerificationResult.fail(ErrorType.INCOMPLETE, hint="Make it good.", verifier="judge")
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE, hint="Make it good.", verifier="judge"
+            )
         return VerificationResult.ok(verifier="judge")
 
     client = await cluster.client()
@@ -168,7 +203,9 @@ async def test_a_rejected_output_is_tried_again_with_a_hint(cluster: LocalCluste
     await cluster.check("run")
 
 
-async def test_blame_rolls_back_through_steps_and_runs_them_in_a_new_lineage(cluster: LocalCluster) -> None:
+async def test_blame_rolls_back_through_steps_and_runs_them_in_a_new_lineage(
+    cluster: LocalCluster,
+) -> None:
     async def source(ctx: StepContext) -> str:
         return "A wrong source." if ctx.lineage == 0 else "A right source."
 
@@ -183,14 +220,25 @@ async def test_blame_rolls_back_through_steps_and_runs_them_in_a_new_lineage(clu
     def judge(request: VerifyInput) -> VerificationResult:
         if "wrong final" in request.output:
             seen["final"] += 1
-            return VerificationResult.fail(ErrorType.HALLUCINATION, hint="The source is wrong.", verifier="judge", blame="source")
+            return VerificationResult.fail(
+                ErrorType.HALLUCINATION,
+                hint="The source is wrong.",
+                verifier="judge",
+                blame="source",
+            )
         if seen["final"] and "wrong source" in request.output:
-            return VerificationResult.fail(ErrorType.HALLUCINATION, hint="It is wrong.", verifier="judge")
+            return VerificationResult.fail(
+                ErrorType.HALLUCINATION, hint="It is wrong.", verifier="judge"
+            )
         return VerificationResult.ok(verifier="judge")
 
     client = await cluster.client()
     result = await client.run(
-        client.host([Step("source", source), Step("copy", copy), Step("final", final)], CallableVerifier(judge)), "run"
+        client.host(
+            [Step("source", source), Step("copy", copy), Step("final", final)],
+            CallableVerifier(judge),
+        ),
+        "run",
     )
     assert result.output == "A right final text."
     assert {one.lineage for one in cluster.tally.ran if one.step == "copy"} == {0, 1}
@@ -204,7 +252,9 @@ async def test_a_budget_ends_a_run_that_would_overspend(cluster: LocalCluster) -
 
     client = await cluster.client()
     steps = [Step(f"s{n}", spend) for n in range(4)]
-    result = await client.run(client.host(steps, budget=Budget(tokens=100, reserve=Cost(40, 0.0, 0.0))), "run")
+    result = await client.run(
+        client.host(steps, budget=Budget(tokens=100, reserve=Cost(40, 0.0, 0.0))), "run"
+    )
     assert result.error_kind == "BudgetExhausted"
     assert len(cluster.tally.ran) == 2
     await cluster.check("run", outcome="failed")
@@ -217,13 +267,17 @@ async def test_a_step_that_overruns_its_time_is_tried_again(cluster: LocalCluste
         return "It is done."
 
     client = await cluster.client()
-    result = await client.run(client.host([Step("slow", slow, timeout_s=0.03)], retry=RetryPolicy(1)), "run")
+    result = await client.run(
+        client.host([Step("slow", slow, timeout_s=0.03)], retry=RetryPolicy(1)), "run"
+    )
     assert result.success
     assert [one.is_over for one in cluster.tally.ran] == [True, True]
     await cluster.check("run")
 
 
-async def test_an_approval_lets_a_run_continue_and_its_client_hears_the_end(cluster: LocalCluster) -> None:
+async def test_an_approval_lets_a_run_continue_and_its_client_hears_the_end(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True), say("send")])
     waiting = await client.run(compiled, "run", until_waiting=True)
@@ -236,7 +290,9 @@ async def test_an_approval_lets_a_run_continue_and_its_client_hears_the_end(clus
     await cluster.check("run")
 
 
-async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_given_meanwhile(cluster: LocalCluster) -> None:
+async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_given_meanwhile(
+    cluster: LocalCluster,
+) -> None:
     may_end = asyncio.Event()
 
     async def end(ctx: StepContext) -> str:
@@ -244,8 +300,12 @@ async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_g
         return "It is sent."
 
     client, other = await cluster.client(), await cluster.client()
-    compiled = client.host([say("draft", needs_approval=True), say("mail", needs_approval=True), Step("send", end)])
-    assert (await client.run(compiled, "run", until_waiting=True)).waiting_for == ("approval:draft",)
+    compiled = client.host(
+        [say("draft", needs_approval=True), say("mail", needs_approval=True), Step("send", end)]
+    )
+    assert (await client.run(compiled, "run", until_waiting=True)).waiting_for == (
+        "approval:draft",
+    )
     await other.decide("run", "approve", "draft")
     async with asyncio.timeout(30):
         while (await cluster.state("run")).parked != (Wait("approval", "mail"),):
@@ -257,7 +317,9 @@ async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_g
     assert (await client.result(subscriber)).success
 
 
-async def test_a_run_that_breaks_at_a_decision_keeps_no_other_one_from_its_own(cluster: LocalCluster) -> None:
+async def test_a_run_that_breaks_at_a_decision_keeps_no_other_one_from_its_own(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True)])
     followers = []
@@ -275,7 +337,9 @@ async def test_a_run_that_breaks_at_a_decision_keeps_no_other_one_from_its_own(c
     await cluster.check("damaged", "whole")
 
 
-async def test_a_denial_throws_the_output_away_and_its_note_is_the_hint(cluster: LocalCluster) -> None:
+async def test_a_denial_throws_the_output_away_and_its_note_is_the_hint(
+    cluster: LocalCluster,
+) -> None:
     hints: list[str | None] = []
 
     async def draft(ctx: StepContext) -> str:
@@ -295,7 +359,9 @@ async def test_a_denial_throws_the_output_away_and_its_note_is_the_hint(cluster:
     await cluster.check("run")
 
 
-async def test_the_own_verifier_of_a_step_and_a_function_about_approval_are_asked_where_outputs_are_judged(cluster: LocalCluster) -> None:
+async def test_the_own_verifier_of_a_step_and_a_function_about_approval_are_asked_where_outputs_are_judged(
+    cluster: LocalCluster,
+) -> None:
     seen: list[str | None] = []
 
     async def pay(ctx: StepContext) -> dict[str, int]:
@@ -305,7 +371,12 @@ async def test_the_own_verifier_of_a_step_and_a_function_about_approval_are_aske
     client = await cluster.client()
     steps = [
         Step("quick", lambda ctx: "It is quick.", verifier=RulesVerifier(min_length=3)),
-        Step("pay", pay, verifier=SchemaVerifier(dict[str, int]), needs_approval=lambda output: output["total"] > 10_000),
+        Step(
+            "pay",
+            pay,
+            verifier=SchemaVerifier(dict[str, int]),
+            needs_approval=lambda output: output["total"] > 10_000,
+        ),
         Step("small", lambda ctx: 120, needs_approval=lambda output: output > 10_000),
         Step("broken", lambda ctx: 120, needs_approval=lambda output: output["total"]),
     ]
@@ -314,12 +385,18 @@ async def test_the_own_verifier_of_a_step_and_a_function_about_approval_are_aske
     assert [bool(hint) for hint in seen] == [False, True]
     await client.decide("run", "approve", "pay")
     why = "needs_approval raised TypeError: 'int' object is not subscriptable"
-    while (waiting := (await client.run(compiled, "run", until_waiting=True)).waiting_for) == ("approval:pay",):
+    while (waiting := (await client.run(compiled, "run", until_waiting=True)).waiting_for) == (
+        "approval:pay",
+    ):
         await asyncio.sleep(0.01)
     assert waiting == (f"approval:broken ({why})",)
     await client.decide("run", "approve", "broken")
     result = await client.run(compiled, "run")
-    assert [step.verification.verifier for step in result.steps][:3] == ["rules-l1+step:rules-l1", "rules-l1+step:schema", "rules-l1"]
+    assert [step.verification.verifier for step in result.steps][:3] == [
+        "rules-l1+step:rules-l1",
+        "rules-l1+step:schema",
+        "rules-l1",
+    ]
     await cluster.check("run")
 
 
@@ -358,7 +435,9 @@ async def test_a_waiting_run_is_cancelled_through_the_queue(cluster: LocalCluste
     await cluster.check("run", outcome="cancelled")
 
 
-async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_client(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_client(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = await start()
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True)])
@@ -374,16 +453,25 @@ async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_clie
     await cluster.check("run", outcome="cancelled")
 
 
-async def test_two_clusters_that_wait_for_one_run_do_not_take_it_from_each_other(start: Start) -> None:
+async def test_two_clusters_that_wait_for_one_run_do_not_take_it_from_each_other(
+    start: Start,
+) -> None:
     clusters = [await start(), await start(name="other", cluster_id="c2")]
     clusters[1].tally = clusters[0].tally
     clients = [await cluster.client() for cluster in clusters]
     compiled = clients[0].host([say("draft", needs_approval=True), say("send")])
     await clients[0].run(compiled, "run", until_waiting=True)
     followers = [await client.submit(compiled, "run") for client in clients]
-    await until(lambda: all(cluster.actor(cluster.coordinators[0]).manager.holds("run") for cluster in clusters), "both wait")
+    await until(
+        lambda: all(
+            cluster.actor(cluster.coordinators[0]).manager.holds("run") for cluster in clusters
+        ),
+        "both wait",
+    )
     await asyncio.sleep(0.2)
-    claims = [record for record, _ in await clusters[0].records("run") if isinstance(record, OwnerClaimed)]
+    claims = [
+        record for record, _ in await clusters[0].records("run") if isinstance(record, OwnerClaimed)
+    ]
     assert len(claims) <= 4
     await clients[0].decide("run", "approve", "draft")
     for client, subscriber in zip(clients, followers, strict=True):
@@ -392,7 +480,9 @@ async def test_two_clusters_that_wait_for_one_run_do_not_take_it_from_each_other
     await clusters[0].check("run")
 
 
-async def test_outputs_that_are_too_long_to_travel_are_read_from_the_store(cluster: LocalCluster) -> None:
+async def test_outputs_that_are_too_long_to_travel_are_read_from_the_store(
+    cluster: LocalCluster,
+) -> None:
     long = "word " * 40_000
 
     async def make(ctx: StepContext) -> str:
@@ -408,7 +498,12 @@ async def test_outputs_that_are_too_long_to_travel_are_read_from_the_store(clust
         return str(ctx.outputs["make"])
 
     client = await cluster.client()
-    result = await client.run(client.host([Step("make", make), Step("middle", middle), Step("far", far), Step("last", last)]), "run")
+    result = await client.run(
+        client.host(
+            [Step("make", make), Step("middle", middle), Step("far", far), Step("last", last)]
+        ),
+        "run",
+    )
     assert result.output == long
     assert result.steps[2].output == "The end saw 200000 characters."
     again = await client.run(client.host([Step("make", make), Step("middle", middle)]), "other")
@@ -432,7 +527,9 @@ async def test_a_task_with_long_inputs_reaches_its_steps(cluster: LocalCluster) 
         return f"It has {len(ctx.task.inputs['text'])} characters."
 
     client = await cluster.client()
-    result = await client.run(client.host([Step("read", read)]), "run", inputs={"text": "x" * 100_000})
+    result = await client.run(
+        client.host([Step("read", read)]), "run", inputs={"text": "x" * 100_000}
+    )
     assert result.output == "It has 100000 characters."
     await cluster.check("run")
 
@@ -451,7 +548,9 @@ async def test_a_fork_continues_from_what_it_shares(cluster: LocalCluster) -> No
 
 
 @pytest.mark.parametrize("is_long", [False, True])
-async def test_a_verifier_that_faults_parks_the_run_and_is_asked_again(start: Start, is_long: bool) -> None:
+async def test_a_verifier_that_faults_parks_the_run_and_is_asked_again(
+    start: Start, is_long: bool
+) -> None:
     cluster = await start()
     faults = {"left": 4}
 
@@ -482,9 +581,17 @@ async def test_an_open_breaker_parks_many_runs_and_all_of_them_finish(start: Sta
 
     client = await cluster.client()
     compiled_pipelines = [
-        client.host([Step("one", flaky, max_retries=100), Step("two", flaky, max_retries=100)], failure_threshold=5, cooldown_seconds=0.1),
-        client.host([Step("other", flaky, max_retries=100)], failure_threshold=5, cooldown_seconds=0.1),
-        client.host([Step("third", flaky, max_retries=100)], failure_threshold=5, cooldown_seconds=0.1),
+        client.host(
+            [Step("one", flaky, max_retries=100), Step("two", flaky, max_retries=100)],
+            failure_threshold=5,
+            cooldown_seconds=0.1,
+        ),
+        client.host(
+            [Step("other", flaky, max_retries=100)], failure_threshold=5, cooldown_seconds=0.1
+        ),
+        client.host(
+            [Step("third", flaky, max_retries=100)], failure_threshold=5, cooldown_seconds=0.1
+        ),
     ]
     followers = [await client.submit(compiled_pipelines[n % 3], f"run{n}") for n in range(30)]
     await until(lambda: len(cluster.tally.ran) >= 15, "the breaker's opening")
@@ -497,7 +604,9 @@ async def test_an_open_breaker_parks_many_runs_and_all_of_them_finish(start: Sta
     await cluster.check(*[f"run{n}" for n in range(30)])
 
 
-async def test_a_full_coordinator_lets_submissions_wait_and_others_through(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_full_coordinator_lets_submissions_wait_and_others_through(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
     cluster = await start(max_runs=3)
     gate = asyncio.Event()
     most = 0

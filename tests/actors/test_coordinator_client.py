@@ -1,4 +1,6 @@
-"""The coordinator client: it repeats submissions where it must, takes every notification once, and reports its own end."""
+"""The coordinator client: it repeats submissions where it must, takes every notification once, and
+reports its own end.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,9 @@ class FakeCoordinator:
         self.submitted: list[str] = []
         self.outcomes: list[Outcome] = []  # each is pushed when its run is submitted
         self.on_submit: Callable[[], object] = lambda: None
-        self.accept: Callable[[RunSubmission], SubmissionAccepted] = lambda one: SubmissionAccepted(one.run_id, True)
+        self.accept: Callable[[RunSubmission], SubmissionAccepted] = lambda one: SubmissionAccepted(
+            one.run_id, True
+        )
         self.is_gone = False
 
     async def call(self, method: str, *args: Any) -> Any:
@@ -56,7 +60,14 @@ class FakeCoordinator:
         if method == "submit":
             asked = decode(args[1], list[RunSubmission])
             self.submitted += [one.run_id for one in asked]
-            self.notify(*(outcome for outcome in self.outcomes for one in asked if one.run_id == outcome.run_id))
+            self.notify(
+                *(
+                    outcome
+                    for outcome in self.outcomes
+                    for one in asked
+                    if one.run_id == outcome.run_id
+                )
+            )
             self.on_submit()
             return encode([self.accept(one) for one in asked])
         assert method == "register"
@@ -83,14 +94,18 @@ class FakeCoordinator:
 
 
 def subscription(run_id: str, *, listening: bool = False) -> Subscription:
-    return Subscription(RunSubmission(run_id, b"", None, listening), asyncio.get_running_loop().create_future())
+    return Subscription(
+        RunSubmission(run_id, b"", None, listening), asyncio.get_running_loop().create_future()
+    )
 
 
 def client_of(peer: FakeCoordinator, **words: Any) -> CoordinatorClient:
     return CoordinatorClient("client", peer, pauses_s=(0.001,), **words)
 
 
-async def test_runs_are_submitted_again_when_the_channel_breaks(caplog: pytest.LogCaptureFixture) -> None:
+async def test_runs_are_submitted_again_when_the_channel_breaks(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     peer = FakeCoordinator()
     client, run = client_of(peer), subscription("run")
     client.follow(run)
@@ -115,7 +130,10 @@ async def test_run_is_submitted_again_when_the_channel_breaks_during_the_call() 
 
 async def test_all_runs_fail_together_when_the_coordinator_is_given_up() -> None:
     peer = FakeCoordinator()
-    client, runs = client_of(peer, max_lost_s=0.01), [subscription(f"run{number}") for number in range(501)]
+    client, runs = (
+        client_of(peer, max_lost_s=0.01),
+        [subscription(f"run{number}") for number in range(501)],
+    )
     for run in runs:
         client.follow(run)
     await runs[-1].accepted
@@ -132,7 +150,11 @@ async def test_a_full_coordinator_is_asked_again() -> None:
 
     def accept(one: RunSubmission) -> SubmissionAccepted:
         full["times"] -= 1
-        return SubmissionAccepted(one.run_id, True) if full["times"] < 0 else SubmissionAccepted(one.run_id, False, COORDINATOR_FULL)
+        return (
+            SubmissionAccepted(one.run_id, True)
+            if full["times"] < 0
+            else SubmissionAccepted(one.run_id, False, COORDINATOR_FULL)
+        )
 
     peer.accept = accept
     client, run = client_of(peer), subscription("run")
@@ -237,7 +259,9 @@ async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end(
     peer.outcomes = [Outcome("one", "succeeded")]
     for max_concurrency in (3, 2, 1):
         cluster = cluster_of(peer)
-        results = aiter(cluster.map(coordinator_of(cluster), tasks, max_concurrency=max_concurrency))
+        results = aiter(
+            cluster.map(coordinator_of(cluster), tasks, max_concurrency=max_concurrency)
+        )
         async with asyncio.timeout(WAIT_S):
             assert (await anext(results)).status == "succeeded"
             cluster.close()
@@ -248,7 +272,9 @@ async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end(
                     assert [result async for result in results] == []
 
 
-async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_not_cancelled() -> None:
+async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_not_cancelled() -> (
+    None
+):
     peer = FakeCoordinator()
     cluster = cluster_of(peer)
     coordinator = coordinator_of(cluster)
@@ -263,7 +289,12 @@ async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_n
 
 
 def test_a_cluster_that_another_thread_closes_is_closed_when_close_returns() -> None:
-    cluster, begun, may_end, ended = cluster_of(FakeCoordinator()), threading.Event(), threading.Event(), []
+    cluster, begun, may_end, ended = (
+        cluster_of(FakeCoordinator()),
+        threading.Event(),
+        threading.Event(),
+        [],
+    )
 
     async def close() -> None:
         begun.set()
@@ -305,8 +336,12 @@ pool.submit(work)
 """
 
 
-def test_a_cluster_that_is_left_open_is_closed_when_no_thread_of_the_program_works_any_more() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False)
+def test_a_cluster_that_is_left_open_is_closed_when_no_thread_of_the_program_works_any_more() -> (
+    None
+):
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False
+    )
     assert (done.stdout.split(), done.stderr) == (["worked"] * 3 + ["closed"], "")
 
 
@@ -320,15 +355,23 @@ async def test_handle_that_is_awaited_while_its_coordinator_closes_gives_a_waiti
             assert (await result).status == "waiting"
 
 
-def test_auto_rejects_settings_that_a_running_deployment_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
-    running = coordinator_settings(settings_of(workers=2, max_runs=7, store="redis://:secret@store:1"))
+def test_auto_rejects_settings_that_a_running_deployment_does_not_have(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    running = coordinator_settings(
+        settings_of(workers=2, max_runs=7, store="redis://:secret@store:1")
+    )
     monkeypatch.setattr(ray_session, "join_named", lambda **_: False)
     monkeypatch.setattr(ray_session, "is_running", lambda _: True)
     monkeypatch.setattr(Cluster, "connect", lambda name: Cluster(running, None, owns_ray=False))
     resumed: list[bool] = []
     monkeypatch.setattr(Cluster, "resume_all", lambda _: resumed.append(True))
-    with Cluster.auto(workers=2, verifiers=None, coordinators=1, log_to_driver=False, resume_all=True):
+    with Cluster.auto(
+        workers=2, verifiers=None, coordinators=1, log_to_driver=False, resume_all=True
+    ):
         assert resumed
     monkeypatch.setenv("AGENTRAFT_MAX_RUNS", "8")
-    with pytest.raises(InvalidConfig, match=r"got other values for encryption_key, max_runs, store\."):
+    with pytest.raises(
+        InvalidConfig, match=r"got other values for encryption_key, max_runs, store\."
+    ):
         Cluster.auto(workers=2, store="redis://:other@store:1", encryption_key="A" * 43 + "=")

@@ -1,4 +1,6 @@
-"""Actors that die, calls that are lost, owners that stop answering: every run still ends once, and no committed step runs again."""
+"""Actors that die, calls that are lost, owners that stop answering: every run still ends once, and
+no committed step runs again.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,9 @@ def quick(name: str) -> Step:
     return Step(name, run)
 
 
-async def logged_events(cluster: LocalCluster, client: Client, run_id: str) -> list[tuple[int, int]]:
+async def logged_events(
+    cluster: LocalCluster, client: Client, run_id: str
+) -> list[tuple[int, int]]:
     """(position, n) of all that the log tells, by reading it."""
     found = []
     async for state, record in RunLogs(client.store, NoCipher()).replay(run_id):
@@ -89,9 +93,13 @@ async def test_events_come_once_and_in_order_and_starts_are_live(cluster: LocalC
     assert [one.type for one in events].count(EventType.STEP_START) == 5
 
 
-async def test_a_killed_coordinator_continues_and_no_event_is_missed_or_doubled(cluster: LocalCluster) -> None:
+async def test_a_killed_coordinator_continues_and_no_event_is_missed_or_doubled(
+    cluster: LocalCluster,
+) -> None:
     client, gates = await cluster.client(), Gates()
-    compiled = client.host([quick("a"), quick("b"), gates.step("c"), quick("d"), gates.step("e"), quick("f")])
+    compiled = client.host(
+        [quick("a"), quick("b"), gates.step("c"), quick("d"), gates.step("e"), quick("f")]
+    )
     subscriber = await client.submit(compiled, "run", listens=True)
     result = asyncio.create_task(client.result(subscriber))
     for held in ("c", "e"):
@@ -105,7 +113,9 @@ async def test_a_killed_coordinator_continues_and_no_event_is_missed_or_doubled(
     await cluster.check("run")
 
 
-async def test_a_restarted_coordinator_continues_at_once_and_without_its_client(start: Start) -> None:
+async def test_a_restarted_coordinator_continues_at_once_and_without_its_client(
+    start: Start,
+) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=600.0))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b")])
@@ -113,14 +123,19 @@ async def test_a_restarted_coordinator_continues_at_once_and_without_its_client(
     await until(lambda: cluster.tally.count("b") == 1, "b")
     await client.coordinator_clients[0].close()
     cluster.kill(COORDINATOR)
-    await until(lambda: cluster.tally.count("b") == 2, "b again: the lease of the last incarnation is revoked")
+    await until(
+        lambda: cluster.tally.count("b") == 2,
+        "b again: the lease of the last incarnation is revoked",
+    )
     gates.of("b").set()
     other = await cluster.client()
     assert (await other.run(compiled, "run", None)).success
     await cluster.check("run")
 
 
-async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_it(cluster: LocalCluster) -> None:
+async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_it(
+    cluster: LocalCluster,
+) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b", resources={"spot": 1}), quick("c")])
     group = names.group_of(None, None, {"spot": 1}, None)
@@ -128,7 +143,10 @@ async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_i
     subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b") == 1, "b")
     cluster.kill(COORDINATOR)
-    await until(lambda: cluster.tally.count("b") == 2, "b again, in a worker that the first incarnation was told of")
+    await until(
+        lambda: cluster.tally.count("b") == 2,
+        "b again, in a worker that the first incarnation was told of",
+    )
     gates.of("b").set()
     assert (await client.result(subscriber)).success
     await cluster.check("run")
@@ -136,7 +154,9 @@ async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_i
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("number", [1, 2, 3, 4], ids=["admission", "a", "b", "end"])
-async def test_a_coordinator_that_dies_around_a_write_loses_nothing(cluster: LocalCluster, when: str, number: int) -> None:
+async def test_a_coordinator_that_dies_around_a_write_loses_nothing(
+    cluster: LocalCluster, when: str, number: int
+) -> None:
     place = (SERVER, "append")
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b"), quick("c")])
@@ -158,7 +178,9 @@ async def test_a_coordinator_that_dies_around_a_write_loses_nothing(cluster: Loc
 
 @pytest.mark.parametrize("method", ["submit", "channel", "register"])
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_what_a_client_says_and_hears_may_be_lost(cluster: LocalCluster, method: str, when: str) -> None:
+async def test_what_a_client_says_and_hears_may_be_lost(
+    cluster: LocalCluster, method: str, when: str
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
     losses = cluster.faults.lose_before if when == "before" else cluster.faults.lose_after
@@ -171,7 +193,9 @@ async def test_what_a_client_says_and_hears_may_be_lost(cluster: LocalCluster, m
 
 @pytest.mark.parametrize("method", ["submit", "channel"])
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_coordinator_may_die_while_it_answers_a_client(cluster: LocalCluster, method: str, when: str) -> None:
+async def test_a_coordinator_may_die_while_it_answers_a_client(
+    cluster: LocalCluster, method: str, when: str
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
     cluster.faults.kill_at.append((COORDINATOR, method, when, lambda: cluster.kill(COORDINATOR)))
@@ -203,7 +227,11 @@ async def test_a_step_that_loses_too_many_workers_has_failed(cluster: LocalClust
     result = await client.result(subscriber)
     assert result.error_kind == "MaxRetriesExceeded"
     assert len(cluster.tally.ran) == 4
-    causes = [record.cause for record, _ in await cluster.records("run") if isinstance(record, AttemptFailed)]
+    causes = [
+        record.cause
+        for record, _ in await cluster.records("run")
+        if isinstance(record, AttemptFailed)
+    ]
     assert len(causes) == 1
     await cluster.check("run", outcome="failed")
 
@@ -215,7 +243,10 @@ async def test_workers_that_die_idle_cost_a_step_no_attempt(start: Start) -> Non
     await until(lambda: cluster.tally.ran, "the step")
     for name in cluster.workers:
         cluster.kill(name, again=False)
-    await until(lambda: not any(peer.is_up for peer in cluster.actor(COORDINATOR).pools[""]._peers), "all of them are missed")
+    await until(
+        lambda: not any(peer.is_up for peer in cluster.actor(COORDINATOR).pools[""]._peers),
+        "all of them are missed",
+    )
     for name in cluster.workers:
         cluster.begin(name)
     gates.of("a").set()
@@ -246,7 +277,9 @@ async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> Non
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_appends_whose_connection_breaks_are_written_once(cluster: LocalCluster, when: str) -> None:
+async def test_appends_whose_connection_breaks_are_written_once(
+    cluster: LocalCluster, when: str
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick(f"s{n}") for n in range(6)])
     losses = cluster.faults.lose_before if when == "before" else cluster.faults.lose_after
@@ -254,7 +287,9 @@ async def test_appends_whose_connection_breaks_are_written_once(cluster: LocalCl
     assert (await client.run(compiled, "run", listens=True)).success
     assert losses[SERVER, "append"] == 0
     assert cluster.tally.count("s0") == 1
-    assert [one for one in await cluster.records("run") if isinstance(one[0], OwnerClaimed)][1:] == []
+    assert [one for one in await cluster.records("run") if isinstance(one[0], OwnerClaimed)][
+        1:
+    ] == []
     assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
     await cluster.check("run")
 
@@ -272,7 +307,9 @@ async def test_runs_start_and_continue_without_a_store_actor(cluster: LocalClust
     await cluster.check("run", "later")
 
 
-async def test_a_run_that_was_admitted_without_an_answer_does_not_stay_behind(cluster: LocalCluster) -> None:
+async def test_a_run_that_was_admitted_without_an_answer_does_not_stay_behind(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     store = cluster.incarnations[COORDINATOR].actor.store
     admit_many = store.admit_many
@@ -306,7 +343,10 @@ async def test_another_coordinator_takes_over_from_one_that_stops_answering(star
     its_runs = [run_id for run_id in runs if cluster.coordinator_of(run_id) == frozen]
     await until(lambda: cluster.tally.count("b") == len(runs), "b everywhere")
     zombie = cluster.freeze(frozen)
-    await until(lambda: all(cluster.tally.count("b", run_id) == 2 for run_id in its_runs), "the other coordinator takes over")
+    await until(
+        lambda: all(cluster.tally.count("b", run_id) == 2 for run_id in its_runs),
+        "the other coordinator takes over",
+    )
     gates.of("b").set()
     for run_id in its_runs:
         while (await cluster.state(run_id)).finished is None:
@@ -338,7 +378,9 @@ async def test_a_coordinator_that_was_replaced_while_it_hung_ends_itself(start: 
     await cluster.check("run", strict=False)
 
 
-async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each_others_runs_alone(start: Start) -> None:
+async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each_others_runs_alone(
+    start: Start,
+) -> None:
     cluster = await start(coordinators=4, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([gates.step("a"), quick("b")])
@@ -346,17 +388,23 @@ async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each
     followers = [await client.submit(compiled, run_id) for run_id in runs]
     await until(lambda: cluster.tally.count("a") == len(runs), "a everywhere")
     store = cluster.freeze(STORE)
-    await asyncio.sleep(1.5)  # all leases have ended, and every coordinator has looked at those of the others many times
+    # All leases have ended, and every coordinator has looked at those of the others many times.
+    await asyncio.sleep(1.5)
     cluster.thaw(store)
     gates.of("a").set()
     for subscriber in followers:
         assert (await client.result(subscriber)).success
     for run_id in runs:
-        assert sum(isinstance(record, OwnerClaimed) for record, _ in await cluster.records(run_id)) == 1, run_id
+        assert (
+            sum(isinstance(record, OwnerClaimed) for record, _ in await cluster.records(run_id))
+            == 1
+        ), run_id
     await cluster.check(*runs)
 
 
-async def test_runs_that_were_taken_over_are_not_lost_with_the_coordinator_that_took_them(start: Start) -> None:
+async def test_runs_that_were_taken_over_are_not_lost_with_the_coordinator_that_took_them(
+    start: Start,
+) -> None:
     cluster = await start(coordinators=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b")])
@@ -408,7 +456,9 @@ async def test_runs_of_a_cluster_that_was_lost_a_moment_ago_are_resumed_when_its
 
 
 @pytest.mark.parametrize("is_lease_alive", [False, True])
-async def test_only_runs_of_the_given_pipelines_are_adopted(start: Start, is_lease_alive: bool) -> None:
+async def test_only_runs_of_the_given_pipelines_are_adopted(
+    start: Start, is_lease_alive: bool
+) -> None:
     lost = await start(limits=replace(LIMITS, lease_ttl_s=600.0))
     client, gates = await lost.client(), Gates()
     offered = client.host([gates.step("a")])
@@ -432,7 +482,9 @@ async def test_only_runs_of_the_given_pipelines_are_adopted(start: Start, is_lea
     assert not actor.manager.holds("foreign")
 
 
-async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_another_one_has_looked_for_lost_ones(start: Start) -> None:
+async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_another_one_has_looked_for_lost_ones(
+    start: Start,
+) -> None:
     living = await start(name="living", cluster_id="c1")
     other = await start(name="other", cluster_id="c2")
     client, gates = await living.client(), Gates()
@@ -444,11 +496,17 @@ async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_an
     await until(lambda: living.tally.count("b") == 2, "b again")
     gates.of("b").set()
     assert (await client.result(subscriber)).success
-    assert {record.owner[:3] for record, _ in await living.records("run") if isinstance(record, OwnerClaimed)} == {"c1."}
+    assert {
+        record.owner[:3]
+        for record, _ in await living.records("run")
+        if isinstance(record, OwnerClaimed)
+    } == {"c1."}
     await living.check("run")
 
 
-async def test_what_waits_at_a_worker_for_a_dead_coordinator_does_not_begin_after_others_have_committed_it(start: Start) -> None:
+async def test_what_waits_at_a_worker_for_a_dead_coordinator_does_not_begin_after_others_have_committed_it(
+    start: Start,
+) -> None:
     cluster = await start(workers=2, slots=1)
     client, gates = await cluster.client(), Gates()
     held = client.host([gates.step("hold")])
@@ -466,7 +524,9 @@ async def test_what_waits_at_a_worker_for_a_dead_coordinator_does_not_begin_afte
     await cluster.check("holder", *runs)
 
 
-async def test_what_waits_at_a_worker_that_a_call_was_lost_to_does_not_begin_after_others_have_committed_it(start: Start) -> None:
+async def test_what_waits_at_a_worker_that_a_call_was_lost_to_does_not_begin_after_others_have_committed_it(
+    start: Start,
+) -> None:
     cluster = await start(workers=2, slots=1)
     client, gates = await cluster.client(), Gates()
 
@@ -497,14 +557,18 @@ async def test_nobody_is_served_by_a_coordinator_that_is_back_before_workers_for
     client, gates, was_open = await cluster.client(), Gates(), []
     subscriber = await client.submit(client.host([gates.step("a")]), "run")
     await until(lambda: cluster.tally.count("a") == 1, "a")
-    cluster.faults.kill_at.append((WORKER, "disown", "after", lambda: was_open.append(cluster.actor(COORDINATOR)._is_open)))
+    cluster.faults.kill_at.append(
+        (WORKER, "disown", "after", lambda: was_open.append(cluster.actor(COORDINATOR)._is_open))
+    )
     cluster.kill(COORDINATOR)
     gates.of("a").set()
     assert (await client.result(subscriber)).success
     assert was_open == [False]
 
 
-async def test_a_coordinator_that_comes_back_knows_its_runs_though_another_cluster_of_that_name_uses_the_store(start: Start) -> None:
+async def test_a_coordinator_that_comes_back_knows_its_runs_though_another_cluster_of_that_name_uses_the_store(
+    start: Start,
+) -> None:
     limits = replace(LIMITS, lease_ttl_s=600.0)
     cluster = await start(cluster_id="c1", limits=limits)
     client, gates = await cluster.client(), Gates()
@@ -513,7 +577,10 @@ async def test_a_coordinator_that_comes_back_knows_its_runs_though_another_clust
     other = await start(cluster_id="c2", limits=limits)
     await other.resume_all(COORDINATOR)
     cluster.kill(COORDINATOR)
-    await until(lambda: cluster.tally.count("a") == 2, "a again: the lease of the last incarnation is revoked")
+    await until(
+        lambda: cluster.tally.count("a") == 2,
+        "a again: the lease of the last incarnation is revoked",
+    )
     gates.of("a").set()
     assert (await client.result(subscriber)).success
     await cluster.check("run")

@@ -1,4 +1,6 @@
-"""Definitions: equal pipelines are one program, edited ones are another, and those that nobody uses are forgotten."""
+"""Definitions: equal pipelines are one program, edited ones are another, and those that nobody uses
+are forgotten.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +41,14 @@ def saying(word: str) -> Pipeline:
 
 
 def test_a_pipeline_that_is_wrapped_again_is_the_same_and_an_edited_one_is_not() -> None:
-    one, same, edited = (load_compiled(definition(saying(word))) for word in ("one", "one", "edited"))
+    one, same, edited = (
+        load_compiled(definition(saying(word))) for word in ("one", "one", "edited")
+    )
     assert one.identity == same.identity != edited.identity
     assert one.plan.fingerprint == edited.plan.fingerprint
-    assert load_compiled(definition(COUNT_3)).identity == load_compiled(definition(COUNT_3)).identity
+    assert (
+        load_compiled(definition(COUNT_3)).identity == load_compiled(definition(COUNT_3)).identity
+    )
 
 
 def test_a_pipeline_with_a_class_of_its_own_travels_again_after_it_has_run() -> None:
@@ -65,13 +71,17 @@ def test_the_verifier_of_a_step_travels_with_its_pipeline() -> None:
     class Sum:
         total: int
 
-    pipeline = Pipeline([Step("add", lambda ctx: {"total": 3}, verifier=SchemaVerifier(Sum, name="sum"))])
+    pipeline = Pipeline(
+        [Step("add", lambda ctx: {"total": 3}, verifier=SchemaVerifier(Sum, name="sum"))]
+    )
     found = load_compiled(definition(pipeline))
     assert found.plan.policies.step_verifiers == (pipeline.block[0].verifier.identity,)
     assert found.verifier_of(0).name.endswith("+step:sum")
 
 
-async def test_the_programs_that_nobody_uses_are_forgotten_the_one_used_last_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_programs_that_nobody_uses_are_forgotten_the_one_used_last_comes_last(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(pipelines, "PIPELINES_MAX", 2)
     loaded = LoadedPipelines(InMemoryCheckpointStore())
 
@@ -85,26 +95,44 @@ async def test_the_programs_that_nobody_uses_are_forgotten_the_one_used_last_com
     assert loaded.use(identities[0]) is not None
     assert (await loaded.find(plan)).identity == identities[0]
     identities.append((await host("three")).identity)
-    assert [loaded.definition(identity) is not None for identity in identities] == [True, False, True]
+    assert [loaded.definition(identity) is not None for identity in identities] == [
+        True,
+        False,
+        True,
+    ]
     assert loaded.definition(running.identity) == running.definition
     with pytest.raises(FingerprintMismatch, match="travelled by value"):
         await loaded.find(Plan(replace(plan.spec, name="another one")))
 
 
-async def test_programs_that_carry_much_are_forgotten_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_programs_that_carry_much_are_forgotten_sooner(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(pipelines, "PIPELINES_BYTES_MAX", 250_000)
     loaded = LoadedPipelines(InMemoryCheckpointStore())
     identities = []
     for letter in "abcd":
-        hosted = await loaded.load(definition(saying(letter * (300_000 if letter == "d" else 100_000))))
+        hosted = await loaded.load(
+            definition(saying(letter * (300_000 if letter == "d" else 100_000)))
+        )
         await loaded.keep(hosted)
         identities.append(hosted.identity)
         del hosted
         known = [loaded.definition(identity) is not None for identity in identities]
-        assert known == {"a": [True], "b": [True, True], "c": [False, True, True], "d": [False, False, False, True]}[letter]
+        assert (
+            known
+            == {
+                "a": [True],
+                "b": [True, True],
+                "c": [False, True, True],
+                "d": [False, False, False, True],
+            }[letter]
+        )
 
 
-async def test_a_worker_forgets_no_definition_that_it_works_with(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_worker_forgets_no_definition_that_it_works_with(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(hosting, "DEFINITIONS_MAX", 2)
 
     async def work(ctx: StepContext) -> str:
@@ -121,6 +149,8 @@ async def test_a_worker_forgets_no_definition_that_it_works_with(monkeypatch: py
     for compiled in idle:
         await client.actor.load(compiled.definition)
     assert isinstance(await client.ask(client.work(definition=idle[0].identity)), DefinitionMissing)
-    assert isinstance(await client.ask(client.work(definition=working.identity, attempt=1)), StepReturned)
+    assert isinstance(
+        await client.ask(client.work(definition=working.identity, attempt=1)), StepReturned
+    )
     await client.actor.cancel(client.name, [request.ticket])
     assert isinstance(await client.reply(request.ticket), StepRaised)

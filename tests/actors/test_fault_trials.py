@@ -1,4 +1,6 @@
-"""Simulated trials through live actors: the same draws must come to the same outcomes as in one process."""
+"""Simulated trials through live actors: the same draws must come to the same outcomes as in one
+process.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +19,20 @@ from tests.actors.local_cluster import LocalCluster
 
 SCENARIOS = [
     Scenario(5, FaultConfig(p_fail=0.3)),
-    Scenario(3, FaultConfig(p_fail=0.4, retry_correlation=0.3), verifiers=3, reject_at=2, verifier_correlation=0.2, max_retries=2),
+    Scenario(
+        3,
+        FaultConfig(p_fail=0.4, retry_correlation=0.3),
+        verifiers=3,
+        reject_at=2,
+        verifier_correlation=0.2,
+        max_retries=2,
+    ),
 ]
 
 
-async def test_trials_through_a_live_cluster_come_to_what_the_core_makes_of_them(cluster: LocalCluster) -> None:
+async def test_trials_through_a_live_cluster_come_to_what_the_core_makes_of_them(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     results: dict[str, RunResult] = {}
     results: dict[str, RunResult] = {}
@@ -39,9 +50,18 @@ async def test_trials_through_a_live_cluster_come_to_what_the_core_makes_of_them
 
 
 def _settings(scenario: Scenario) -> dict[str, object]:
-    return {"retry": RetryPolicy(max_retries=scenario.max_retries), "failure_threshold": 10**9, "max_rollback_depth": 0}
+    return {
+        "retry": RetryPolicy(max_retries=scenario.max_retries),
+        "failure_threshold": 10**9,
+        "max_rollback_depth": 0,
+    }
 
 
 def test_what_actors_cannot_follow_draw_by_draw_is_refused() -> None:
     with pytest.raises(InvalidConfig, match="cannot count rollbacks"):
-        measure([Scenario(fault=FaultConfig(upstream=0.1))], seed=1, trials=5, engine=through(lambda scenario, tasks: []))
+        measure(
+            [Scenario(fault=FaultConfig(upstream=0.1))],
+            seed=1,
+            trials=5,
+            engine=through(lambda scenario, tasks: []),
+        )

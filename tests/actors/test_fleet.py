@@ -1,4 +1,6 @@
-"""The fleet without Ray: the real controller, verifier-side members and engine actors, with stand-ins for vLLM's server."""
+"""The fleet without Ray: the real controller, verifier-side members and engine actors, with
+stand-ins for vLLM's server.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,16 @@ from agentraft_ray.cluster._fleet_controller import FleetController
 from agentraft_ray.cluster._replica_target import ReplicaTarget, merge_scaling, rescale
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
-from agentraft_ray.verifier import AllOf, CachedVerifier, CallableVerifier, FleetVerifier, RulesVerifier, Scaling, VerifyInput, VLLMVerifier
+from agentraft_ray.verifier import (
+    AllOf,
+    CachedVerifier,
+    CallableVerifier,
+    FleetVerifier,
+    RulesVerifier,
+    Scaling,
+    VerifyInput,
+    VLLMVerifier,
+)
 from agentraft_ray.verifier.vllm import _server
 from agentraft_ray.verifier.vllm._settings import EngineSettings
 from tests.actors.hosted import until
@@ -41,7 +52,8 @@ class LocalPeer:
         self.fleet, self.name = fleet, name
 
     async def call(self, method: str, *args: Any) -> Any:
-        return await asyncio.shield(self.fleet.call_actor(self.name, method, *args))  # cancellation does not reach a real actor
+        # Cancellation does not reach a real actor.
+        return await asyncio.shield(self.fleet.call_actor(self.name, method, *args))
 
 
 class LocalFleet:
@@ -70,15 +82,21 @@ class LocalFleet:
         return await getattr(self.engines[name], method)(*args)
 
     async def command(self, action: Any, verifier: Verifier | None = None) -> CommandReply:
-        return await self.controller.execute(FleetCommand(action, "judge", verifier and version_of(verifier)))
+        return await self.controller.execute(
+            FleetCommand(action, "judge", verifier and version_of(verifier))
+        )
 
-    async def verify(self, verifier: Verifier, output: str = "8", member: str = "v0") -> VerificationResult:
+    async def verify(
+        self, verifier: Verifier, output: str = "8", member: str = "v0"
+    ) -> VerificationResult:
         self.connections[member].engines = self.members[member]
         with visiting(Visit(self.connections[member])):
             return await verifier.verify(request(output))
 
     def states(self) -> list[str]:
-        return sorted(replica.state for model in self.controller.status().models for replica in model.replicas)
+        return sorted(
+            replica.state for model in self.controller.status().models for replica in model.replicas
+        )
 
     def shadow(self) -> ShadowStatus:
         return self.controller.status().verifiers["judge"].shadow
@@ -117,7 +135,9 @@ def rejecting(tmp_path: Path) -> Callable[..., VLLMVerifier]:
     ],
 )
 def test_rescale(start: int, depths: list[int], expected: list[int]) -> None:
-    scaling = Scaling(max_replicas=4, target_queue_depth=10, scale_up_after_s=2, scale_down_after_s=3)
+    scaling = Scaling(
+        max_replicas=4, target_queue_depth=10, scale_up_after_s=2, scale_down_after_s=3
+    )
     target, found = ReplicaTarget(start), []
     for second, depth in enumerate(depths):
         target = rescale(target, depth, scaling, second)
@@ -126,23 +146,41 @@ def test_rescale(start: int, depths: list[int], expected: list[int]) -> None:
 
 
 def test_shared_server_gets_the_largest_bounds() -> None:
-    merged = merge_scaling([Scaling(min_replicas=2, max_replicas=2), Scaling(min_replicas=0, max_replicas=5, target_queue_depth=4)])
+    merged = merge_scaling(
+        [
+            Scaling(min_replicas=2, max_replicas=2),
+            Scaling(min_replicas=0, max_replicas=5, target_queue_depth=4),
+        ]
+    )
     assert merged == Scaling(min_replicas=2, max_replicas=5, target_queue_depth=4)
 
 
-async def test_replicas_follow_the_queue_and_drain_before_they_stop(fleet: LocalFleet, rejecting: Callable, tmp_path: Path) -> None:
-    verifier = rejecting("apple", scaling=Scaling(max_replicas=2, target_queue_depth=2, scale_up_after_s=0, scale_down_after_s=0))
+async def test_replicas_follow_the_queue_and_drain_before_they_stop(
+    fleet: LocalFleet, rejecting: Callable, tmp_path: Path
+) -> None:
+    verifier = rejecting(
+        "apple",
+        scaling=Scaling(
+            max_replicas=2, target_queue_depth=2, scale_up_after_s=0, scale_down_after_s=0
+        ),
+    )
     path = tmp_path / "apple"
     await fleet.controller.require(verifier.engines())
     (path / "hold").touch()
     verdicts = [asyncio.create_task(fleet.verify(verifier)) for _ in range(5)]
-    await until(lambda: events(path).count("held") == 5, "four requests, and the new replica's test request")
-    for replica in fleet.engines.values():  # keep the first server's requests open while the second one finishes starting
+    await until(
+        lambda: events(path).count("held") == 5, "four requests, and the new replica's test request"
+    )
+    # Keep the first server's requests open while the second one finishes starting.
+    for replica in fleet.engines.values():
         if replica._open:
             first = replica._server.state.pid
             os.kill(first, signal.SIGSTOP)
     (path / "hold").unlink()
-    await until(lambda: sum(verdict.done() for verdict in verdicts) == 1, "the queued request, on the new replica")
+    await until(
+        lambda: sum(verdict.done() for verdict in verdicts) == 1,
+        "the queued request, on the new replica",
+    )
     (path / "hold").touch()
     os.kill(first, signal.SIGCONT)
     verdicts.append(asyncio.create_task(fleet.verify(verifier)))
@@ -166,7 +204,9 @@ async def test_scales_to_zero_and_back(fleet: LocalFleet, rejecting: Callable) -
     assert (await fleet.verify(verifier)).passed
 
 
-async def test_request_survives_the_death_of_its_server(fleet: LocalFleet, rejecting: Callable, tmp_path: Path) -> None:
+async def test_request_survives_the_death_of_its_server(
+    fleet: LocalFleet, rejecting: Callable, tmp_path: Path
+) -> None:
     verifier, path = rejecting("apple"), tmp_path / "apple"
     await fleet.controller.require(verifier.engines())
     (path / "hold").touch()
@@ -179,7 +219,9 @@ async def test_request_survives_the_death_of_its_server(fleet: LocalFleet, rejec
     assert events(path).count("started") == 2
 
 
-async def test_model_that_cannot_start(fleet: LocalFleet, rejecting: Callable, tmp_path: Path) -> None:
+async def test_model_that_cannot_start(
+    fleet: LocalFleet, rejecting: Callable, tmp_path: Path
+) -> None:
     verifier = rejecting("apple")
     (tmp_path / "apple" / "crash").write_text("ValueError: broken")
     with pytest.raises(InvalidConfig, match="ValueError: broken"):
@@ -196,23 +238,44 @@ async def test_shadow_is_compared_and_then_promoted(fleet: LocalFleet, rejecting
     await fleet.command("deploy", old)
     (old_group,) = (actor._server.state.pid for actor in fleet.engines.values())
     await fleet.command("shadow", new)
-    verdicts = [await fleet.verify(JUDGE, output, member) for output in ("apple", "pear", "plum") for member in fleet.members]
+    verdicts = [
+        await fleet.verify(JUDGE, output, member)
+        for output in ("apple", "pear", "plum")
+        for member in fleet.members
+    ]
     assert [verdict.passed for verdict in verdicts] == [False, False, True, True, True, True]
-    assert {verdict.verifier for verdict in verdicts} == {f"fleet:judge:{version_of(old).id}:{old.name}"}
+    assert {verdict.verifier for verdict in verdicts} == {
+        f"fleet:judge:{version_of(old).id}:{old.name}"
+    }
     await until(lambda: fleet.shadow().compared == 6, "the comparisons")
-    assert (fleet.shadow().agreed, fleet.shadow().newly_passed, fleet.shadow().newly_rejected) == (2, 2, 2)
-    assert sorted((one.step, one.live_passed) for one in fleet.shadow().disagreements) == [("answer", False)] * 2 + [("answer", True)] * 2
+    assert (fleet.shadow().agreed, fleet.shadow().newly_passed, fleet.shadow().newly_rejected) == (
+        2,
+        2,
+        2,
+    )
+    assert (
+        sorted((one.step, one.live_passed) for one in fleet.shadow().disagreements)
+        == [("answer", False)] * 2 + [("answer", True)] * 2
+    )
     assert "2 of 6 agreed" in str(fleet.controller.status())
 
     reply = await fleet.members["v0"].forward(FleetCommand("promote", "judge"))
     assert reply.status.verifiers["judge"].shadow is None
     for member in fleet.members:
         verdict = await fleet.verify(JUDGE, "pear", member)
-        assert (verdict.passed, verdict.verifier) == (False, f"fleet:judge:{version_of(new).id}:{new.name}")
-    await until(lambda: len(fleet.controller.status().models) == 1 and not alive(old_group), "the end of the old version")
+        assert (verdict.passed, verdict.verifier) == (
+            False,
+            f"fleet:judge:{version_of(new).id}:{new.name}",
+        )
+    await until(
+        lambda: len(fleet.controller.status().models) == 1 and not alive(old_group),
+        "the end of the old version",
+    )
 
 
-async def test_verdict_in_flight_finishes_on_the_replaced_version(fleet: LocalFleet, rejecting: Callable, tmp_path: Path) -> None:
+async def test_verdict_in_flight_finishes_on_the_replaced_version(
+    fleet: LocalFleet, rejecting: Callable, tmp_path: Path
+) -> None:
     old = rejecting("apple")
     await fleet.command("deploy", old)
     (tmp_path / "apple" / "hold").touch()
@@ -250,7 +313,9 @@ async def test_broken_shadow_neither_delays_nor_fails_verdicts(fleet: LocalFleet
     assert (await fleet.command("discard_shadow")).status.verifiers["judge"].shadow is None
 
 
-async def test_failed_commands_change_nothing(fleet: LocalFleet, rejecting: Callable, tmp_path: Path) -> None:
+async def test_failed_commands_change_nothing(
+    fleet: LocalFleet, rejecting: Callable, tmp_path: Path
+) -> None:
     assert "Call fleet.deploy() first" in (await fleet.command("shadow", PASSING)).error
     assert "Call cluster.fleet.deploy" in (await fleet.verify(JUDGE)).reasoning
     before = (await fleet.command("deploy", PASSING)).status
@@ -273,11 +338,16 @@ async def test_shadow_adapter_needs_no_new_server(fleet: LocalFleet, tmp_path: P
     assert events(base) == ["started", "loaded", "loaded"]
 
 
-async def test_redeploying_with_another_gpu_share_moves_the_requests(fleet: LocalFleet, rejecting: Callable) -> None:
+async def test_redeploying_with_another_gpu_share_moves_the_requests(
+    fleet: LocalFleet, rejecting: Callable
+) -> None:
     await fleet.command("deploy", rejecting("apple"))
     await fleet.command("deploy", rejecting("apple", gpus=0.5))
     assert (await fleet.verify(JUDGE)).passed
-    assert [actor._done for actor in fleet.engines.values() if actor._server.settings.gpus == 0.5] == [2]  # with the test request
+    # With the test request.
+    assert [
+        actor._done for actor in fleet.engines.values() if actor._server.settings.gpus == 0.5
+    ] == [2]
 
 
 async def test_restarted_verifier_actor_receives_the_table(fleet: LocalFleet) -> None:
@@ -286,8 +356,13 @@ async def test_restarted_verifier_actor_receives_the_table(fleet: LocalFleet) ->
     assert (await fleet.verify(JUDGE)).passed
 
 
-async def test_second_opinion_comes_from_another_tier_of_the_live_version(fleet: LocalFleet) -> None:
-    await fleet.command("deploy", TieredVerifier(l2=PASSING, l3=CallableVerifier(lambda request: False, name="strict")))
+async def test_second_opinion_comes_from_another_tier_of_the_live_version(
+    fleet: LocalFleet,
+) -> None:
+    await fleet.command(
+        "deploy",
+        TieredVerifier(l2=PASSING, l3=CallableVerifier(lambda request: False, name="strict")),
+    )
     first = await fleet.verify(JUDGE)
     with visiting(Visit(fleet.connections["v0"])):
         second = await JUDGE.second_opinion(request(), first.verifier)
@@ -301,8 +376,15 @@ async def test_fleet_verifier_without_a_cluster() -> None:
 
 @pytest.mark.parametrize("wrapper", [CachedVerifier, version_of])
 @pytest.mark.parametrize(
-    "verifier", [FleetVerifier("judge"), TieredVerifier(l2=FleetVerifier("judge")), AllOf(FleetVerifier("judge"), RulesVerifier())]
+    "verifier",
+    [
+        FleetVerifier("judge"),
+        TieredVerifier(l2=FleetVerifier("judge")),
+        AllOf(FleetVerifier("judge"), RulesVerifier()),
+    ],
 )
-def test_fleet_verifier_cannot_be_cached_or_deployed(wrapper: Callable[[Verifier], object], verifier: Verifier) -> None:
+def test_fleet_verifier_cannot_be_cached_or_deployed(
+    wrapper: Callable[[Verifier], object], verifier: Verifier
+) -> None:
     with pytest.raises(InvalidConfig, match="FleetVerifier"):
         wrapper(verifier)

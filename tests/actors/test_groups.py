@@ -1,4 +1,6 @@
-"""Groups of workers grow while steps wait for one and shrink when these were not needed: the rule, and how it is carried out."""
+"""Groups of workers grow while steps wait for one and shrink when these were not needed: the rule,
+and how it is carried out.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,9 @@ def test_the_wait_begins_anew_when_all_had_work() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9), st.floats(0.0, 20.0)), max_size=50))
-def test_it_never_leaves_its_bounds_and_never_ends_what_is_busy(looks: list[tuple[int, int, float]]) -> None:
+def test_it_never_leaves_its_bounds_and_never_ends_what_is_busy(
+    looks: list[tuple[int, int, float]],
+) -> None:
     size, now_s = GroupSize(2, 2, 5), 0.0
     for waiting, wanted, passed_s in looks:
         now_s += passed_s
@@ -56,7 +60,9 @@ def test_it_never_leaves_its_bounds_and_never_ends_what_is_busy(looks: list[tupl
 
 
 class Office:
-    """Operations that record their calls. `work` = requests at a worker; started workers come when `comes` says so."""
+    """Operations that record their calls. `work` = requests at a worker; started workers come when
+    `comes` says so.
+    """
 
     def __init__(self) -> None:
         self.there: set[str] = set()
@@ -106,7 +112,16 @@ async def started(step: Step, workers: list[str]) -> None:
 
 
 def groups_of(office: Office, clock: Clock) -> Groups:
-    return Groups("d", ["plain"], ["d/coordinator/0", "d/coordinator/1"], office, count_min=1, max_count=3, idle_s=IDLE_S, clock=clock)
+    return Groups(
+        "d",
+        ["plain"],
+        ["d/coordinator/0", "d/coordinator/1"],
+        office,
+        count_min=1,
+        max_count=3,
+        idle_s=IDLE_S,
+        clock=clock,
+    )
 
 
 STEP = Step("train", lambda ctx: 1, num_gpus=1)
@@ -122,10 +137,14 @@ async def made(office: Office, clock: Clock) -> tuple[Groups, str]:
     return groups, group
 
 
-async def test_workers_are_started_for_steps_that_wait_though_no_program_has_wrapped_their_pipeline() -> None:
+async def test_workers_are_started_for_steps_that_wait_though_no_program_has_wrapped_their_pipeline() -> (
+    None
+):
     office = Office()
     group = names.group_of(None, 1, None, None)
-    groups = Groups("d", ["plain"], ["d/coordinator/0"], office, count_min=1, max_count=1, idle_s=IDLE_S)
+    groups = Groups(
+        "d", ["plain"], ["d/coordinator/0"], office, count_min=1, max_count=1, idle_s=IDLE_S
+    )
     office.waiting |= {group: 2, "": 5}
     await groups.look()
     assert office.told == {"": ["plain"], group: ["d/worker/GPU=1/0"]}
@@ -133,7 +152,9 @@ async def test_workers_are_started_for_steps_that_wait_though_no_program_has_wra
     assert len(office.there) == 1
 
 
-async def test_who_wraps_a_pipeline_hears_that_workers_which_steps_wait_for_already_cannot_start() -> None:
+async def test_who_wraps_a_pipeline_hears_that_workers_which_steps_wait_for_already_cannot_start() -> (
+    None
+):
     office, clock = Office(), Clock()
     groups = groups_of(office, clock)
     office.waiting[names.group_of(None, 1, None, None)], office.comes = 1, False
@@ -166,13 +187,17 @@ async def test_who_needs_no_new_workers_does_not_wait_for_those_of_others() -> N
     await large
 
 
-async def test_a_group_grows_while_steps_wait_and_coordinators_hear_of_workers_that_have_come() -> None:
+async def test_a_group_grows_while_steps_wait_and_coordinators_hear_of_workers_that_have_come() -> (
+    None
+):
     office, clock = Office(), Clock()
     groups, group = await made(office, clock)
     office.waiting[group], office.comes = 1, False  # at each of two coordinators
     await groups.look()
     await groups.look()
-    assert office.told[group] == sorted(office.there), "nobody has come yet, and no more are asked for"
+    assert office.told[group] == sorted(office.there), (
+        "nobody has come yet, and no more are asked for"
+    )
     office.comes, office.waiting[group] = True, 0
     office.there |= {office.told[group][0][:-1] + number for number in "12"}
     await groups.look()
@@ -251,7 +276,9 @@ async def test_a_group_that_has_started_is_made_known_though_the_next_one_does_n
 
 
 @pytest.mark.parametrize("max_count", [1, 3])
-async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_round(max_count: int) -> None:
+async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_round(
+    max_count: int,
+) -> None:
     office = Office()
     rounds = 0
 
@@ -261,7 +288,16 @@ async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_r
         if rounds > 3:
             raise asyncio.CancelledError
 
-    groups = Groups("d", ["plain"], ["d/coordinator/0"], office, count_min=1, max_count=max_count, idle_s=IDLE_S, sleep=sleep)
+    groups = Groups(
+        "d",
+        ["plain"],
+        ["d/coordinator/0"],
+        office,
+        count_min=1,
+        max_count=max_count,
+        idle_s=IDLE_S,
+        sleep=sleep,
+    )
     office.refusals = 2
     with pytest.raises(AgentRaftError, match="the store is away"):
         await groups.make([STEP], started)
@@ -281,7 +317,9 @@ async def test_a_coordinator_that_did_not_hear_is_notified_in_the_next_round() -
     assert office.told == groups.workers
 
 
-async def test_whether_all_coordinators_have_heard_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_whether_all_coordinators_have_heard_is_known(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     lost = {"d/coordinator/1"}
 
     class Coordinator:
@@ -293,7 +331,9 @@ async def test_whether_all_coordinators_have_heard_is_known(monkeypatch: pytest.
                 raise PeerLost("it is away", peer=self.name)
 
     monkeypatch.setattr(ray_calls, "RayPeer", Coordinator)
-    settings = settings_of(name="d", coordinators=2, workers=1, colocate_control_plane=False, metrics=False)
+    settings = settings_of(
+        name="d", coordinators=2, workers=1, colocate_control_plane=False, metrics=False
+    )
     deployed = Deployment(settings, coordinator_settings(settings))
     assert not await deployed.tell({})
     lost.clear()

@@ -1,4 +1,6 @@
-"""What steps call on a cluster is recorded by the coordinator of their run: no loss of a process or a message has it made twice."""
+"""What steps call on a cluster is recorded by the coordinator of their run: no loss of a process or
+a message has it made twice.
+"""
 
 from __future__ import annotations
 
@@ -54,8 +56,14 @@ class Agent:
         assert self.made == [*map(str, range(CALLS)), "pay"]
 
 
-@pytest.mark.parametrize("victim", [lambda cluster: cluster.tally.ran[-1].actor, lambda _: COORDINATOR], ids=["worker", "coordinator"])
-async def test_a_process_that_dies_between_calls_repeats_none(cluster: LocalCluster, victim: Callable[[LocalCluster], str]) -> None:
+@pytest.mark.parametrize(
+    "victim",
+    [lambda cluster: cluster.tally.ran[-1].actor, lambda _: COORDINATOR],
+    ids=["worker", "coordinator"],
+)
+async def test_a_process_that_dies_between_calls_repeats_none(
+    cluster: LocalCluster, victim: Callable[[LocalCluster], str]
+) -> None:
     agent = Agent()
     client = await cluster.client()
     subscriber = await client.submit(client.host([Step("agent", agent.run, max_errors=0)]), "run")
@@ -71,7 +79,9 @@ async def test_a_process_that_dies_between_calls_repeats_none(cluster: LocalClus
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_record_that_is_lost_on_its_way_is_sent_again_and_stands_once(cluster: LocalCluster, when: str) -> None:
+async def test_a_record_that_is_lost_on_its_way_is_sent_again_and_stands_once(
+    cluster: LocalCluster, when: str
+) -> None:
     agent = Agent(holds=False)
     client = await cluster.client()
     losses = cluster.faults.lose_before if when == "before" else cluster.faults.lose_after
@@ -79,12 +89,18 @@ async def test_a_record_that_is_lost_on_its_way_is_sent_again_and_stands_once(cl
     result = await client.run(client.host([Step("agent", agent.run)]), "run")
     assert result.success, result.error
     agent.assert_made_once()
-    stages = [(record.name, record.stage) for record, _ in await cluster.records("run") if isinstance(record, CallRecorded)]
+    stages = [
+        (record.name, record.stage)
+        for record, _ in await cluster.records("run")
+        if isinstance(record, CallRecorded)
+    ]
     assert stages == [("tool", "ended")] * CALLS + [("pay", "began"), ("pay", "ended")]
     await cluster.check("run")
 
 
-async def test_a_worker_that_stood_still_while_its_step_went_elsewhere_makes_no_effect(cluster: LocalCluster) -> None:
+async def test_a_worker_that_stood_still_while_its_step_went_elsewhere_makes_no_effect(
+    cluster: LocalCluster,
+) -> None:
     agent, wakes = Agent(holds=False), asyncio.Event()
     begun: list[str] = []
 
@@ -127,7 +143,11 @@ async def test_disowned_step_ends_while_it_is_in_a_call(start: Start) -> None:
     await until(lambda: begun, "the call")
     await cluster.actor(cluster.workers[0]).disown("local/0:", "")
     assert (await client.result(subscriber)).output == 2
-    assert [record.stage for record, _ in await cluster.records("run") if isinstance(record, CallRecorded)] == ["ended"]
+    assert [
+        record.stage
+        for record, _ in await cluster.records("run")
+        if isinstance(record, CallRecorded)
+    ] == ["ended"]
 
 
 async def test_a_question_holds_no_worker_and_its_answer_repeats_no_call(start: Start) -> None:
@@ -144,7 +164,9 @@ async def test_a_question_holds_no_worker_and_its_answer_repeats_no_call(start: 
     assert (await client.result(subscriber)).waiting_for == ("answer:agent: Buy it?",)
     assert cluster.actor(names.worker("local", "", 0))._figures()["running"] == 0
     cluster.kill(COORDINATOR)
-    assert await client.store.push_command("run", answer_command(await cluster.state("run"), "yes", "", "ann"))
+    assert await client.store.push_command(
+        "run", answer_command(await cluster.state("run"), "yes", "", "ann")
+    )
     result = await client.run(compiled, "run", None)
     assert (result.output, agent.made) == ("yes", ["price"])
     await cluster.check("run")

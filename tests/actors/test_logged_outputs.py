@@ -1,4 +1,6 @@
-"""Outputs that did not travel along are read from the log of their run: once, and then only what was appended since."""
+"""Outputs that did not travel along are read from the log of their run: once, and then only what
+was appended since.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,16 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import ErrorType, InMemoryCheckpointStore, MockVerifier, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    ErrorType,
+    InMemoryCheckpointStore,
+    MockVerifier,
+    RedisCheckpointStore,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray._protocol.messages import StepRaised, StepReturned
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import AncestorOutputs, History
@@ -60,8 +71,12 @@ def outputs_of(of: CompiledPipeline, runs: LoggedRuns, run_id: str = "run") -> L
     return LoggedOutputs(run_id, of.plan, of.output_types, runs)
 
 
-async def finished(store: RunStore, of: CompiledPipeline, run_id: str = "run", **options: Any) -> None:
-    result = await wrap(of.pipeline, store=store, verifier=of.verifier, **options).run(Task("the goal", {"n": 1}), run_id=run_id)
+async def finished(
+    store: RunStore, of: CompiledPipeline, run_id: str = "run", **options: Any
+) -> None:
+    result = await wrap(of.pipeline, store=store, verifier=of.verifier, **options).run(
+        Task("the goal", {"n": 1}), run_id=run_id
+    )
     assert result.success, result.error
 
 
@@ -81,7 +96,10 @@ async def test_all_ancestors_can_be_looked_up_and_the_log_is_read_once() -> None
 
 async def test_only_the_tail_is_read_when_the_log_has_grown() -> None:
     chain = steps()
-    store, of = CountingStore(), compiled([*chain[:2], replace(chain[2], needs_approval=True), *chain[3:]])
+    store, of = (
+        CountingStore(),
+        compiled([*chain[:2], replace(chain[2], needs_approval=True), *chain[3:]]),
+    )
     runs = LoggedRuns(lambda: store, NoCipher())
     coordinator = wrap(of.pipeline, store=store, verifier=of.verifier)
     assert not (await coordinator.run(Task("the goal"), run_id="run")).success
@@ -96,7 +114,9 @@ async def test_only_the_tail_is_read_when_the_log_has_grown() -> None:
 
 async def test_a_step_that_was_rolled_back_shows_its_new_output() -> None:
     store = CountingStore()
-    script = {"d": [VerificationResult.fail(ErrorType.CONTRADICTION, blame="b"), VerificationResult.ok()]}
+    script = {
+        "d": [VerificationResult.fail(ErrorType.CONTRADICTION, blame="b"), VerificationResult.ok()]
+    }
 
     class Fickle(MockVerifier):
         seen = 0
@@ -104,7 +124,11 @@ async def test_a_step_that_was_rolled_back_shows_its_new_output() -> None:
         async def verify(self, request: Any) -> VerificationResult:
             if request.step.name == "b":
                 self.seen += 1
-                return VerificationResult.fail(ErrorType.HALLUCINATION) if self.seen == 2 else VerificationResult.ok(verifier="mock")
+                return (
+                    VerificationResult.fail(ErrorType.HALLUCINATION)
+                    if self.seen == 2
+                    else VerificationResult.ok(verifier="mock")
+                )
             return await super().verify(request)
 
     of = compiled(steps(), Fickle(script))
@@ -161,7 +185,10 @@ async def test_many_threads_look_into_one_log() -> None:
     store, of = CountingStore(), compiled(steps())
     await finished(store, of)
     runs, found = LoggedRuns(lambda: store, NoCipher()), []
-    threads = [threading.Thread(target=lambda k=k: found.append(outputs_of(of, runs).value(k % 6))) for k in range(24)]
+    threads = [
+        threading.Thread(target=lambda k=k: found.append(outputs_of(of, runs).value(k % 6)))
+        for k in range(24)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -170,7 +197,7 @@ async def test_many_threads_look_into_one_log() -> None:
     assert max(count for _, count in store.reads) == len(await store.read("run"))
 
 
-# --- through a worker, from a real server ------------------------------------------------------------------------------------
+# --- through a worker, from a real server ---
 
 
 @pytest.fixture(scope="module")
@@ -194,7 +221,9 @@ async def store(request: pytest.FixtureRequest, server: TestServer) -> AsyncIter
 @pytest.mark.server
 @pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("size", [1, 5_000], ids=["inline", "blobs"])
-async def test_a_worker_reads_what_did_not_travel(store: RunStore, key: bytes | None, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_worker_reads_what_did_not_travel(
+    store: RunStore, key: bytes | None, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", 2_000)
 
     async def looks(ctx: StepContext) -> Any:
@@ -249,5 +278,7 @@ async def test_reused_run_id_gets_its_own_task() -> None:
     runs = LoggedRuns(lambda: store, NoCipher())
     assert outputs_of(of, runs).value(0) == ["a0"]
     store.table = CountingStore().table
-    await wrap(of.pipeline, store=store, verifier=of.verifier).run(Task("another goal"), run_id="run")
+    await wrap(of.pipeline, store=store, verifier=of.verifier).run(
+        Task("another goal"), run_id="run"
+    )
     assert outputs_of(of, runs).task().goal == "another goal"

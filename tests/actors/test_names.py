@@ -7,20 +7,36 @@ from hypothesis import strategies as st
 
 from agentraft_ray.actors.rpc.names import Demands, demands_of, group_of
 
-_AMOUNTS = st.one_of(st.integers(1, 1_000_000_000), st.integers(1, 100_000).map(lambda tenthousandths: tenthousandths / 10_000))
+_AMOUNTS = st.one_of(
+    st.integers(1, 1_000_000_000),
+    st.integers(1, 100_000).map(lambda tenthousandths: tenthousandths / 10_000),
+)
 _NAMES = st.text(min_size=1).filter(lambda name: name not in {"CPU", "GPU", "isolate"})
 
 
 def test_steps_that_ask_for_different_things_share_no_workers() -> None:
-    asked = [Demands(0, 0, {"node1": 1}, None), Demands(0, 0, {"node": 11}, None), Demands(0, 1, {}, None), Demands(0, 0, {"gpu": 1}, None)]
+    asked = [
+        Demands(0, 0, {"node1": 1}, None),
+        Demands(0, 0, {"node": 11}, None),
+        Demands(0, 1, {}, None),
+        Demands(0, 0, {"gpu": 1}, None),
+    ]
     assert len({group_of(*one) for one in asked}) == len(asked)
     assert group_of(None, None, None, None) == group_of(0, 0, {}, None) == ""
 
 
 @given(
-    st.one_of(st.just(0), _AMOUNTS), st.one_of(st.just(0), _AMOUNTS), st.dictionaries(_NAMES, _AMOUNTS), st.sampled_from([None, "process"])
+    st.one_of(st.just(0), _AMOUNTS),
+    st.one_of(st.just(0), _AMOUNTS),
+    st.dictionaries(_NAMES, _AMOUNTS),
+    st.sampled_from([None, "process"]),
 )
 def test_the_name_of_a_group_says_what_its_steps_ask_for(
     num_cpus: float, num_gpus: float, resources: dict[str, float], isolate: str | None
 ) -> None:
-    assert demands_of(group_of(num_cpus, num_gpus, resources, isolate)) == (num_cpus, num_gpus, resources, isolate)
+    assert demands_of(group_of(num_cpus, num_gpus, resources, isolate)) == (
+        num_cpus,
+        num_gpus,
+        resources,
+        isolate,
+    )

@@ -1,4 +1,6 @@
-"""An actor shows its figures as metrics and sets its process up once; what the user's setup raises does not keep it from working."""
+"""An actor shows its figures as metrics and sets its process up once; what the user's setup raises
+does not keep it from working.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ def _clean() -> Iterator[None]:
 
 
 def observer(figures: Figures, **words: object) -> Observer:
-    what = Observing(**{"deployment": "d", "role": "coordinator", "name": "d/coordinator/0"} | words)  # type: ignore[arg-type]
+    what = Observing(
+        **{"deployment": "d", "role": "coordinator", "name": "d/coordinator/0"} | words
+    )  # type: ignore[arg-type]
     return Observer(encode(what), lambda: figures, lambda deployment: Meter())
 
 
@@ -66,7 +70,9 @@ def test_a_process_is_set_up_once(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize("path", ["fails", "is_not_there"])
-def test_a_setup_that_fails_is_logged_and_the_rest_continues(path: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_setup_that_fails_is_logged_and_the_rest_continues(
+    path: str, caplog: pytest.LogCaptureFixture
+) -> None:
     made = observer({"runs": 1}, setup=f"{__name__}:{path}")
     made.begin()
     made.report()
@@ -79,11 +85,15 @@ def test_json_logs_name_the_actor() -> None:
     logging.getLogger().addHandler(handler)
     observer({}, json_logs=True, metrics=False).begin()
     assert isinstance(handler.formatter, JsonFormatter)
-    line = handler.formatter.format(logging.LogRecord("x", logging.INFO, __file__, 1, "hello", (), None))
+    line = handler.formatter.format(
+        logging.LogRecord("x", logging.INFO, __file__, 1, "hello", (), None)
+    )
     assert '"actor": "d/coordinator/0"' in line
 
 
-async def test_an_actor_begins_on_its_work_loop_and_reports_with_its_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_actor_begins_on_its_work_loop_and_reports_with_its_heartbeat(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray.actors.control.RayMeter", lambda deployment: Meter())
     monkeypatch.setattr("agentraft_ray.actors.control._HEARTBEAT_S", 0.002)
 

@@ -35,7 +35,9 @@ class Provider:
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_runs_wait_for_their_provider_and_pay_once_each(start: Start, is_killed: bool) -> None:
+async def test_runs_wait_for_their_provider_and_pay_once_each(
+    start: Start, is_killed: bool
+) -> None:
     cluster, provider = await start(coordinators=2), Provider()
     client = await cluster.client()
     compiled = client.host([Step("ask", provider.ask)])
@@ -44,7 +46,9 @@ async def test_runs_wait_for_their_provider_and_pay_once_each(start: Start, is_k
     await until(lambda: len(provider.refused) >= len(runs), "every run has tried once")
     await asyncio.sleep(1.5)
     state = await cluster.state("run1")
-    assert state.parked is None or str(state.parked[0]).startswith("outage:ask: ConnectionRefusedError")
+    assert state.parked is None or str(state.parked[0]).startswith(
+        "outage:ask: ConnectionRefusedError"
+    )
     assert any(isinstance(record, RunParked) for record, _ in await cluster.records("run1"))
     if is_killed:
         cluster.kill(names.coordinator(cluster.name, 0))

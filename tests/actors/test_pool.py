@@ -1,4 +1,6 @@
-"""The pool of a coordinator: who gets a request, and what becomes of it when its peer is lost, hangs, drains or is called off."""
+"""The pool of a coordinator: who gets a request, and what becomes of it when its peer is lost,
+hangs, drains or is called off.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ def returned(ticket: int, data: bytes) -> Answered:
 
 
 def work(ticket: int) -> StepRequest:
-    return StepRequest(ticket, b"definition", "run", RunStep(CALL, 0, 0, 0, 0, None, None, False), None, ())
+    return StepRequest(
+        ticket, b"definition", "run", RunStep(CALL, 0, 0, 0, 0, None, None, False), None, ()
+    )
 
 
 class Seen:
@@ -53,7 +57,14 @@ class Seen:
 @asynccontextmanager
 async def pooled(*peers: Scripted, **timings: Any) -> AsyncIterator[tuple[Pool, Seen]]:
     seen = Seen()
-    pool = Pool("client", peers, lambda _: b"data", seen.on_replies, seen.on_lost, timings=replace(QUICK, **timings))
+    pool = Pool(
+        "client",
+        peers,
+        lambda _: b"data",
+        seen.on_replies,
+        seen.on_lost,
+        timings=replace(QUICK, **timings),
+    )
     try:
         yield pool, seen
     finally:
@@ -109,7 +120,9 @@ async def test_what_was_called_off_and_handed_back_runs_nowhere_else() -> None:
         assert pool.open == 0
 
 
-async def test_a_peer_that_is_not_named_any_more_gets_nothing_new_and_what_is_open_there_comes_back() -> None:
+async def test_a_peer_that_is_not_named_any_more_gets_nothing_new_and_what_is_open_there_comes_back() -> (
+    None
+):
     one, other = Scripted("one"), Scripted("other")
     async with pooled(one, other) as (pool, seen):
         pool.send(work(1))
@@ -150,7 +163,9 @@ async def test_a_peer_that_hands_requests_back_is_left_alone_for_a_while() -> No
         await until(lambda: 1 in seen.replies, "it is done in the end")
 
 
-async def test_a_peer_that_cannot_do_what_others_can_is_named_and_left_alone_for_longer_each_time(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_peer_that_cannot_do_what_others_can_is_named_and_left_alone_for_longer_each_time(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     cut_off, other = Scripted("cut off"), Scripted("other")
     cut_off.on_work = lambda one: Returning(one.ticket, "no store")
     other.on_work = lambda one: returned(one.ticket, b"")
@@ -161,17 +176,26 @@ async def test_a_peer_that_cannot_do_what_others_can_is_named_and_left_alone_for
             pool.send(work(ticket))
             await asyncio.sleep(0.001)
         await until(lambda: len(seen.replies) == ticket, "all are done")
-        assert 2 <= len([batch for batch in cut_off.batches if batch]) <= 8, "after 10, 20, 40 ... ms"
-        assert "cut off returns requests: no store. Others get them; it gets none for 0.02 s" in caplog.text
+        assert 2 <= len([batch for batch in cut_off.batches if batch]) <= 8, (
+            "after 10, 20, 40 ... ms"
+        )
+        assert (
+            "cut off returns requests: no store. Others get them; it gets none for 0.02 s"
+            in caplog.text
+        )
         cut_off.on_work = other.on_work
         pool.replace_peers([cut_off])
         pool.send(work(0))
         await until(lambda: 0 in seen.replies, "it is asked at once when there is no other")
 
 
-async def test_a_definition_that_a_peer_does_not_know_is_loaded_and_the_request_sent_again() -> None:
+async def test_a_definition_that_a_peer_does_not_know_is_loaded_and_the_request_sent_again() -> (
+    None
+):
     peer = Scripted("peer")
-    peer.on_work = lambda one: returned(one.ticket, b"") if peer.loaded else DefinitionMissing(one.ticket)
+    peer.on_work = lambda one: (
+        returned(one.ticket, b"") if peer.loaded else DefinitionMissing(one.ticket)
+    )
     async with pooled(peer) as (pool, seen):
         pool.send(work(1))
         await until(lambda: 1 in seen.replies, "its reply")
@@ -262,7 +286,9 @@ async def test_blocked_peer_receives_at_most_two_batches() -> None:
         await until(lambda: 10 in blocked.got, "it receives requests again")
 
 
-async def test_a_peer_that_lives_has_ended_what_was_lost_with_a_call_before_others_begin_it() -> None:
+async def test_a_peer_that_lives_has_ended_what_was_lost_with_a_call_before_others_begin_it() -> (
+    None
+):
     peer = Scripted("peer")
     ended_before: list[list[int]] = []
     async with pooled(peer) as (pool, _):
@@ -343,8 +369,12 @@ async def test_nothing_new_is_sent_while_the_pool_is_held() -> None:
         await until(lambda: peer.got == [1], "it is sent")
 
 
-@pytest.mark.parametrize(("quick", "slow", "sizes"), [(10, 0, [10]), (40, 0, [8, 32]), (80, 0, [40, 40]), (9, 1, [5, 5])])
-async def test_few_quick_requests_travel_in_one_message_and_all_others_are_divided(quick: int, slow: int, sizes: list[int]) -> None:
+@pytest.mark.parametrize(
+    ("quick", "slow", "sizes"), [(10, 0, [10]), (40, 0, [8, 32]), (80, 0, [40, 40]), (9, 1, [5, 5])]
+)
+async def test_few_quick_requests_travel_in_one_message_and_all_others_are_divided(
+    quick: int, slow: int, sizes: list[int]
+) -> None:
     peers = Scripted("one"), Scripted("other")
     async with pooled(*peers) as (pool, _):
         for ticket in range(slow + quick):
@@ -353,14 +383,19 @@ async def test_few_quick_requests_travel_in_one_message_and_all_others_are_divid
         assert sorted(len(batch) for peer in peers for batch in peer.batches if batch) == sizes
 
 
-async def test_what_one_batch_of_replies_leads_to_is_sent_before_the_next_one_is_processed() -> None:
-    """Else the store has nothing to do while both batches are processed, and the coordinator nothing afterwards."""
+async def test_what_one_batch_of_replies_leads_to_is_sent_before_the_next_one_is_processed() -> (
+    None
+):
+    """Else the store has nothing to do while both batches are processed, and the coordinator
+    nothing afterwards.
+    """
     order: list[str] = []
     loop = asyncio.get_running_loop()
 
     def on_replies(replies: Sequence[Reply]) -> None:
         order.append("processed")
-        loop.call_soon(loop.call_soon, loop.call_soon, order.append, "sent")  # the append queue, its task, the store's writer
+        # The append queue, its task, the store's writer.
+        loop.call_soon(loop.call_soon, loop.call_soon, order.append, "sent")
 
     peers = [Scripted("a"), Scripted("b")]
     for peer in peers:

@@ -1,4 +1,6 @@
-"""A pool sends nothing while its coordinator's lease is late, whatever it was about to send when the process was stopped."""
+"""A pool sends nothing while its coordinator's lease is late, whatever it was about to send when
+the process was stopped.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ def answering(*, unknown: bool = False) -> Scripted:
     """Return a peer that answers immediately. With `unknown`, it must load the definition first."""
     peer = Scripted("worker")
     peer.loads = lambda: Loaded(b"it")
-    peer.on_work = lambda one: DefinitionMissing(one.ticket) if unknown and not peer.loaded else returned(one.ticket, b"")
+    peer.on_work = lambda one: (
+        DefinitionMissing(one.ticket) if unknown and not peer.loaded else returned(one.ticket, b"")
+    )
     peer.finishes_loading.clear()
     return peer
 
@@ -56,7 +60,14 @@ class Lease:
 
 def pool(peer: Scripted, lease: Lease) -> tuple[Pool, list[Reply]]:
     replies: list[Reply] = []
-    return Pool("client", [peer], lambda _: b"its text", replies.extend, lambda _: None, is_late=lambda: lease.late), replies
+    return Pool(
+        "client",
+        [peer],
+        lambda _: b"its text",
+        replies.extend,
+        lambda _: None,
+        is_late=lambda: lease.late,
+    ), replies
 
 
 CALL = Call(OwnerToken(1, "owner"), 1)
@@ -124,8 +135,12 @@ async def test_worker_returns_stale_requests() -> None:
     assert await here.exchange(ask, age_s=300.0) == [Returning(ask.ticket)]
 
 
-async def test_a_coordinator_that_was_replaced_while_it_was_well_asks_before_it_sends_again_what_a_worker_hands_back() -> None:
-    """Nothing was stopped and no lease is late: only the closed channel tells that there is a successor."""
+async def test_a_coordinator_that_was_replaced_while_it_was_well_asks_before_it_sends_again_what_a_worker_hands_back() -> (
+    None
+):
+    """Nothing was stopped and no lease is late: only the closed channel tells that there is a
+    successor.
+    """
     ran: list[str] = []
     gate = asyncio.Event()
 

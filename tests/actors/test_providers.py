@@ -1,4 +1,6 @@
-"""Providers that are slow, limited, down or out of quota, on a cluster with two verifiers: they share the rate limiter of a model."""
+"""Providers that are slow, limited, down or out of quota, on a cluster with two verifiers: they
+share the rate limiter of a model.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +43,12 @@ async def model() -> AsyncIterator[ModelServer]:
         yield started
 
 
-def judged_by(model: ModelServer, name: str, limits: ProviderLimits = PROVIDER_LIMITS) -> TieredVerifier:
-    return TieredVerifier(l2=LLMVerifier.openai(model=name, base_url=model.base_url("openai"), limits=limits))
+def judged_by(
+    model: ModelServer, name: str, limits: ProviderLimits = PROVIDER_LIMITS
+) -> TieredVerifier:
+    return TieredVerifier(
+        l2=LLMVerifier.openai(model=name, base_url=model.base_url("openai"), limits=limits)
+    )
 
 
 def draft(**words: Any) -> Step:
@@ -56,7 +62,9 @@ def models(model: ModelServer) -> Counter[str]:
     return Counter(asked.model for asked in model.asked)
 
 
-async def test_the_time_that_a_provider_names_holds_for_every_verifier_of_the_cluster(start: Start, model: ModelServer) -> None:
+async def test_the_time_that_a_provider_names_holds_for_every_verifier_of_the_cluster(
+    start: Start, model: ModelServer
+) -> None:
     model.script = lambda asked: Reply(status=429, headers={"Retry-After": "3600"})
     cluster = await start(verifiers=2, limits=WAITS)
     client = await cluster.client()
@@ -65,7 +73,9 @@ async def test_the_time_that_a_provider_names_holds_for_every_verifier_of_the_cl
     assert first.status == "waiting"
     assert first.resume_at is not None
     assert 3500 < first.resume_at - time.time() < 3700
-    others = await asyncio.gather(*(client.run(compiled, f"run{n}", until_waiting=True) for n in range(1, 30)))
+    others = await asyncio.gather(
+        *(client.run(compiled, f"run{n}", until_waiting=True) for n in range(1, 30))
+    )
     assert {result.status for result in others} == {"waiting"}
     assert len(model.asked) == 1  # by 30 runs and two verifiers
     for verifier in cluster.verifiers:
@@ -99,7 +109,10 @@ async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries
     compiled = client.host([draft()], judged_by(model, "limited"))
     runs = [await client.submit(compiled, "run0")]
     await until(lambda: len(model.asked) == 1, "the limit is hit")
-    await until(lambda: (cluster.actor(names.breaker(cluster.name))._figures()["scopes_open"]) == 1, "everybody knows")
+    await until(
+        lambda: (cluster.actor(names.breaker(cluster.name))._figures()["scopes_open"]) == 1,
+        "everybody knows",
+    )
     runs += [await client.submit(compiled, f"run{n}") for n in range(1, 20)]
     await until(lambda: under_way[0] == 1, "one tries")
     await asyncio.sleep(0.3)
@@ -119,17 +132,25 @@ async def test_a_run_is_given_back_when_short_waits_have_no_end(
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     failure = VerifierFault(FaultKind.RATE_LIMITED, "slow down", "p:m", retry_after_s=0.02)
     asked = itertools.count()
-    limited = CallableVerifier(lambda _: next(asked) >= times or VerificationResult.fault("slow down", failure=failure))
+    limited = CallableVerifier(
+        lambda _: next(asked) >= times or VerificationResult.fault("slow down", failure=failure)
+    )
     cluster = await start(limits=replace(LIMITS, verifier_timeout_s=0.5))
     client = await cluster.client()
     async with asyncio.timeout(10):
-        result = await client.run(client.host([draft()], limited, outage_timeout_s=0.5), "run", until_waiting=True)
+        result = await client.run(
+            client.host([draft()], limited, outage_timeout_s=0.5), "run", until_waiting=True
+        )
     assert result.status == status
 
 
-async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_continues(start: Start, model: ModelServer) -> None:
+async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_continues(
+    start: Start, model: ModelServer
+) -> None:
     is_down = [True]
-    model.script = lambda asked: Reply(status=500) if asked.model == "ill" and is_down[0] else Reply(verdict=PASS)
+    model.script = lambda asked: (
+        Reply(status=500) if asked.model == "ill" and is_down[0] else Reply(verdict=PASS)
+    )
     cluster = await start(verifiers=2, coordinators=2, limits=WAITS)
     client = await cluster.client()
     slow_to_close = replace(PROVIDER_LIMITS, cooldown_s=3.0)
@@ -141,7 +162,10 @@ async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_
     for n in range(20):
         assert (await client.run(well, f"well{n}")).success
     # As many as two verifiers had under way when the fourth failed, and later a probe at a time.
-    assert models(model)["ill"] <= PROVIDER_LIMITS.failure_threshold + 2 * PROVIDER_LIMITS.max_connections + 3
+    assert (
+        models(model)["ill"]
+        <= PROVIDER_LIMITS.failure_threshold + 2 * PROVIDER_LIMITS.max_connections + 3
+    )
     is_down[0] = False
     for run in waiting:
         result = await client.result(run)
@@ -152,7 +176,9 @@ async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_
     await cluster.check(*(f"ill{n}" for n in range(20)))
 
 
-async def test_a_slow_provider_takes_no_room_from_other_verdicts(start: Start, model: ModelServer) -> None:
+async def test_a_slow_provider_takes_no_room_from_other_verdicts(
+    start: Start, model: ModelServer
+) -> None:
     gate = asyncio.Event()
 
     async def script(asked: Asked) -> Reply:
@@ -171,7 +197,9 @@ async def test_a_slow_provider_takes_no_room_from_other_verdicts(start: Start, m
     quick = client.host([draft()], judged_by(model, "quick"))
     local = client.host([draft()], CallableVerifier(check, name="local"))
     stuck = [await client.submit(slow, f"slow{n}") for n in range(30)]
-    await until(lambda: models(model)["slow"] == PROVIDER_LIMITS.max_connections, "the limiter is full")
+    await until(
+        lambda: models(model)["slow"] == PROVIDER_LIMITS.max_connections, "the limiter is full"
+    )
     for n in range(10):
         assert (await client.run(quick, f"quick{n}")).success
         assert (await client.run(local, f"local{n}")).success
@@ -181,7 +209,9 @@ async def test_a_slow_provider_takes_no_room_from_other_verdicts(start: Start, m
         assert (await client.result(run)).success
 
 
-async def test_a_limiter_stays_shut_over_the_deaths_of_those_who_know_it(start: Start, model: ModelServer) -> None:
+async def test_a_limiter_stays_shut_over_the_deaths_of_those_who_know_it(
+    start: Start, model: ModelServer
+) -> None:
     model.script = lambda asked: Reply(status=429, headers={"Retry-After": "3600"})
     cluster = await start(verifiers=2, limits=WAITS)
     client = await cluster.client()
@@ -199,7 +229,9 @@ async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
-    monkeypatch.setattr("agentraft_ray.breaker._scoped._PROBE_TTL_IN_CALLS", 1.0 / PROVIDER_LIMITS.call_timeout_s)
+    monkeypatch.setattr(
+        "agentraft_ray.breaker._scoped._PROBE_TTL_IN_CALLS", 1.0 / PROVIDER_LIMITS.call_timeout_s
+    )
     gate = asyncio.Event()
 
     async def script(asked: Asked) -> Reply:
@@ -221,14 +253,22 @@ async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for
     assert cluster.tally.count("draft") == 1
 
 
-async def test_bedrock_guardrail_runs_on_a_cluster(start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bedrock_guardrail_runs_on_a_cluster(
+    start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIATEST")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
     model.script = lambda asked: Reply(scores={"GROUNDING": 0.9 if len(model.asked) > 1 else 0.2})
     cluster = await start(verifiers=1, limits=WAITS)
     client = await cluster.client()
-    step = Step("draft", lambda ctx: f"Draft {ctx.attempt} about {ctx.task.goal}.", criticality=Criticality.HIGH)
-    compiled = client.host([step], BedrockGuardrailsVerifier("gr1", 1, base_url=model.base_url("bedrock")))
+    step = Step(
+        "draft",
+        lambda ctx: f"Draft {ctx.attempt} about {ctx.task.goal}.",
+        criticality=Criticality.HIGH,
+    )
+    compiled = client.host(
+        [step], BedrockGuardrailsVerifier("gr1", 1, base_url=model.base_url("bedrock"))
+    )
     result = await client.run(compiled, "run0")
     assert (result.status, result.steps[0].attempts) == ("succeeded", 2)
     assert result.cost.usd == pytest.approx(0.0002)

@@ -1,4 +1,6 @@
-"""The server side of a pool: batched replies, acknowledgements, heartbeats, and clients that are gone."""
+"""The server side of a pool: batched replies, acknowledgements, heartbeats, and clients that are
+gone.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,14 @@ class Host:
 
 
 class Client:
-    def __init__(self, host: Host, name: str = "client", *, clock_offset_s: float = 0.0, max_age_s: float = 0.0) -> None:
+    def __init__(
+        self,
+        host: Host,
+        name: str = "client",
+        *,
+        clock_offset_s: float = 0.0,
+        max_age_s: float = 0.0,
+    ) -> None:
         self.received: list[tuple[int, list[int]]] = []
         self.is_closed = False
         self._offset_s = clock_offset_s
@@ -103,13 +112,21 @@ async def test_requests_end_with_their_channel(cause: str) -> None:
         Client(host, "0:first")
     else:
         host.server.disown("0:", "0:heir")
-    assert (host.forgotten, list(host.server.open), client.is_closed, heir.is_closed) == ([1], [2], True, False)
+    assert (host.forgotten, list(host.server.open), client.is_closed, heir.is_closed) == (
+        [1],
+        [2],
+        True,
+        False,
+    )
 
 
 @pytest.mark.parametrize("clock_offset_s", [-1e6, 1e6])
 async def test_stale_batches_are_detected_across_clocks(clock_offset_s: float) -> None:
     host = Host()
-    client, unlimited = Client(host, clock_offset_s=clock_offset_s, max_age_s=200.0), Client(host, "unlimited")
+    client, unlimited = (
+        Client(host, clock_offset_s=clock_offset_s, max_age_s=200.0),
+        Client(host, "unlimited"),
+    )
     for age_s in (300, 100, 0, 400):
         client.request(age_s, age_s=age_s)
         unlimited.request(-age_s, age_s=age_s)

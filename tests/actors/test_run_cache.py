@@ -32,7 +32,9 @@ TASK = TaskRecord("goal", DOCUMENT.encode(), "id")
 def request(ticket: int, run_id: str, *parents: bytes, rollbacks: int = 0) -> StepRequest:
     caching = Caching((0.0, 1, rollbacks), len(TASK.inputs), tuple(map(digest, parents)))
     command = RunStep(CALL, len(parents), 0, 0, 0, None, None, False)
-    return StepRequest(ticket, b"definition", run_id, command, TASK, tuple(enumerate(parents)), "", caching)
+    return StepRequest(
+        ticket, b"definition", run_id, command, TASK, tuple(enumerate(parents)), "", caching
+    )
 
 
 def test_data_is_sent_once() -> None:
@@ -50,9 +52,20 @@ def test_rollback_discards_cached_outputs() -> None:
     assert (cached.committed, cached.task) == ({}, TASK)
 
 
-@given(st.lists(st.tuples(st.sampled_from("abcde"), st.lists(st.binary(max_size=1), max_size=3), st.integers(0, 1), st.booleans())))
+@given(
+    st.lists(
+        st.tuples(
+            st.sampled_from("abcde"),
+            st.lists(st.binary(max_size=1), max_size=3),
+            st.integers(0, 1),
+            st.booleans(),
+        )
+    )
+)
 @settings(max_examples=60, deadline=None)
-def test_peer_restores_every_request_within_the_budget(actions: list[tuple[str, list[bytes], int, bool]]) -> None:
+def test_peer_restores_every_request_within_the_budget(
+    actions: list[tuple[str, list[bytes], int, bool]],
+) -> None:
     index, cache = CacheIndex(), RunCache()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(run_cache, "MAX_BYTES", 4 * len(DOCUMENT) + 10_000)
@@ -61,13 +74,18 @@ def test_peer_restores_every_request_within_the_budget(actions: list[tuple[str, 
             sent = index.trim(whole)
             cached = cache.update(sent)
             assert cached is not None
-            assert (cached.complete(sent).task, cached.complete(sent).parents) == (whole.task, whole.parents)
+            assert (cached.complete(sent).task, cached.complete(sent).parents) == (
+                whole.task,
+                whole.parents,
+            )
             assert cache.size == index._size <= run_cache.MAX_BYTES
             if ends:
                 index.evict(run_id)
 
 
-def test_output_is_not_cached_above_the_budget_or_after_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_is_not_cached_above_the_budget_or_after_eviction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(run_cache, "MAX_BYTES", 2 * len(DOCUMENT))
     index, cache = CacheIndex(), RunCache()
     cached = cache.update(index.trim(request(1, "run")))
@@ -112,7 +130,9 @@ def store_reads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     def spy(name: str) -> None:
         method = getattr(LoggedRuns, name)
-        monkeypatch.setattr(LoggedRuns, name, lambda *arguments: reads.append(name) or method(*arguments))
+        monkeypatch.setattr(
+            LoggedRuns, name, lambda *arguments: reads.append(name) or method(*arguments)
+        )
 
     spy("task")
     spy("current")
@@ -130,7 +150,10 @@ def mutating_chain(length: int) -> list[Step]:
 
 
 def cached_bytes(cluster: LocalCluster) -> int:
-    return sum(cluster.actor(name)._figures()["cached_bytes"] for name in (*cluster.workers, *cluster.verifiers))
+    return sum(
+        cluster.actor(name)._figures()["cached_bytes"]
+        for name in (*cluster.workers, *cluster.verifiers)
+    )
 
 
 @pytest.mark.server
@@ -139,9 +162,12 @@ async def test_steps_get_their_own_copies_without_reading_the_log(
     cluster: LocalCluster, store_reads: list[str], pages: int, reads: list[str]
 ) -> None:
     client = await cluster.client()
-    result = await client.run(client.host(mutating_chain(4)), "run", inputs={"pages": [DOCUMENT] * pages})
+    result = await client.run(
+        client.host(mutating_chain(4)), "run", inputs={"pages": [DOCUMENT] * pages}
+    )
     assert result.output == [[pages, 2, 2, 2], DOCUMENT]
-    assert store_reads == reads  # a very large task is read once by the worker, and once by the verifier
+    # A very large task is read once by the worker, and once by the verifier.
+    assert store_reads == reads
 
 
 @pytest.mark.server
@@ -166,7 +192,9 @@ async def test_restarted_worker_receives_the_data_again(start: Start) -> None:
         return len(ctx.task.inputs["pages"][0] + ctx.outputs["s0"][1] + ctx.outputs["s1"][1])
 
     client = await cluster.client()
-    result = await client.run(client.host([*mutating_chain(2), dies_once]), "run", inputs={"pages": [DOCUMENT]})
+    result = await client.run(
+        client.host([*mutating_chain(2), dies_once]), "run", inputs={"pages": [DOCUMENT]}
+    )
     assert result.output == 3 * len(DOCUMENT)
 
 
@@ -174,7 +202,9 @@ async def test_restarted_worker_receives_the_data_again(start: Start) -> None:
 async def test_step_reads_the_new_ancestor_after_a_rollback(cluster: LocalCluster) -> None:
     def judge(request: VerifyInput) -> Any:
         if request.step.name == "last" and request.output == "lineage 0":
-            return VerificationResult.fail(ErrorType.INCOMPLETE, hint="The source is wrong.", blame="first")
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE, hint="The source is wrong.", blame="first"
+            )
         return not request.is_suspect
 
     steps = [
@@ -183,15 +213,21 @@ async def test_step_reads_the_new_ancestor_after_a_rollback(cluster: LocalCluste
         Step("last", lambda ctx: ctx.outputs["first"]),
     ]
     client = await cluster.client()
-    result = await client.run(client.host(steps, CallableVerifier(judge)), "run", inputs={"document": DOCUMENT})
+    result = await client.run(
+        client.host(steps, CallableVerifier(judge)), "run", inputs={"document": DOCUMENT}
+    )
     assert result.output == "lineage 1"
 
 
 @pytest.mark.server
 @pytest.mark.parametrize(("rows", "verifier_requests"), [(10, 0), (1_000, 2)])
-async def test_only_small_outputs_are_verified_by_the_coordinator(cluster: LocalCluster, rows: int, verifier_requests: int) -> None:
+async def test_only_small_outputs_are_verified_by_the_coordinator(
+    cluster: LocalCluster, rows: int, verifier_requests: int
+) -> None:
     def extract(ctx: StepContext) -> list[dict[str, str]]:
-        return [{"note": "A row."}] * rows + [{"note": "A row." if ctx.hint else "ValueError: no such row"}]
+        return [{"note": "A row."}] * rows + [
+            {"note": "A row." if ctx.hint else "ValueError: no such row"}
+        ]
 
     client = await cluster.client()
     result = await client.run(client.host([extract], RulesVerifier()), "run")
@@ -201,21 +237,32 @@ async def test_only_small_outputs_are_verified_by_the_coordinator(cluster: Local
 
 @pytest.mark.server
 async def test_isolated_workers_cache_nothing(cluster: LocalCluster) -> None:
-    coordinator, isolated = cluster.actor(cluster.coordinators[0]), Step("untrusted", lambda ctx: "Done.", isolate=True)
+    coordinator, isolated = (
+        cluster.actor(cluster.coordinators[0]),
+        Step("untrusted", lambda ctx: "Done.", isolate=True),
+    )
     client = await cluster.client()
     await client.submit(client.host([isolated]), "run", inputs={"document": DOCUMENT})
-    await until(lambda: any(pool.waiting for pool in coordinator.pools.values()), "the request waits for a worker of its group")
+    await until(
+        lambda: any(pool.waiting for pool in coordinator.pools.values()),
+        "the request waits for a worker of its group",
+    )
     [waiting] = [one for pool in coordinator.pools.values() for one in pool.queue]
     assert (waiting.caching, waiting.task is None) == (None, False)
 
 
 @pytest.mark.server
-async def test_reused_run_id_does_not_get_cached_data(start: Start, server: TestServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Pool, "release", lambda *_: None)  # as when a request is sent again after its run has ended
+async def test_reused_run_id_does_not_get_cached_data(
+    start: Start, server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # As when a request is sent again after its run has ended.
+    monkeypatch.setattr(Pool, "release", lambda *_: None)
     cluster = await start(workers=1)
     client = await cluster.client()
     compiled = client.host([Step("read", lambda ctx: ctx.task.inputs["name"])])
     for name in ("first", "second"):
-        assert (await client.run(compiled, "reused", inputs={"name": name, "document": DOCUMENT})).output == name
+        assert (
+            await client.run(compiled, "reused", inputs={"name": name, "document": DOCUMENT})
+        ).output == name
         with server.client() as redis:
             redis.delete(*redis.keys("*reused*"))

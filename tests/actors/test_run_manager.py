@@ -1,4 +1,6 @@
-"""The run manager of a coordinator actor: repeated and conflicting submissions, failing definitions, unavailable and rewound stores."""
+"""The run manager of a coordinator actor: repeated and conflicting submissions, failing
+definitions, unavailable and rewound stores.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,13 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster._client import Subscriber
-from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, RunIdConflict, RunNotFound, StoreUnavailable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    FingerprintMismatch,
+    RunIdConflict,
+    RunNotFound,
+    StoreUnavailable,
+)
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.verifier import CallableVerifier
 from tests.actors import local_cluster
@@ -54,15 +62,22 @@ def is_watched(actor: Any, run_id: str) -> bool:
     return getattr(actor.manager.pending.get(run_id), "watch", None) is not None
 
 
-# --- repeated and conflicting submissions -----------------------------------------------------------------------------------------
+# --- repeated and conflicting submissions ---
 
 
 async def test_submitting_twice_is_submitting_once(cluster: LocalCluster) -> None:
     one, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
     compiled = one.host([gated("a", gate)])
-    followers = [await one.submit(compiled, "run"), await one.submit(compiled, "run"), await other.submit(compiled, "run")]
+    followers = [
+        await one.submit(compiled, "run"),
+        await one.submit(compiled, "run"),
+        await other.submit(compiled, "run"),
+    ]
     gate.set()
-    results = [await who.result(subscriber) for who, subscriber in zip((one, one, other), followers, strict=True)]
+    results = [
+        await who.result(subscriber)
+        for who, subscriber in zip((one, one, other), followers, strict=True)
+    ]
     assert [result.output for result in results] == ["This is a."] * 3
     assert len(cluster.tally.ran) == 1
     await cluster.check("run")
@@ -80,7 +95,9 @@ async def test_a_run_that_has_finished_is_answered_from_its_log(cluster: LocalCl
     assert len(cluster.tally.ran) == 2
 
 
-async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_is_here(cluster: LocalCluster) -> None:
+async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_is_here(
+    cluster: LocalCluster,
+) -> None:
     client, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate)])
     subscriber = await client.submit(compiled, "run", "one task")
@@ -92,26 +109,34 @@ async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_is_he
     await cluster.check("run")
 
 
-async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_arrives(cluster: LocalCluster) -> None:
+async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_arrives(
+    cluster: LocalCluster,
+) -> None:
     client, other = await cluster.client(), await cluster.client()
     compiled = client.host([quick("a")])
     for who in (client, other):  # both know that the pipeline is registered
         assert (await who.run(compiled, f"before {who.name}".replace(" ", "-"))).success
     results = await asyncio.gather(
-        client.run(compiled, "run", "one task"), other.run(compiled, "run", "another task"), return_exceptions=True
+        client.run(compiled, "run", "one task"),
+        other.run(compiled, "run", "another task"),
+        return_exceptions=True,
     )
     assert sum(isinstance(one, RunIdConflict) for one in results) == 1
     assert sum(getattr(one, "success", False) for one in results) == 1
     await cluster.check("run")
 
 
-async def test_an_id_that_stands_for_another_task_is_refused_after_its_run_has_ended(cluster: LocalCluster) -> None:
+async def test_an_id_that_stands_for_another_task_is_refused_after_its_run_has_ended(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a")])
     assert (await client.run(compiled, "run", "one task")).success
     with pytest.raises(RunIdConflict, match="its goal differs"):
         await client.submit(compiled, "run", "another task")
-    assert (await client.run(client.host([quick("b")]), "run", "one task")).steps[0].name == "a", "its log answers, whatever is there now"
+    assert (await client.run(client.host([quick("b")]), "run", "one task")).steps[0].name == "a", (
+        "its log answers, whatever is there now"
+    )
 
 
 async def test_a_run_that_does_not_exist_cannot_be_followed(cluster: LocalCluster) -> None:
@@ -122,7 +147,9 @@ async def test_a_run_that_does_not_exist_cannot_be_followed(cluster: LocalCluste
     assert not cluster.actor(COORDINATOR).manager.pending
 
 
-async def test_every_client_that_follows_a_run_hears_its_events_and_its_end(cluster: LocalCluster) -> None:
+async def test_every_client_that_follows_a_run_hears_its_events_and_its_end(
+    cluster: LocalCluster,
+) -> None:
     gate = asyncio.Event()
     clients = [await cluster.client() for _ in range(3)]
     compiled = clients[0].host([quick("a"), gated("b", gate), quick("c")])
@@ -130,21 +157,28 @@ async def test_every_client_that_follows_a_run_hears_its_events_and_its_end(clus
     await until(lambda: cluster.tally.count("b"), "b")
     late = [await who.submit(compiled, "run", None, listens=True) for who in clients[1:]]
     gate.set()
-    results = await asyncio.gather(*(who.result(one) for who, one in zip(clients, [first, *late], strict=True)))
+    results = await asyncio.gather(
+        *(who.result(one) for who, one in zip(clients, [first, *late], strict=True))
+    )
     assert all(result.success for result in results)
     told = [[event.id for event in who.events["run"] if event.position >= 0] for who in clients[1:]]
     assert told[0] == told[1]
     assert len(told[0]) == len(set(told[0])) == 5  # the start, three commits, the end
 
 
-async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(cluster: LocalCluster) -> None:
+async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(
+    cluster: LocalCluster,
+) -> None:
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate), quick("c")])
     subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b"), "b")
     answered = cluster.faults.held[SERVER, "append"] = asyncio.Event()
     gate.set()
-    await until(lambda: cluster.actor(COORDINATOR).scheduler.runs["run"].ready is not None, "the append of b")
+    await until(
+        lambda: cluster.actor(COORDINATOR).scheduler.runs["run"].ready is not None,
+        "the append of b",
+    )
     listening = await client.submit(compiled, "run", None, listens=True)
     answered.set()
     assert (await client.result(subscriber)).success
@@ -154,12 +188,17 @@ async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(cl
     assert positions == [0, 2, 3, 4, 5]
 
 
-async def test_a_client_that_starts_to_listen_before_it_has_heard_of_the_end_misses_nothing(cluster: LocalCluster) -> None:
+async def test_a_client_that_starts_to_listen_before_it_has_heard_of_the_end_misses_nothing(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
     heard = cluster.faults.held[COORDINATOR, "channel"] = asyncio.Event()
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.tally.count("b") and not cluster.actor(COORDINATOR).scheduler.runs, "the end of the run")
+    await until(
+        lambda: cluster.tally.count("b") and not cluster.actor(COORDINATOR).scheduler.runs,
+        "the end of the run",
+    )
     listening = await client.submit(compiled, "run", None, listens=True)
     heard.set()
     assert (await client.result(subscriber)).success
@@ -183,7 +222,7 @@ async def test_who_stops_to_follow_a_run_leaves_nothing_behind(cluster: LocalClu
     assert not client.client_of("other")._subscriptions
 
 
-# --- definitions ------------------------------------------------------------------------------------------------------------------
+# --- definitions ---
 
 
 async def test_a_pipeline_is_registered_again_after_a_restart(cluster: LocalCluster) -> None:
@@ -195,7 +234,9 @@ async def test_a_pipeline_is_registered_again_after_a_restart(cluster: LocalClus
     await cluster.check("run1", "run2")
 
 
-async def test_pipelines_that_differ_in_their_code_alone_run_their_own(cluster: LocalCluster) -> None:
+async def test_pipelines_that_differ_in_their_code_alone_run_their_own(
+    cluster: LocalCluster,
+) -> None:
     client, other = await cluster.client(), await cluster.client()
     gate = asyncio.Event()
 
@@ -233,24 +274,33 @@ class UserProgram:
         return await self._client.run(compiled, run_id, None, until_waiting=True)
 
 
-async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_submit_meanwhile(cluster: LocalCluster) -> None:
+async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_submit_meanwhile(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
 
     def saying(word: str) -> CompiledPipeline:
-        return client.host([quick("ask", needs_approval=True), Step("say", lambda ctx: f"This is {word}.")])
+        return client.host(
+            [quick("ask", needs_approval=True), Step("say", lambda ctx: f"This is {word}.")]
+        )
 
     first, edited, own = (saying(word) for word in ("first", "edited", "own"))
     for run_id, compiled in (("run", first), ("other", edited)):
         await client.run(compiled, run_id, until_waiting=True)
     pipelines = cluster.actor(COORDINATOR).pipelines
-    cluster.faults.kill_at.append((COORDINATOR, "register", "after", lambda: pipelines.use(edited.identity)))  # as a submission does
+    # As a submission does.
+    cluster.faults.kill_at.append(
+        (COORDINATOR, "register", "after", lambda: pipelines.use(edited.identity))
+    )
     assert (await UserProgram(client).resume(own, "run")).status == "waiting"
     await client.decide("run", "approve", "ask")
     assert (await client.run(own, "run", None)).output == "This is own."
     await cluster.check("run")
 
 
-async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(cluster: LocalCluster) -> None:
+async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a")])
     assert (await client.run(compiled, "run")).success
@@ -263,10 +313,18 @@ async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
 
 def by_value(*steps: Step) -> CompiledPipeline:
     """A pipeline that only those know to whom a program brings it."""
-    return load_compiled(encode(definition_of(Pipeline(list(steps)), None, RunSettings(on_breaker_open="park", limits=LIMITS))))
+    return load_compiled(
+        encode(
+            definition_of(
+                Pipeline(list(steps)), None, RunSettings(on_breaker_open="park", limits=LIMITS)
+            )
+        )
+    )
 
 
-async def test_who_follows_a_run_brings_its_pipeline_to_a_coordinator_that_was_restarted(cluster: LocalCluster) -> None:
+async def test_who_follows_a_run_brings_its_pipeline_to_a_coordinator_that_was_restarted(
+    cluster: LocalCluster,
+) -> None:
     client, other = await cluster.client(), await cluster.client()
     compiled = by_value(quick("ask", needs_approval=True))
     await client.run(compiled, "run", until_waiting=True)
@@ -295,17 +353,24 @@ async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_no
         return found
 
     monkeypatch.setattr(actor.store, "document", slow)
-    await until(lambda: getattr(actor.manager.pending.get("run"), "hosted", None), "its client brings the pipeline")
+    await until(
+        lambda: getattr(actor.manager.pending.get("run"), "hosted", None),
+        "its client brings the pipeline",
+    )
     looked.set()
     await client.decide("run", "approve", "ask")
     assert (await client.result(subscriber)).output == "This is ask."
 
 
-async def test_a_pipeline_that_is_another_one_on_the_cluster_is_refused(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pipeline_that_is_another_one_on_the_cluster_is_refused(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a")])
     definition: Definition = decode(compiled.definition, Definition)
-    monkeypatch.setitem(local_cluster._named, definition.pipeline.partition(":")[2], Pipeline([quick("changed")]))
+    monkeypatch.setitem(
+        local_cluster._named, definition.pipeline.partition(":")[2], Pipeline([quick("changed")])
+    )
     with pytest.raises(FingerprintMismatch, match="its files differ"):
         await client.submit(compiled, "run")
 
@@ -330,14 +395,22 @@ def _fails(definition: bytes) -> object:
     raise ImportError("no such module")
 
 
-async def test_a_pipeline_that_fails_to_load_does_not_take_others_with_it(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pipeline_that_fails_to_load_does_not_take_others_with_it(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = await cluster.client()
     good, bad = client.host([quick("a")]), client.host([quick("b")])
     for name in cluster.workers:
         actor = cluster.actor(name)
         load = actor._load
-        monkeypatch.setattr(actor, "_load", lambda data, load=load: _fails(data) if data == bad.definition else load(data))
-    results = await asyncio.gather(client.run(good, "good"), client.run(bad, "bad"), return_exceptions=True)
+        monkeypatch.setattr(
+            actor,
+            "_load",
+            lambda data, load=load: _fails(data) if data == bad.definition else load(data),
+        )
+    results = await asyncio.gather(
+        client.run(good, "good"), client.run(bad, "bad"), return_exceptions=True
+    )
     assert getattr(results[0], "success", False), results
     assert isinstance(results[1], AgentRaftError)
 
@@ -354,7 +427,7 @@ async def test_a_worker_that_is_being_restarted_refuses_no_pipeline(cluster: Loc
     assert (await run).success
 
 
-# --- a store that fails -----------------------------------------------------------------------------------------------------------
+# --- a store that fails ---
 
 
 @pytest.fixture
@@ -364,7 +437,9 @@ async def own_server() -> AsyncIterator[TestServer]:
         yield made
 
 
-async def test_runs_outlast_a_store_that_is_away_for_longer_than_is_waited(start: Start, own_server: TestServer) -> None:
+async def test_runs_outlast_a_store_that_is_away_for_longer_than_is_waited(
+    start: Start, own_server: TestServer
+) -> None:
     limits = replace(LIMITS, store_wait_s=0.2, lease_ttl_s=2.0)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
     client, gate = await cluster.client(), asyncio.Event()
@@ -373,7 +448,10 @@ async def test_runs_outlast_a_store_that_is_away_for_longer_than_is_waited(start
     await until(lambda: cluster.tally.count("b") == 5, "b")
     own_server.kill()
     gate.set()
-    await until(lambda: len(cluster.actor(COORDINATOR).manager.pending) == 5, "the store's absence is noticed")
+    await until(
+        lambda: len(cluster.actor(COORDINATOR).manager.pending) == 5,
+        "the store's absence is noticed",
+    )
     await asyncio.sleep(0.5)
     own_server.start()
     results = [await client.result(one) for one in followers]
@@ -382,7 +460,9 @@ async def test_runs_outlast_a_store_that_is_away_for_longer_than_is_waited(start
     await cluster.check(*[f"run{n}" for n in range(5)])
 
 
-async def test_runs_outlast_a_store_that_is_full_for_longer_than_is_waited(start: Start, own_server: TestServer) -> None:
+async def test_runs_outlast_a_store_that_is_full_for_longer_than_is_waited(
+    start: Start, own_server: TestServer
+) -> None:
     limits = replace(LIMITS, store_wait_s=0.2)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
     client, gate = await cluster.client(), asyncio.Event()
@@ -392,7 +472,10 @@ async def test_runs_outlast_a_store_that_is_full_for_longer_than_is_waited(start
     with own_server.client() as server:
         server.config_set("maxmemory", 1)
         gate.set()
-        await until(lambda: len(cluster.actor(COORDINATOR).manager.pending) == 5, "the store refuses their appends")
+        await until(
+            lambda: len(cluster.actor(COORDINATOR).manager.pending) == 5,
+            "the store refuses their appends",
+        )
         await asyncio.sleep(0.5)
         server.config_set("maxmemory", 0)
     results = [await client.result(one) for one in followers]
@@ -401,7 +484,9 @@ async def test_runs_outlast_a_store_that_is_full_for_longer_than_is_waited(start
     await cluster.check(*[f"run{n}" for n in range(5)])
 
 
-async def test_a_coordinator_that_begins_while_its_store_is_full_waits_for_it(start: Start, own_server: TestServer) -> None:
+async def test_a_coordinator_that_begins_while_its_store_is_full_waits_for_it(
+    start: Start, own_server: TestServer
+) -> None:
     limits = replace(LIMITS, store_wait_s=0.1)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
     client = await cluster.client()
@@ -415,7 +500,9 @@ async def test_a_coordinator_that_begins_while_its_store_is_full_waits_for_it(st
     await cluster.check("run")
 
 
-async def test_a_coordinator_that_starts_before_its_store_waits_for_it(start: Start, own_server: TestServer) -> None:
+async def test_a_coordinator_that_starts_before_its_store_waits_for_it(
+    start: Start, own_server: TestServer
+) -> None:
     limits = replace(LIMITS, store_wait_s=0.1)
     cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
     client = await cluster.client()
@@ -429,7 +516,9 @@ async def test_a_coordinator_that_starts_before_its_store_waits_for_it(start: St
     await cluster.check("run")
 
 
-async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(cluster: LocalCluster, spec: StoreSpec) -> None:
+async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(
+    cluster: LocalCluster, spec: StoreSpec
+) -> None:
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), quick("b"), gated("c", gate)])
     subscriber = await client.submit(compiled, "run", until_waiting=True)
@@ -450,16 +539,24 @@ async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(cluster: Lo
     await cluster.check("run", strict=False)
 
 
-async def test_a_log_that_cannot_be_read_keeps_a_new_coordinator_from_no_other_run(cluster: LocalCluster, spec: StoreSpec) -> None:
+async def test_a_log_that_cannot_be_read_keeps_a_new_coordinator_from_no_other_run(
+    cluster: LocalCluster, spec: StoreSpec
+) -> None:
     import redis
 
     client = await cluster.client()
     compiled = client.host([quick("ask", needs_approval=True)])
     for run_id in ("damaged", "whole"):
-        assert (await client.result(await client.submit(compiled, run_id, until_waiting=True))).waiting_for == ("approval:ask",)
+        assert (
+            await client.result(await client.submit(compiled, run_id, until_waiting=True))
+        ).waiting_for == ("approval:ask",)
     reader = open_store(spec)
     path = reader.url.removeprefix("unix://")
-    with redis.Redis(connection_pool=redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=path)) as server:
+    with redis.Redis(
+        connection_pool=redis.ConnectionPool(
+            connection_class=redis.UnixDomainSocketConnection, path=path
+        )
+    ) as server:
         server.lset(reader.keys.run("damaged").log, -1, b"?")
     await reader.close()
     cluster.kill(COORDINATOR)
@@ -467,7 +564,9 @@ async def test_a_log_that_cannot_be_read_keeps_a_new_coordinator_from_no_other_r
     await until(lambda: "whole" in cluster.actor(COORDINATOR).scheduler.runs, "the other run")
 
 
-async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owner(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owner(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clusters = [await start(), await start(name="other", cluster_id="c2")]
     clusters[1].tally = clusters[0].tally
     clients, gate = [await cluster.client() for cluster in clusters], asyncio.Event()
@@ -487,7 +586,10 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
     monkeypatch.setattr(actor.manager.logs, "fold", slow)
     followers.append(await clients[0].submit(compiled, "run"))
     actor.manager.restart("run")
-    await until(lambda: is_watched(actor, "run") or clusters[0].tally.count("work") > 1, "the first one goes on")
+    await until(
+        lambda: is_watched(actor, "run") or clusters[0].tally.count("work") > 1,
+        "the first one goes on",
+    )
     gate.set()
     for client, subscriber in zip(reversed(clients), followers, strict=True):
         assert (await client.result(subscriber)).success
@@ -495,7 +597,9 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
     await clusters[0].check("run")
 
 
-async def test_a_waiting_run_whose_claim_a_failover_has_lost_is_not_begun_again(cluster: LocalCluster, spec: StoreSpec) -> None:
+async def test_a_waiting_run_whose_claim_a_failover_has_lost_is_not_begun_again(
+    cluster: LocalCluster, spec: StoreSpec
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), Step("b", str, needs_approval=True)])
     assert (await client.run(compiled, "run", until_waiting=True)).status == "waiting"
@@ -507,7 +611,9 @@ async def test_a_waiting_run_whose_claim_a_failover_has_lost_is_not_begun_again(
     assert cluster.tally.count("a") == 1
 
 
-async def test_a_run_whose_end_a_failover_has_lost_is_resumed(cluster: LocalCluster, spec: StoreSpec) -> None:
+async def test_a_run_whose_end_a_failover_has_lost_is_resumed(
+    cluster: LocalCluster, spec: StoreSpec
+) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
     assert (await client.run(compiled, "run")).success
@@ -517,7 +623,9 @@ async def test_a_run_whose_end_a_failover_has_lost_is_resumed(cluster: LocalClus
     assert cluster.tally.count("a") == 1
 
 
-async def test_a_run_whose_admission_a_failover_has_lost_is_submitted_again(cluster: LocalCluster, spec: StoreSpec) -> None:
+async def test_a_run_whose_admission_a_failover_has_lost_is_submitted_again(
+    cluster: LocalCluster, spec: StoreSpec
+) -> None:
     import redis
 
     client, gate = await cluster.client(), asyncio.Event()
@@ -525,7 +633,9 @@ async def test_a_run_whose_admission_a_failover_has_lost_is_submitted_again(clus
     subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b"), "b")
     reader = open_store(spec)
-    pool = redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=reader.url.removeprefix("unix://"))
+    pool = redis.ConnectionPool(
+        connection_class=redis.UnixDomainSocketConnection, path=reader.url.removeprefix("unix://")
+    )
     with redis.Redis(connection_pool=pool) as server:
         server.delete(*reader.keys.run("run"))
     pool.disconnect()
@@ -533,14 +643,19 @@ async def test_a_run_whose_admission_a_failover_has_lost_is_submitted_again(clus
     assert (await client.result(subscriber)).success
 
 
-async def _rewind(reader: object, run_id: str, count: int, *, is_claimed: bool = True, is_open: bool = False) -> None:
-    """What a failover may leave: the log and its meta as they were some records ago, before anybody had claimed the run if it is not
-    `is_claimed`, and before it had finished if it `is_open`."""
+async def _rewind(
+    reader: object, run_id: str, count: int, *, is_claimed: bool = True, is_open: bool = False
+) -> None:
+    """What a failover may leave: the log and its meta as they were some records ago, before anybody
+    had claimed the run if it is not `is_claimed`, and before it had finished if it `is_open`.
+    """
     import redis
 
     from agentraft_ray._identity import GENESIS, chain
 
-    pool = redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=reader.url.removeprefix("unix://"))  # type: ignore[attr-defined]
+    pool = redis.ConnectionPool(
+        connection_class=redis.UnixDomainSocketConnection, path=reader.url.removeprefix("unix://")
+    )  # type: ignore[attr-defined]
     keys = reader.keys.run(run_id)  # type: ignore[attr-defined]
     with redis.Redis(connection_pool=pool) as client:
         for _ in range(count):
@@ -560,10 +675,12 @@ async def _rewind(reader: object, run_id: str, count: int, *, is_claimed: bool =
     pool.disconnect()
 
 
-# --- drain, silence, lateness -----------------------------------------------------------------------------------------------------
+# --- drain, silence, lateness ---
 
 
-async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(start: Start, spec: StoreSpec) -> None:
+async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(
+    start: Start, spec: StoreSpec
+) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=600.0))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate)])
@@ -575,7 +692,10 @@ async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(start: S
     for one in followers:
         assert (await client.result(one)).waiting_for == ("drained",)
     await client.close()
-    await until(lambda: all(one.is_over for one in cluster.tally.ran), "steps that were under way are called off")
+    await until(
+        lambda: all(one.is_over for one in cluster.tally.ran),
+        "steps that were under way are called off",
+    )
     gate.set()
     other = await start(cluster_id="c2")
     other.tally = cluster.tally
@@ -589,7 +709,9 @@ async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(start: S
     await other.check(*[f"run{n}" for n in range(5)], "waits")
 
 
-async def test_what_arrives_while_a_coordinator_drains_is_not_begun(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_arrives_while_a_coordinator_drains_is_not_begun(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client, actor, answers = await cluster.client(), cluster.actor(COORDINATOR), asyncio.Event()
     compiled = client.host([quick("a")])
     assert (await client.run(compiled, "before")).success
@@ -613,13 +735,24 @@ async def test_what_arrives_while_a_coordinator_drains_is_not_begun(cluster: Loc
         await client.submit(compiled, "late")
 
 
-async def test_who_follows_a_run_to_its_end_is_notified_when_a_draining_coordinator_gives_it_up(cluster: LocalCluster) -> None:
+async def test_who_follows_a_run_to_its_end_is_notified_when_a_draining_coordinator_gives_it_up(
+    cluster: LocalCluster,
+) -> None:
     client, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
     runs, waits = client.host([gated("a", gate)]), client.host([quick("ask", needs_approval=True)])
-    followers = [await client.submit(runs, "runs"), await client.submit(waits, "waits", listens=True)]
-    patient = [await other.submit(runs, "runs", until_waiting=True), await client.submit(runs, "runs", until_waiting=True)]
+    followers = [
+        await client.submit(runs, "runs"),
+        await client.submit(waits, "waits", listens=True),
+    ]
+    patient = [
+        await other.submit(runs, "runs", until_waiting=True),
+        await client.submit(runs, "runs", until_waiting=True),
+    ]
     here = cluster.actor(COORDINATOR).scheduler.runs
-    await until(lambda: cluster.tally.count("a") and "waits" in here and here["waits"].state.parked, "one runs, one waits")
+    await until(
+        lambda: cluster.tally.count("a") and "waits" in here and here["waits"].state.parked,
+        "one runs, one waits",
+    )
     assert await cluster.actor(COORDINATOR).shut_down() == 0
     for one in followers:
         with pytest.raises(StoreUnavailable, match="shut down.*resume_all"):
@@ -633,7 +766,10 @@ async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_no
 ) -> None:
     client, gate, found = await cluster.client(), asyncio.Event(), asyncio.Event()
     compiled = client.host([gated("a", gate)])
-    followers = [await client.submit(compiled, run_id, listens=listens) for run_id, listens in (("read", True), ("foreign", False))]
+    followers = [
+        await client.submit(compiled, run_id, listens=listens)
+        for run_id, listens in (("read", True), ("foreign", False))
+    ]
     await until(lambda: cluster.tally.count("a") == 2, "both run")
     actor = cluster.actor(COORDINATOR)
     read, foreign = (actor.scheduler.runs[one.run_id] for one in followers)
@@ -684,7 +820,8 @@ async def test_a_client_that_was_silent_for_too_long_asks_for_its_runs_anew(star
     cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
-    awake = cluster.faults.held[COORDINATOR, "channel"] = asyncio.Event()  # as if the program had been asleep
+    # As if the program had been asleep.
+    awake = cluster.faults.held[COORDINATOR, "channel"] = asyncio.Event()
     subscriber = await client.submit(compiled, "run", listens=True)
     await until(lambda: cluster.tally.ran, "a")
     now["s"] = 61.0

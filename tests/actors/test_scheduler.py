@@ -8,10 +8,25 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Budget, Pipeline, RulesVerifier, Step, VerificationResult, Verifier, VerifyInput
+from agentraft_ray import (
+    Budget,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    VerificationResult,
+    Verifier,
+    VerifyInput,
+)
 from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.machine import RunMachine
-from agentraft_ray._protocol.messages import AcquirePermit, AnyEvent, PermitDenied, PermitGranted, StepReturned, VerdictReturned
+from agentraft_ray._protocol.messages import (
+    AcquirePermit,
+    AnyEvent,
+    PermitDenied,
+    PermitGranted,
+    StepReturned,
+    VerdictReturned,
+)
 from agentraft_ray._protocol.records import OwnerClaimed, RunAdmitted, Wait, encode_record
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import cancel_command
@@ -59,10 +74,22 @@ class Hosted(HostedPipeline):
     """A pipeline without a definition."""
 
     def __init__(
-        self, verifier: Verifier | None = None, names: str = "a", budget: Budget | None = None, steps: Sequence[Step] = ()
+        self,
+        verifier: Verifier | None = None,
+        names: str = "a",
+        budget: Budget | None = None,
+        steps: Sequence[Step] = (),
     ) -> None:
-        pipeline = Pipeline(list(steps) or [Step(name, lambda ctx: "x", after=[], max_retries=0) for name in names])
-        super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_breaker_open="park", budget=budget)))
+        pipeline = Pipeline(
+            list(steps) or [Step(name, lambda ctx: "x", after=[], max_retries=0) for name in names]
+        )
+        super().__init__(
+            compile_pipeline(
+                pipeline,
+                verifier or RulesVerifier(),
+                RunSettings(on_breaker_open="park", budget=budget),
+            )
+        )
         self.groups = ("",) * len(pipeline)
         self.isolated = (False,) * len(pipeline)
         self.breakers = Breakers()
@@ -94,7 +121,9 @@ class Host:
     on_append = on_timer = on_event = on_ending = on_finished = on_waiting = on_refused = ignore
 
 
-def scheduler_of(workers: Requests, judges: Requests | None = None, clock: Callable[[], float] = time.time) -> Scheduler[LiveRun]:
+def scheduler_of(
+    workers: Requests, judges: Requests | None = None, clock: Callable[[], float] = time.time
+) -> Scheduler[LiveRun]:
     executor = RemoteExecutor(lambda _: workers, judges or Requests())
     scheduler: Scheduler[LiveRun] = Scheduler(clock, NoCipher(), executor, Host())
     executor.on_answer = scheduler.answered
@@ -139,8 +168,12 @@ def test_a_run_that_was_dropped_begins_nothing_when_its_worker_is_lost() -> None
     assert not scheduler.executor._open
 
 
-def with_outputs(hosted: Hosted, judges: Requests, *outputs: str) -> tuple[Scheduler[LiveRun], LiveRun]:
-    """A run whose parallel steps have returned in one batch, for 7 tokens each. The scheduler has not advanced since."""
+def with_outputs(
+    hosted: Hosted, judges: Requests, *outputs: str
+) -> tuple[Scheduler[LiveRun], LiveRun]:
+    """A run whose parallel steps have returned in one batch, for 7 tokens each. The scheduler has
+    not advanced since.
+    """
     workers = Requests()
     scheduler, live = scheduler_of(workers, judges), run(hosted, "run")
     scheduler.executor.on_answer = scheduler.feed
@@ -149,17 +182,27 @@ def with_outputs(hosted: Hosted, judges: Requests, *outputs: str) -> tuple[Sched
         scheduler.permitted(PermitGranted(asked.call, "permit"))
     store_appends(scheduler)
     pairs = zip(workers.sent, map(encode_output, outputs), strict=True)
-    scheduler.executor.replied([Answered(one.ticket, StepReturned(one.command.call, data, Cost(7))) for one, data in pairs])
+    scheduler.executor.replied(
+        [Answered(one.ticket, StepReturned(one.command.call, data, Cost(7))) for one, data in pairs]
+    )
     return scheduler, live
 
 
 def store_appends(scheduler: Scheduler[LiveRun]) -> None:
     taken = scheduler.take_appends(10)
-    scheduler.appended(taken, [Answer(AnswerKind.APPENDED, one.token, one.index + len(one.records), one.new_head) for _, one in taken])
+    scheduler.appended(
+        taken,
+        [
+            Answer(AnswerKind.APPENDED, one.token, one.index + len(one.records), one.new_head)
+            for _, one in taken
+        ],
+    )
 
 
 @pytest.mark.parametrize("end", ["released", "cancelled", "out of time"])
-def test_the_cost_of_an_output_is_booked_if_its_run_ends_before_the_scheduler_advances(end: str) -> None:
+def test_the_cost_of_an_output_is_booked_if_its_run_ends_before_the_scheduler_advances(
+    end: str,
+) -> None:
     scheduler, live = with_outputs(Hosted(budget=Budget(seconds=3600)), Requests(), "Done.")
     if end == "released":
         scheduler.release(live)
@@ -172,7 +215,9 @@ def test_the_cost_of_an_output_is_booked_if_its_run_ends_before_the_scheduler_ad
 
 
 @pytest.mark.parametrize("outputs", [("", "Done."), ("Done.", "")])
-def test_the_costs_of_parallel_steps_are_booked_if_one_of_them_fails_the_run(outputs: tuple[str, str]) -> None:
+def test_the_costs_of_parallel_steps_are_booked_if_one_of_them_fails_the_run(
+    outputs: tuple[str, str],
+) -> None:
     scheduler, live = with_outputs(Hosted(names="ab"), Requests(), *outputs)
     scheduler.advance()
     assert live.state.finished is not None
@@ -239,7 +284,9 @@ def test_a_verdict_that_was_called_off_is_not_asked_for_again_when_its_verifier_
     scheduler.adopt(run(hosted, "run"))
     scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     asked = workers.sent[0]
-    scheduler.executor.replied([Answered(asked.ticket, StepReturned(asked.command.call, encode_output("x")))])
+    scheduler.executor.replied(
+        [Answered(asked.ticket, StepReturned(asked.command.call, encode_output("x")))]
+    )
     assert len(judges.sent) == 1
     scheduler.take("run", [cancel_command("somebody")])
     scheduler.executor.lost(judges.sent[:1])
@@ -250,8 +297,12 @@ def say(ctx: object) -> str:
     return "Done."
 
 
-def with_closed_breakers(*steps: Step, budget: Budget | None = None) -> tuple[Scheduler[LiveRun], LiveRun, Requests]:
-    """A run that is not adopted yet, whose breakers give permits at once. Replies are fed in batches, as on a cluster."""
+def with_closed_breakers(
+    *steps: Step, budget: Budget | None = None
+) -> tuple[Scheduler[LiveRun], LiveRun, Requests]:
+    """A run that is not adopted yet, whose breakers give permits at once. Replies are fed in
+    batches, as on a cluster.
+    """
     hosted, workers = Hosted(steps=steps, budget=budget), Requests()
     hosted.breakers = LocalBreakers(hosted.compiled.policy, None)
     scheduler = scheduler_of(workers)
@@ -261,7 +312,12 @@ def with_closed_breakers(*steps: Step, budget: Budget | None = None) -> tuple[Sc
 
 def reply_to_all(scheduler: Scheduler[LiveRun], workers: Requests) -> None:
     sent, workers.sent = workers.sent, []
-    scheduler.executor.replied([Answered(one.ticket, StepReturned(one.command.call, encode_output("Done."), Cost(10))) for one in sent])
+    scheduler.executor.replied(
+        [
+            Answered(one.ticket, StepReturned(one.command.call, encode_output("Done."), Cost(10)))
+            for one in sent
+        ]
+    )
     scheduler.advance()
 
 
@@ -279,9 +335,13 @@ def test_step_starts_after_the_previous_commit_is_stored() -> None:
     assert [one.command.step for one in workers.sent] == [1]
 
 
-def test_a_budget_is_reserved_for_a_step_after_its_parents_siblings_have_given_theirs_back() -> None:
+def test_a_budget_is_reserved_for_a_step_after_its_parents_siblings_have_given_theirs_back() -> (
+    None
+):
     steps = Step("a", say, after=[]), Step("b", say, after=[]), Step("c", say, after=["a"])
-    scheduler, live, workers = with_closed_breakers(*steps, budget=Budget(tokens=200, reserve=Cost(100)))
+    scheduler, live, workers = with_closed_breakers(
+        *steps, budget=Budget(tokens=200, reserve=Cost(100))
+    )
     scheduler.adopt(live)
     for _ in range(3):
         store_all(scheduler)
@@ -291,7 +351,9 @@ def test_a_budget_is_reserved_for_a_step_after_its_parents_siblings_have_given_t
 
 
 def test_a_run_that_is_released_at_a_commit_has_used_no_attempt_for_its_next_step() -> None:
-    scheduler, live, workers = with_closed_breakers(Step("a", say), Step("b", say), budget=Budget(attempts=2))
+    scheduler, live, workers = with_closed_breakers(
+        Step("a", say), Step("b", say), budget=Budget(attempts=2)
+    )
     scheduler.adopt(live)
     store_all(scheduler)
     reply_to_all(scheduler, workers)
@@ -303,7 +365,10 @@ def test_a_run_that_is_released_at_a_commit_has_used_no_attempt_for_its_next_ste
 def test_a_run_that_is_adopted_with_a_cancellation_announces_no_step() -> None:
     scheduler, live, workers = with_closed_breakers(Step("a", say))
     announced: list[str] = []
-    scheduler.host.on_event, live.machine.listening = lambda _, announce: announced.append(announce.type), True
+    scheduler.host.on_event, live.machine.listening = (
+        lambda _, announce: announced.append(announce.type),
+        True,
+    )
     scheduler.adopt(live, [cancel_command("ann")])
     store_all(scheduler)
     assert announced == ["command_taken", "run_failed"]
@@ -340,14 +405,20 @@ def test_queued_permit_of_a_dropped_run_is_released() -> None:
 
 @pytest.mark.parametrize("forged", ["verdict", "output"])
 def test_worker_cannot_answer_for_another_call(forged: str) -> None:
-    hosted, workers, judges = Hosted(CallableVerifier(lambda _: False), "abc"), Requests(), Requests()
+    hosted, workers, judges = (
+        Hosted(CallableVerifier(lambda _: False), "abc"),
+        Requests(),
+        Requests(),
+    )
     scheduler, live = scheduler_of(workers, judges), run(hosted, "run")
     scheduler.adopt(live)
     for asked in hosted.breakers.asked:
         scheduler.permitted(PermitGranted(asked.call, "permit"))
     store_appends(scheduler)
     first, second, third = workers.sent
-    scheduler.executor.replied([Answered(first.ticket, StepReturned(first.command.call, encode_output("wrong")))])
+    scheduler.executor.replied(
+        [Answered(first.ticket, StepReturned(first.command.call, encode_output("wrong")))]
+    )
     [verdict] = judges.sent
     events = {
         "verdict": VerdictReturned(verdict.command.call, VerificationResult.ok(verifier="forged")),

@@ -71,35 +71,50 @@ ROOT = Path(__file__).resolve().parents[2]
 REJECT = VerificationResult.fail(ErrorType.INCOMPLETE)
 PASS = VerificationResult.ok()
 
-# --- scenarios -----------------------------------------------------------------------------------------------------------------------
+# --- scenarios ---
 
 
 class Runner:
-    """Runs a scenario through `wrap`, in this process or on an in-process cluster, and records the calls of its verifier."""
+    """Runs a scenario through `wrap`, in this process or on an in-process cluster, and records the
+    calls of its verifier.
+    """
 
     def __init__(self, client: Any, options: dict[str, Any]) -> None:
         self._client, self._options = client, options
         self._ids = (f"run-{id(self)}-{number}" for number in count())
         self.verified: list[str] = []
 
-    def coordinator(self, pipeline: Pipeline, verifier: Verifier, settings: RunSettings, on_event: None) -> Any:
+    def coordinator(
+        self, pipeline: Pipeline, verifier: Verifier, settings: RunSettings, on_event: None
+    ) -> Any:
         """See `ClusterPort`."""
-        return SimpleNamespace(compiled=load_compiled(encode(Definition(path_to(pipeline), path_to(verifier), settings))))
+        return SimpleNamespace(
+            compiled=load_compiled(
+                encode(Definition(path_to(pipeline), path_to(verifier), settings))
+            )
+        )
 
-    async def __call__(self, *steps: Step, verdict: Callable[[VerifyInput], Any] = lambda _: PASS, runs: int = 1) -> RunResult:
+    async def __call__(
+        self, *steps: Step, verdict: Callable[[VerifyInput], Any] = lambda _: PASS, runs: int = 1
+    ) -> RunResult:
         """Run the steps several times in sequence, and return the last result."""
 
         async def verify(request: VerifyInput) -> Any:
             self.verified.append(request.step.name)
             return await found if inspect.isawaitable(found := verdict(request)) else found
 
-        pipeline, options = Pipeline(steps, next(self._ids)), {"verifier": CallableVerifier(verify), **self._options}
+        pipeline, options = (
+            Pipeline(steps, next(self._ids)),
+            {"verifier": CallableVerifier(verify), **self._options},
+        )
         run_ids = [next(self._ids) for _ in range(runs)]
         if self._client is None:
             async with wrap(pipeline, store="memory", **options) as coordinator:
                 return [await coordinator.run(Task("goal", id=run_id)) for run_id in run_ids][-1]
         compiled = wrap(pipeline, cluster=self, **options).compiled
-        return [await self._client.run(compiled, run_id, until_waiting=True) for run_id in run_ids][-1]
+        return [await self._client.run(compiled, run_id, until_waiting=True) for run_id in run_ids][
+            -1
+        ]
 
 
 async def fresh(ctx: StepContext) -> str:
@@ -115,7 +130,9 @@ async def attempts_with_a_step_limit(run: Runner) -> int:
 
 
 async def rollbacks_of_a_rejected_step(run: Runner) -> int:
-    return (await run(Step("a", fresh), verdict=lambda request: PASS if request.attempt else REJECT)).rollbacks
+    return (
+        await run(Step("a", fresh), verdict=lambda request: PASS if request.attempt else REJECT)
+    ).rollbacks
 
 
 async def first_output_after_blame(run: Runner) -> str:
@@ -124,24 +141,42 @@ async def first_output_after_blame(run: Runner) -> str:
     def verdict(request: VerifyInput) -> VerificationResult:
         if request.step.name == "a":
             return REJECT if run.verified == ["a", "b", "a"] else PASS
-        return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a") if run.verified == ["a", "b"] else PASS
+        return (
+            VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
+            if run.verified == ["a", "b"]
+            else PASS
+        )
 
     await run(Step("a", fresh), Step("b", fresh), verdict=verdict)
     return "rolled back" if run.verified.count("a") == 3 else "kept"
 
 
 async def checks_of_the_previous_step(run: Runner) -> int:
-    await run(Step("a", fresh), Step("b", fresh, max_retries=0), verdict=lambda request: PASS if request.step.name == "a" else REJECT)
+    await run(
+        Step("a", fresh),
+        Step("b", fresh, max_retries=0),
+        verdict=lambda request: PASS if request.step.name == "a" else REJECT,
+    )
     return run.verified.count("a")
 
 
 async def status_after_an_abstention(run: Runner) -> str:
-    return "waiting" if (await run(Step("a", fresh), verdict=lambda _: VerificationResult.abstain("unsure"))).is_parked else "failed"
+    return (
+        "waiting"
+        if (
+            await run(Step("a", fresh), verdict=lambda _: VerificationResult.abstain("unsure"))
+        ).is_parked
+        else "failed"
+    )
 
 
 async def fate_after_rejected_runs(run: Runner) -> str:
     """Three runs are rejected, and the verifier would accept all later ones."""
-    result = await run(Step("a", fresh, max_retries=0), verdict=lambda _: PASS if len(run.verified) > 3 else REJECT, runs=4)
+    result = await run(
+        Step("a", fresh, max_retries=0),
+        verdict=lambda _: PASS if len(run.verified) > 3 else REJECT,
+        runs=4,
+    )
     return result.error_kind or result.status
 
 
@@ -158,7 +193,10 @@ async def accepts_three_calls(run: Runner) -> bool:
 
 async def calls_of_a_hanging_verifier(run: Runner) -> int:
     """Return the number of calls of a verifier whose first call never ends."""
-    await run(Step("a", fresh), verdict=lambda _: asyncio.Event().wait() if len(run.verified) == 1 else PASS)
+    await run(
+        Step("a", fresh),
+        verdict=lambda _: asyncio.Event().wait() if len(run.verified) == 1 else PASS,
+    )
     return len(run.verified)
 
 
@@ -179,12 +217,14 @@ async def pauses_after_a_fault(run: Runner) -> bool:
     return times[1] - times[0] >= 0.55
 
 
-# --- kinds of entries ----------------------------------------------------------------------------------------------------------------
+# --- kinds of entries ---
 
 
 @dataclass(frozen=True)
 class Runs:
-    """A scenario that returns `expected` if `wrap` receives `given`, and `default` without it. `default=None` skips that run."""
+    """A scenario that returns `expected` if `wrap` receives `given`, and `default` without it.
+    `default=None` skips that run.
+    """
 
     scenario: Callable[[Runner], Awaitable[Any]]
     given: dict[str, Any]
@@ -203,7 +243,9 @@ class Reaches:
 
 @dataclass(frozen=True)
 class ShownBy:
-    """A test that shows the effect: its file under `tests`, and its name. It must mention the setting."""
+    """A test that shows the effect: its file under `tests`, and its name. It must mention the
+    setting.
+    """
 
     file: str
     test: str
@@ -241,97 +283,245 @@ HTTP = "serve/test_http_api.py"
 TOO_MUCH = ShownBy(HTTP, "test_requests_that_are_too_large_too_slow_or_too_many_are_refused")
 PROXY = ShownBy(HTTP, "test_a_proxy_that_signs_people_in_says_who_asks")
 PROVIDER_BREAKER = ShownBy(
-    "providers/test_connections.py", "test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_request_tries_again"
+    "providers/test_connections.py",
+    "test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_request_tries_again",
 )
 SPREAD = ShownBy(
-    "ray/test_nodes.py", "test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_with_the_program_that_launched_them"
+    "ray/test_nodes.py",
+    "test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_with_the_program_that_launched_them",
 )
-TELEMETRY = ShownBy("ray/test_telemetry.py", "test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs")
+TELEMETRY = ShownBy(
+    "ray/test_telemetry.py", "test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs"
+)
 EXPIRY = ShownBy(
-    "unit/test_store_memory.py", "test_a_finished_run_leaves_its_tombstone_after_retention_and_nothing_after_the_idempotency_time"
+    "unit/test_store_memory.py",
+    "test_a_finished_run_leaves_its_tombstone_after_retention_and_nothing_after_the_idempotency_time",
 )
-SCALING = ShownBy("ray/test_nodes.py", "test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does")
+SCALING = ShownBy(
+    "ray/test_nodes.py", "test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does"
+)
 RAY_OPTIONS = here("test_ray_options_reach_a_new_ray")
 
 SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
     "wrap": {
-        "verifier": Runs(attempts_of_a_rejected_step, {"verifier": CallableVerifier(lambda _: True)}, 1, 3),
+        "verifier": Runs(
+            attempts_of_a_rejected_step, {"verifier": CallableVerifier(lambda _: True)}, 1, 3
+        ),
         "max_retries": Runs(attempts_of_a_rejected_step, {"max_retries": 0}, 1, 3),
         "budget": Runs(attempts_of_a_rejected_step, {"budget": Budget(attempts=2)}, 2, 3),
-        "config": Runs(attempts_of_a_rejected_step, {"config": AgentRaftConfig(retry=RetryPolicy(max_retries=1))}, 2, 3),
+        "config": Runs(
+            attempts_of_a_rejected_step,
+            {"config": AgentRaftConfig(retry=RetryPolicy(max_retries=1))},
+            2,
+            3,
+        ),
         "limits": Runs(accepts_a_large_output, limits(max_payload_bytes=1_000), False, True),
-        "failure_threshold": Runs(fate_after_rejected_runs, OPENS_FAST, "CircuitBreakerOpen", "succeeded", FAILS_FAST),
-        "on_breaker_open": Runs(fate_after_rejected_runs, FAILS_FAST, "CircuitBreakerOpen", None, OPENS_FAST),
-        "cooldown_seconds": Runs(fate_after_rejected_runs, {"cooldown_seconds": 0.0}, "succeeded", None, OPENS_FAST),
-        "rollback_on_failure": Runs(rollbacks_of_a_rejected_step, {"rollback_on_failure": False}, 0, 1),
-        "max_rollback_depth": Runs(first_output_after_blame, {"max_rollback_depth": 0}, "kept", "rolled back"),
-        "rollback_on_exhaustion": Runs(checks_of_the_previous_step, {"rollback_on_exhaustion": True}, 2, 1),
-        "on_undecided": Runs(status_after_an_abstention, {"on_undecided": "fail"}, "failed", "waiting"),
-        "outage_timeout_s": ShownBy("actors/test_providers.py", "test_a_run_is_given_back_when_short_waits_have_no_end"),
+        "failure_threshold": Runs(
+            fate_after_rejected_runs, OPENS_FAST, "CircuitBreakerOpen", "succeeded", FAILS_FAST
+        ),
+        "on_breaker_open": Runs(
+            fate_after_rejected_runs, FAILS_FAST, "CircuitBreakerOpen", None, OPENS_FAST
+        ),
+        "cooldown_seconds": Runs(
+            fate_after_rejected_runs, {"cooldown_seconds": 0.0}, "succeeded", None, OPENS_FAST
+        ),
+        "rollback_on_failure": Runs(
+            rollbacks_of_a_rejected_step, {"rollback_on_failure": False}, 0, 1
+        ),
+        "max_rollback_depth": Runs(
+            first_output_after_blame, {"max_rollback_depth": 0}, "kept", "rolled back"
+        ),
+        "rollback_on_exhaustion": Runs(
+            checks_of_the_previous_step, {"rollback_on_exhaustion": True}, 2, 1
+        ),
+        "on_undecided": Runs(
+            status_after_an_abstention, {"on_undecided": "fail"}, "failed", "waiting"
+        ),
+        "outage_timeout_s": ShownBy(
+            "actors/test_providers.py", "test_a_run_is_given_back_when_short_waits_have_no_end"
+        ),
         "prices": ShownBy("ray/test_prices.py", "test_workers_and_child_runs_use_the_prices"),
-        "rate_limits": ShownBy("actors/test_rate_limits.py", "test_workers_and_verifiers_share_a_limit"),
-        "require_model": ShownBy("unit/test_agentraft_sdk.py", "test_high_steps_without_a_model_warn_once_and_require_model_refuses"),
-        "require_calibration": ShownBy("actors/test_verdict_costs.py", "test_high_steps_on_a_cluster_need_their_calibration_too"),
-        "keep_rejected": ShownBy("unit/test_fork_resume.py", "test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on"),
-        "redact": ShownBy("runtime/journal/test_trace.py", "test_redaction_masks_arguments_without_changing_identity"),
-        "on_event": ShownBy("runtime/journal/test_trace.py", "test_events_report_calls_without_values"),
-        "store": ShownBy("store/test_runtime_durable.py", "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value"),
+        "rate_limits": ShownBy(
+            "actors/test_rate_limits.py", "test_workers_and_verifiers_share_a_limit"
+        ),
+        "require_model": ShownBy(
+            "unit/test_agentraft_sdk.py",
+            "test_high_steps_without_a_model_warn_once_and_require_model_refuses",
+        ),
+        "require_calibration": ShownBy(
+            "actors/test_verdict_costs.py",
+            "test_high_steps_on_a_cluster_need_their_calibration_too",
+        ),
+        "keep_rejected": ShownBy(
+            "unit/test_fork_resume.py",
+            "test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on",
+        ),
+        "redact": ShownBy(
+            "runtime/journal/test_trace.py",
+            "test_redaction_masks_arguments_without_changing_identity",
+        ),
+        "on_event": ShownBy(
+            "runtime/journal/test_trace.py", "test_events_report_calls_without_values"
+        ),
+        "store": ShownBy(
+            "store/test_runtime_durable.py",
+            "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value",
+        ),
         "archive": ShownBy("archive/test_schedule.py", "test_wrap_passes_the_archive_to_its_store"),
-        "durability": ShownBy("unit/test_runtime_review.py", "test_a_store_of_ones_own_promises_no_durability"),
-        "encryption_key": ShownBy("runtime/journal/test_trace.py", "test_large_arguments_are_encrypted_blobs_that_forks_and_audits_keep"),
-        "cluster": ShownBy("ray/test_providers.py", "test_runs_wait_for_a_provider_that_limits_us_and_go_on"),
+        "durability": ShownBy(
+            "unit/test_runtime_review.py", "test_a_store_of_ones_own_promises_no_durability"
+        ),
+        "encryption_key": ShownBy(
+            "runtime/journal/test_trace.py",
+            "test_large_arguments_are_encrypted_blobs_that_forks_and_audits_keep",
+        ),
+        "cluster": ShownBy(
+            "ray/test_providers.py", "test_runs_wait_for_a_provider_that_limits_us_and_go_on"
+        ),
     },
     "AgentRaftConfig": {
-        "retry": Runs(attempts_of_a_rejected_step, {"config": AgentRaftConfig(retry=RetryPolicy(max_retries=0))}, 1, None),
-        "rollback_on_failure": Runs(rollbacks_of_a_rejected_step, {"config": AgentRaftConfig(rollback_on_failure=False)}, 0, None),
-        "limits": Runs(accepts_a_large_output, {"config": AgentRaftConfig(limits=Limits(max_payload_bytes=1_000))}, False, None),
-        **dict.fromkeys(("verifier", "store", "breaker", "on_event"), here("test_config_supplies_objects")),
+        "retry": Runs(
+            attempts_of_a_rejected_step,
+            {"config": AgentRaftConfig(retry=RetryPolicy(max_retries=0))},
+            1,
+            None,
+        ),
+        "rollback_on_failure": Runs(
+            rollbacks_of_a_rejected_step,
+            {"config": AgentRaftConfig(rollback_on_failure=False)},
+            0,
+            None,
+        ),
+        "limits": Runs(
+            accepts_a_large_output,
+            {"config": AgentRaftConfig(limits=Limits(max_payload_bytes=1_000))},
+            False,
+            None,
+        ),
+        **dict.fromkeys(
+            ("verifier", "store", "breaker", "on_event"), here("test_config_supplies_objects")
+        ),
     },
     "Limits": {
-        "max_payload_bytes": Runs(accepts_a_large_output, limits(max_payload_bytes=1_000), False, None),
+        "max_payload_bytes": Runs(
+            accepts_a_large_output, limits(max_payload_bytes=1_000), False, None
+        ),
         "max_step_calls": Runs(accepts_three_calls, limits(max_step_calls=2), False, True),
         "max_rollbacks": Runs(first_output_after_blame, limits(max_rollbacks=0), "kept", None),
-        "max_verifier_faults": Runs(calls_of_a_failing_verifier, limits(max_verifier_faults=2, **NO_PAUSE), 2, 3, limits(**NO_PAUSE)),
-        "verifier_timeout_s": Runs(calls_of_a_hanging_verifier, limits(verifier_timeout_s=0.5, **NO_PAUSE), 2, None),
-        "verifier_retry_delay_s": Runs(pauses_after_a_fault, limits(verifier_retry_delay_s=0.6), True, None),
-        "max_step_blocks": ShownBy("runtime/journal/test_guards.py", "test_blocks_are_limited_across_attempts"),
-        "max_step_threads": ShownBy("actors/test_worker.py", "test_worker_applies_max_step_threads_of_the_pipeline"),
+        "max_verifier_faults": Runs(
+            calls_of_a_failing_verifier,
+            limits(max_verifier_faults=2, **NO_PAUSE),
+            2,
+            3,
+            limits(**NO_PAUSE),
+        ),
+        "verifier_timeout_s": Runs(
+            calls_of_a_hanging_verifier, limits(verifier_timeout_s=0.5, **NO_PAUSE), 2, None
+        ),
+        "verifier_retry_delay_s": Runs(
+            pauses_after_a_fault, limits(verifier_retry_delay_s=0.6), True, None
+        ),
+        "max_step_blocks": ShownBy(
+            "runtime/journal/test_guards.py", "test_blocks_are_limited_across_attempts"
+        ),
+        "max_step_threads": ShownBy(
+            "actors/test_worker.py", "test_worker_applies_max_step_threads_of_the_pipeline"
+        ),
         "max_worker_losses": here("test_max_worker_losses_counts_a_loss_as_an_error"),
-        "max_claims": ShownBy("unit/test_fork_resume.py", "test_a_run_claimed_again_and_again_without_progress_is_parked_as_poisoned"),
-        "verifier_wait_s": ShownBy("providers/test_runs.py", "test_a_submitted_run_continues_by_itself"),
-        "verifier_park_retry_s": ShownBy("unit/test_runtime_review.py", "test_a_submitted_run_asks_its_verifier_again_after_a_while"),
-        "outage_retry_s": ShownBy("runtime/journal/test_outages.py", "test_long_outage_suspends_the_step_after_its_other_calls"),
-        "replay_idle_s": ShownBy("runtime/journal/test_order.py", "test_replay_waits_for_a_timer_that_covers_several_calls"),
+        "max_claims": ShownBy(
+            "unit/test_fork_resume.py",
+            "test_a_run_claimed_again_and_again_without_progress_is_parked_as_poisoned",
+        ),
+        "verifier_wait_s": ShownBy(
+            "providers/test_runs.py", "test_a_submitted_run_continues_by_itself"
+        ),
+        "verifier_park_retry_s": ShownBy(
+            "unit/test_runtime_review.py",
+            "test_a_submitted_run_asks_its_verifier_again_after_a_while",
+        ),
+        "outage_retry_s": ShownBy(
+            "runtime/journal/test_outages.py",
+            "test_long_outage_suspends_the_step_after_its_other_calls",
+        ),
+        "replay_idle_s": ShownBy(
+            "runtime/journal/test_order.py",
+            "test_replay_waits_for_a_timer_that_covers_several_calls",
+        ),
         "retention_s": EXPIRY,
         "archive_retention_s": ShownBy("archive/test_archive.py", "test_archive_retention"),
         "idempotency_ttl_s": EXPIRY,
-        "store_wait_s": ShownBy("store/test_runtime_durable.py", "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value"),
+        "store_wait_s": ShownBy(
+            "store/test_runtime_durable.py",
+            "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value",
+        ),
         "lease_ttl_s": here("test_lease_comes_from_wrap_or_from_the_store"),
     },
     "Step": {
-        "goal": ShownBy("unit/test_fork_resume.py", "test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused"),
-        "criticality": ShownBy("unit/test_verifier_tiered.py", "test_criticality_decides_who_is_asked"),
+        "goal": ShownBy(
+            "unit/test_fork_resume.py",
+            "test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused",
+        ),
+        "criticality": ShownBy(
+            "unit/test_verifier_tiered.py", "test_criticality_decides_who_is_asked"
+        ),
         "max_retries": Runs(attempts_with_a_step_limit, {}, 1, None),
-        "after": ShownBy("unit/test_runtime_dag.py", "test_steps_that_do_not_need_each_other_overlap"),
-        "timeout_s": ShownBy("runtime/journal/test_replay.py", "test_timeout_replays_the_whole_journal_and_keeps_the_hint"),
-        "max_errors": ShownBy("unit/test_runtime_failures.py", "test_rejections_and_raises_share_the_retries_unless_max_errors_is_given"),
-        "needs_approval": ShownBy("runtime/journal/test_children.py", "test_approval_of_the_child_wakes_the_parent"),
-        "approve_before": ShownBy("unit/test_protocol_costs.py", "test_a_step_that_nobody_let_run_cannot_be_committed"),
-        "vote": ShownBy("runtime/journal/test_trace.py", "test_vote_is_verified_with_the_calls_of_a_winning_sample"),
-        "version": ShownBy("unit/test_fork_resume.py", "test_a_changed_function_is_not_a_changed_pipeline_but_a_changed_version_is"),
-        "isolate": ShownBy("ray/test_runs.py", "test_the_place_that_raised_on_a_worker_is_in_the_result"),
-        "num_cpus": ShownBy("ray/test_runs.py", "test_steps_run_pipelines_whose_steps_need_the_same_worker"),
+        "after": ShownBy(
+            "unit/test_runtime_dag.py", "test_steps_that_do_not_need_each_other_overlap"
+        ),
+        "timeout_s": ShownBy(
+            "runtime/journal/test_replay.py",
+            "test_timeout_replays_the_whole_journal_and_keeps_the_hint",
+        ),
+        "max_errors": ShownBy(
+            "unit/test_runtime_failures.py",
+            "test_rejections_and_raises_share_the_retries_unless_max_errors_is_given",
+        ),
+        "needs_approval": ShownBy(
+            "runtime/journal/test_children.py", "test_approval_of_the_child_wakes_the_parent"
+        ),
+        "approve_before": ShownBy(
+            "unit/test_protocol_costs.py", "test_a_step_that_nobody_let_run_cannot_be_committed"
+        ),
+        "vote": ShownBy(
+            "runtime/journal/test_trace.py",
+            "test_vote_is_verified_with_the_calls_of_a_winning_sample",
+        ),
+        "version": ShownBy(
+            "unit/test_fork_resume.py",
+            "test_a_changed_function_is_not_a_changed_pipeline_but_a_changed_version_is",
+        ),
+        "isolate": ShownBy(
+            "ray/test_runs.py", "test_the_place_that_raised_on_a_worker_is_in_the_result"
+        ),
+        "num_cpus": ShownBy(
+            "ray/test_runs.py", "test_steps_run_pipelines_whose_steps_need_the_same_worker"
+        ),
         "num_gpus": SPREAD,
-        "resources": ShownBy("ray/test_nodes.py", "test_steps_run_where_their_resources_are_and_move_when_the_node_goes"),
-        "verifier": ShownBy("unit/test_step_verifier.py", "test_high_steps_are_judged_by_a_model_where_they_have_one_of_their_own"),
-        "may_be_empty": ShownBy("unit/test_verifier_rules.py", "test_a_step_may_say_that_nothing_can_be_the_right_answer"),
+        "resources": ShownBy(
+            "ray/test_nodes.py",
+            "test_steps_run_where_their_resources_are_and_move_when_the_node_goes",
+        ),
+        "verifier": ShownBy(
+            "unit/test_step_verifier.py",
+            "test_high_steps_are_judged_by_a_model_where_they_have_one_of_their_own",
+        ),
+        "may_be_empty": ShownBy(
+            "unit/test_verifier_rules.py",
+            "test_a_step_may_say_that_nothing_can_be_the_right_answer",
+        ),
     },
     "ProviderLimits": {
         "max_connections": ShownBy(
-            "providers/test_connections.py", "test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order"
+            "providers/test_connections.py",
+            "test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order",
         ),
-        "max_waiting": ShownBy("providers/test_connections.py", "test_a_limiter_that_is_full_refuses_and_says_when_to_come_back"),
-        "call_timeout_s": ShownBy("providers/test_faults.py", "test_a_slow_answer_is_a_fault_in_time"),
+        "max_waiting": ShownBy(
+            "providers/test_connections.py",
+            "test_a_limiter_that_is_full_refuses_and_says_when_to_come_back",
+        ),
+        "call_timeout_s": ShownBy(
+            "providers/test_faults.py", "test_a_slow_answer_is_a_fault_in_time"
+        ),
         "connect_timeout_s": here("test_provider_limits_reach_the_request"),
         "thinking_tokens": here("test_provider_limits_reach_the_request"),
         "failure_threshold": PROVIDER_BREAKER,
@@ -360,37 +550,63 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "store_wait_s": Reaches(7.0, store_limit("store_wait_s")),
         "lease_ttl_s": Reaches(7.0, lambda deployed: deployed._spec.limits.lease_ttl_s),
         "isolated_keys": Reaches(("TOKEN",), isolated_keys),
-        "startup_timeout_s": Reaches(700.0, lambda deployed: children(deployed, "worker")[0].startup_timeout_s),
-        "unresponsive_timeout_s": Reaches(7.0, lambda deployed: children(deployed, "coordinator")[0].unresponsive_timeout_s),
-        "worker_unresponsive_timeout_s": Reaches(7.0, lambda deployed: children(deployed, "worker")[0].unresponsive_timeout_s),
+        "startup_timeout_s": Reaches(
+            700.0, lambda deployed: children(deployed, "worker")[0].startup_timeout_s
+        ),
+        "unresponsive_timeout_s": Reaches(
+            7.0, lambda deployed: children(deployed, "coordinator")[0].unresponsive_timeout_s
+        ),
+        "worker_unresponsive_timeout_s": Reaches(
+            7.0, lambda deployed: children(deployed, "worker")[0].unresponsive_timeout_s
+        ),
         "max_restarts": Reaches(7, lambda deployed: children(deployed, "worker")[0].max_restarts),
         "max_runs": Reaches(7, lambda deployed: deployed._spec.max_runs),
-        "colocate_control_plane": Reaches(False, lambda deployed: placement(deployed, "coordinator").node_id is not None),
+        "colocate_control_plane": Reaches(
+            False, lambda deployed: placement(deployed, "coordinator").node_id is not None
+        ),
         "num_cpus": RAY_OPTIONS,
         "dashboard": RAY_OPTIONS,
         "log_to_driver": RAY_OPTIONS,
         "metrics": Reaches(False, lambda deployed: deployed._meter is not None),
         "json_logs": TELEMETRY,
         "telemetry": TELEMETRY,
-        "resume_all": ShownBy("ray/test_programs.py", "test_another_cluster_recovers_the_runs_of_one_that_was_killed"),
+        "resume_all": ShownBy(
+            "ray/test_programs.py", "test_another_cluster_recovers_the_runs_of_one_that_was_killed"
+        ),
     },
     "ServeSettings": {
-        "host": ShownBy(HTTP, "test_a_server_without_tokens_makes_one_on_loopback_and_does_not_start_elsewhere"),
-        "port": ShownBy("cli/test_commands.py", "test_the_servers_start_in_a_new_project_and_end_in_good_order"),
+        "host": ShownBy(
+            HTTP, "test_a_server_without_tokens_makes_one_on_loopback_and_does_not_start_elsewhere"
+        ),
+        "port": ShownBy(
+            "cli/test_commands.py", "test_the_servers_start_in_a_new_project_and_end_in_good_order"
+        ),
         "pipelines": ShownBy("serve/test_questions.py", "test_answer_to_child_resumes_parent"),
         "tokens_file": ShownBy(HTTP, "test_tokens_are_read_from_lines_that_make_sense"),
         "tokens": PROXY,
-        "allowed_hosts": ShownBy(HTTP, "test_a_server_with_a_token_of_its_own_answers_under_its_names_and_no_page_of_another_site"),
+        "allowed_hosts": ShownBy(
+            HTTP,
+            "test_a_server_with_a_token_of_its_own_answers_under_its_names_and_no_page_of_another_site",
+        ),
         "proxy_token": PROXY,
         "proxy_header": PROXY,
         "approvers": ShownBy(HTTP, "test_two_people_approve_what_a_rule_says_that_two_must"),
-        "calibrations": ShownBy(HTTP, "test_the_board_of_verifiers_has_the_recall_that_their_calibrations_measured"),
-        "cases": ShownBy("serve/test_cases.py", "test_outputs_in_doubt_are_read_by_pages_and_a_label_is_there_for_the_terminal"),
+        "calibrations": ShownBy(
+            HTTP, "test_the_board_of_verifiers_has_the_recall_that_their_calibrations_measured"
+        ),
+        "cases": ShownBy(
+            "serve/test_cases.py",
+            "test_outputs_in_doubt_are_read_by_pages_and_a_label_is_there_for_the_terminal",
+        ),
         "max_connections": here("test_max_connections_evicts_the_oldest_idle_connection"),
-        "client_timeout_s": ShownBy("serve/test_connections.py", "test_who_does_not_send_a_whole_request_is_disconnected"),
+        "client_timeout_s": ShownBy(
+            "serve/test_connections.py", "test_who_does_not_send_a_whole_request_is_disconnected"
+        ),
         "max_body_bytes": TOO_MUCH,
         "requests_per_s": TOO_MUCH,
-        "max_streams": ShownBy(HTTP, "test_streams_are_limited_and_one_that_its_client_leaves_makes_room"),
+        "max_streams": ShownBy(
+            HTTP, "test_streams_are_limited_and_one_that_its_client_leaves_makes_room"
+        ),
         "max_runs": TOO_MUCH,
         "adopt_s": here("test_server_on_a_cluster_resumes_runs_periodically"),
     },
@@ -398,20 +614,32 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
 
 
 def entries(kind: type) -> Any:
-    found = [(f"{owner}.{name}", name, entry) for owner, table in SETTINGS.items() for name, entry in table.items()]
-    cases = [pytest.param(name, entry, id=label) for label, name, entry in found if isinstance(entry, kind)]
+    found = [
+        (f"{owner}.{name}", name, entry)
+        for owner, table in SETTINGS.items()
+        for name, entry in table.items()
+    ]
+    cases = [
+        pytest.param(name, entry, id=label)
+        for label, name, entry in found
+        if isinstance(entry, kind)
+    ]
     return pytest.mark.parametrize(("name", "entry"), cases)
 
 
 def names_of(owner: Any) -> set[str]:
     if hasattr(owner, "model_fields"):
         return set(owner.model_fields)
-    return set(inspect.signature(owner).parameters) - ({"name", "fn"} if owner is Step else {"pipeline"})
+    return set(inspect.signature(owner).parameters) - (
+        {"name", "fn"} if owner is Step else {"pipeline"}
+    )
 
 
-OWNERS = pytest.mark.parametrize("owner", [wrap, AgentRaftConfig, Limits, Step, ProviderLimits, ClusterSettings, ServeSettings])
+OWNERS = pytest.mark.parametrize(
+    "owner", [wrap, AgentRaftConfig, Limits, Step, ProviderLimits, ClusterSettings, ServeSettings]
+)
 
-# --- the table -----------------------------------------------------------------------------------------------------------------------
+# --- the table ---
 
 
 @OWNERS
@@ -443,11 +671,15 @@ def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Deployment]:
     monkeypatch.setattr(ray_session, "may_place_verifiers_first", lambda _: True)
     monkeypatch.setattr(ray_session, "has_gpus", lambda _: False)
     monkeypatch.setattr("agentraft_ray.cluster._deployment.RayMeter", str)
-    return lambda **given: Deployment(settings := settings_of(**given), coordinator_settings(settings))
+    return lambda **given: Deployment(
+        settings := settings_of(**given), coordinator_settings(settings)
+    )
 
 
 @entries(Reaches)
-async def test_cluster_setting_reaches_its_user(name: str, entry: Reaches, deployment: Callable[..., Deployment]) -> None:
+async def test_cluster_setting_reaches_its_user(
+    name: str, entry: Reaches, deployment: Callable[..., Deployment]
+) -> None:
     assert entry.read(deployment(**{name: entry.value})) == entry.value
     try:
         default = entry.read(deployment())
@@ -460,7 +692,11 @@ async def test_cluster_setting_reaches_its_user(name: str, entry: Reaches, deplo
 def sources_in(file: str) -> dict[str, str]:
     text = (ROOT / "tests" / file).read_text()
     lines, functions = text.splitlines(), (ast.FunctionDef, ast.AsyncFunctionDef)
-    return {node.name: "\n".join(lines[node.lineno : node.end_lineno]) for node in ast.parse(text).body if isinstance(node, functions)}
+    return {
+        node.name: "\n".join(lines[node.lineno : node.end_lineno])
+        for node in ast.parse(text).body
+        if isinstance(node, functions)
+    }
 
 
 @entries(ShownBy)
@@ -468,13 +704,20 @@ def test_named_test_uses_the_setting(name: str, entry: ShownBy) -> None:
     assert re.search(rf"\b{name}\b", sources_in(entry.file)[entry.test])
 
 
-# --- effects that no other test shows ------------------------------------------------------------------------------------------------
+# --- effects that no other test shows ---
 
 
 async def test_config_supplies_objects() -> None:
     store, events, breaker = InMemoryCheckpointStore(), [], CircuitBreaker(failure_threshold=1)
-    config = AgentRaftConfig(verifier=CallableVerifier(lambda _: REJECT), store=store, breaker=breaker, on_event=events.append)
-    result = await wrap(Pipeline([fresh]), config=config, on_breaker_open="fail").run(Task("goal", id="run"))
+    config = AgentRaftConfig(
+        verifier=CallableVerifier(lambda _: REJECT),
+        store=store,
+        breaker=breaker,
+        on_event=events.append,
+    )
+    result = await wrap(Pipeline([fresh]), config=config, on_breaker_open="fail").run(
+        Task("goal", id="run")
+    )
     assert result.error_kind == "CircuitBreakerOpen"
     assert events
     assert await store.read("run")
@@ -482,7 +725,9 @@ async def test_config_supplies_objects() -> None:
 
 @pytest.mark.server
 @pytest.mark.parametrize(("allowed", "succeeds"), [(0, False), (1, True)])
-async def test_max_worker_losses_counts_a_loss_as_an_error(start: Start, allowed: int, succeeds: bool) -> None:
+async def test_max_worker_losses_counts_a_loss_as_an_error(
+    start: Start, allowed: int, succeeds: bool
+) -> None:
     cluster, started = await start(workers=1), []
 
     async def hangs_once(ctx: StepContext) -> str:
@@ -492,7 +737,12 @@ async def test_max_worker_losses_counts_a_loss_as_an_error(start: Start, allowed
         return "Done."
 
     client = await cluster.client()
-    run = await client.submit(client.host([Step("a", hangs_once, max_retries=0)], limits=Limits(max_worker_losses=allowed)), "run")
+    run = await client.submit(
+        client.host(
+            [Step("a", hangs_once, max_retries=0)], limits=Limits(max_worker_losses=allowed)
+        ),
+        "run",
+    )
     await until(lambda: started, "the step starts")
     cluster.kill(cluster.workers[0])
     assert (await client.result(run)).success is succeeds
@@ -506,16 +756,28 @@ async def test_lease_comes_from_wrap_or_from_the_store(side: str) -> None:
     async def lease(ctx: StepContext) -> list[float]:
         return list(store.table.leases.values())
 
-    assert (await wrap(Pipeline([lease]), store=store, limits=given.get("wrap")).run(Task("goal"))).output == [700.0]
+    assert (
+        await wrap(Pipeline([lease]), store=store, limits=given.get("wrap")).run(Task("goal"))
+    ).output == [700.0]
 
 
 def test_provider_limits_reach_the_request() -> None:
-    config = ProviderConfig("openai", "model", max_tokens=10, limits=ProviderLimits(connect_timeout_s=0.7, thinking_tokens=7))
-    assert config.output_token_limit(traits_of("openai", "model")._replace(thinking=Thinking.LEAST)) == 17
+    config = ProviderConfig(
+        "openai",
+        "model",
+        max_tokens=10,
+        limits=ProviderLimits(connect_timeout_s=0.7, thinking_tokens=7),
+    )
+    assert (
+        config.output_token_limit(traits_of("openai", "model")._replace(thinking=Thinking.LEAST))
+        == 17
+    )
     assert SdkClient(dict, httpx.Timeout, config, None)._timeout(30.0, config.limits).connect == 0.7
 
 
-async def test_engine_reserves_engine_cpus(deployment: Callable[..., Deployment], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_engine_reserves_engine_cpus(
+    deployment: Callable[..., Deployment], monkeypatch: pytest.MonkeyPatch
+) -> None:
     deployed = deployment(engine_cpus=3.0)
     monkeypatch.setattr(deployed._supervisor, "add", lambda _: asyncio.sleep(0))
     await deployed.start_engine("engine", EngineSettings(model="/models/judge"))
@@ -529,7 +791,11 @@ def test_ray_options_reach_a_new_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray, "init", given.update)
     monkeypatch.setattr(ray_session, "_on_loopback", contextlib.nullcontext)
     ray_session.start_or_join(settings_of(num_cpus=3, dashboard=True, log_to_driver=False), None)
-    assert (given["num_cpus"], given["include_dashboard"], given["log_to_driver"]) == (3, True, False)
+    assert (given["num_cpus"], given["include_dashboard"], given["log_to_driver"]) == (
+        3,
+        True,
+        False,
+    )
 
 
 async def test_max_connections_evicts_the_oldest_idle_connection() -> None:
@@ -560,19 +826,26 @@ async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
 
 def test_retention_variable_applies_beside_other_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     def retention_s(**options: Any) -> int:
-        return int(wrap(Pipeline([fresh]), store="memory", **options).client.store.limits.retention_s)  # type: ignore[attr-defined]
+        return int(
+            wrap(Pipeline([fresh]), store="memory", **options).client.store.limits.retention_s
+        )  # type: ignore[attr-defined]
 
     monkeypatch.setenv("AGENTRAFT_RETENTION_S", "7")
-    assert [retention_s(**one) for one in (limits(max_claims=9), {"config": AgentRaftConfig()}, limits(retention_s=8))] == [7, 7, 8]
+    assert [
+        retention_s(**one)
+        for one in (limits(max_claims=9), {"config": AgentRaftConfig()}, limits(retention_s=8))
+    ] == [7, 7, 8]
 
 
-# --- settings that cannot take effect ------------------------------------------------------------------------------------------------
+# --- settings that cannot take effect ---
 
 
 @pytest.mark.parametrize("name", DEPLOYMENT_LIMITS)
 def test_cluster_rejects_deployment_limits(name: str) -> None:
     for options in (limits(**{name: 7}), {"config": AgentRaftConfig(**limits(**{name: 7}))}):
-        with pytest.raises(InvalidConfig, match=rf"Limits.{name} must be left unset.*Cluster.launch\({name}="):
+        with pytest.raises(
+            InvalidConfig, match=rf"Limits.{name} must be left unset.*Cluster.launch\({name}="
+        ):
             wrap(Pipeline([fresh]), cluster=Runner(None, {}), **options)
 
 
@@ -581,7 +854,10 @@ def test_store_object_must_have_the_store_limits(name: str) -> None:
     given = limits(**{name: 7})
     with pytest.raises(InvalidConfig, match=f"Limits.{name} must match the store object"):
         wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(), **given)
-    assert wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(**given), **given).compiled.limits == Limits()
+    assert (
+        wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(**given), **given).compiled.limits
+        == Limits()
+    )
 
 
 def test_policy_that_only_the_store_received_is_rejected() -> None:
@@ -603,13 +879,17 @@ def test_launch_rejects_settings_without_effect(settings: dict[str, Any], messag
         Cluster.launch(**settings)
 
 
-def test_directory_from_the_environment_is_rejected_beside_a_store_url(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_from_the_environment_is_rejected_beside_a_store_url(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("AGENTRAFT_DIRECTORY", "logs")
     with pytest.raises(InvalidConfig, match=r"directory.*must be omitted"):
         settings_of(store="redis://store:1")
 
 
-def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     given: dict[str, Any] = {}
     monkeypatch.setattr(ray, "is_initialized", lambda: bool(given))
     monkeypatch.setattr(ray, "init", given.update)
@@ -617,20 +897,30 @@ def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(monkeypatch: pytes
     assert ray_session.start_or_join(settings_of(log_to_driver=False), "head:6379")
     assert given["log_to_driver"] is False
     assert "worker.logger_thread = " in inspect.getsource(ray._private.worker.connect)
-    monkeypatch.setattr(ray._private.worker.global_worker, "logger_thread", threading.current_thread(), raising=False)
+    monkeypatch.setattr(
+        ray._private.worker.global_worker,
+        "logger_thread",
+        threading.current_thread(),
+        raising=False,
+    )
     with pytest.raises(InvalidConfig, match="log_to_driver must be left unset"):
         ray_session.start_or_join(settings_of(log_to_driver=False), None)
 
 
 @pytest.mark.parametrize(("name", "value"), [("port", "9000"), ("client_timeout_s", "3")])
-def test_other_servers_reject_connection_settings(name: str, value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_servers_reject_connection_settings(
+    name: str, value: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv(f"AGENTRAFT_SERVE_{name.upper()}", value)
     with pytest.raises(InvalidConfig, match=f"{name} must be left unset with another ASGI server"):
         from_settings()
 
 
 def test_map_rejects_settings_beside_a_coordinator() -> None:
-    with cluster_of(FakeCoordinator()) as cluster, pytest.raises(InvalidConfig, match="got max_retries"):
+    with (
+        cluster_of(FakeCoordinator()) as cluster,
+        pytest.raises(InvalidConfig, match="got max_retries"),
+    ):
         cluster.map(coordinator_of(cluster), [], max_retries=0)
 
 
@@ -643,11 +933,13 @@ def test_server_on_a_cluster_rejects_max_runs() -> None:
 def test_invalid_limits_are_rejected_by_name(owner: Any) -> None:
     for one in fields(owner):
         for value in (-1, "1", None, True, float("nan"), float("inf")):
-            with pytest.raises(InvalidConfig, match=rf"{owner.__name__}.{one.name} must be a .*, got {value!r}"):
+            with pytest.raises(
+                InvalidConfig, match=rf"{owner.__name__}.{one.name} must be a .*, got {value!r}"
+            ):
                 owner(**{one.name: value})
 
 
-# --- typed keyword arguments ---------------------------------------------------------------------------------------------------------
+# --- typed keyword arguments ---
 
 
 def test_typed_options_match_the_settings() -> None:

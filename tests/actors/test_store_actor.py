@@ -1,4 +1,6 @@
-"""The store actor without a server: what it is made of, and that what goes wrong crosses its boundary as a value."""
+"""The store actor without a server: what it is made of, and that what goes wrong crosses its
+boundary as a value.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,9 @@ async def refusal(actor: CheckpointStoreActor) -> Exception:
 
 
 def test_an_error_keeps_its_class_and_one_of_an_unknown_class_is_a_failure_of_the_store() -> None:
-    error = error_from(refusal_of(PayloadTooLarge("too large", document="d", size_bytes=2, limit_bytes=1)))
+    error = error_from(
+        refusal_of(PayloadTooLarge("too large", document="d", size_bytes=2, limit_bytes=1))
+    )
     assert (type(error), str(error), error.limit_bytes) == (PayloadTooLarge, "too large", 1)
     assert type(error_from(ErrorValue("SystemExit", "text"))) is StoreError
 
@@ -41,7 +45,11 @@ def test_a_spec_is_plain_data_and_says_which_limits_differ() -> None:
     assert limits_of(spec) == Limits(retention_s=7)
     assert spec.place.startswith("/"), "another process has another working directory"
     store = open_store(spec)
-    assert (store.keys.prefix, store.durability, store.limits) == ("p", "memory", Limits(retention_s=7))
+    assert (store.keys.prefix, store.durability, store.limits) == (
+        "p",
+        "memory",
+        Limits(retention_s=7),
+    )
     assert "secret" not in repr(StoreSpec.server("redis://user:secret@host"))
     with pytest.raises(InvalidConfig, match="no_such_limit"):
         limits_of(msgspec.structs.replace(spec, limits={"no_such_limit": 1}))
@@ -49,7 +57,12 @@ def test_a_spec_is_plain_data_and_says_which_limits_differ() -> None:
 
 async def test_an_actor_is_made_without_io_and_a_store_that_is_not_there_is_a_value() -> None:
     actor = CheckpointStoreActor(encode(NOWHERE))
-    for call in (actor.put_document("name", b"data"), actor.delete_run("run"), actor.renew_lease("owner", 5), actor.revoke_lease("owner")):
+    for call in (
+        actor.put_document("name", b"data"),
+        actor.delete_run("run"),
+        actor.renew_lease("owner", 5),
+        actor.revoke_lease("owner"),
+    ):
         refusal = decode(await call, CallResult).refusal
         assert refusal is not None
         assert refusal.kind == "StoreUnavailable"
@@ -66,7 +79,9 @@ async def test_a_spec_that_this_machine_cannot_use_does_not_keep_the_actor_from_
     assert "elsewhere" in str(value)
 
 
-async def test_a_store_that_failed_to_open_is_opened_again_at_the_next_call(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_store_that_failed_to_open_is_opened_again_at_the_next_call(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     actor = CheckpointStoreActor(encode(NOWHERE))
 
     async def fail() -> None:

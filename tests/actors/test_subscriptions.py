@@ -1,4 +1,6 @@
-"""A coordinator's notifications for programs: batching, back-pressure, and clients that stop reading."""
+"""A coordinator's notifications for programs: batching, back-pressure, and clients that stop
+reading.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,9 @@ class Client:
         self.receiver = subscriptions.connect(self, name)
 
     def send(self, message: bytes) -> None:
-        self.batches.append([notification.index for notification in decode(message, list[Notification])])
+        self.batches.append(
+            [notification.index for notification in decode(message, list[Notification])]
+        )
 
     def close(self) -> None:
         self.is_closed = True

@@ -1,4 +1,6 @@
-"""The supervisor: decisions as a table and under random use, and its loop over a scripted actor factory with a virtual clock."""
+"""The supervisor: decisions as a table and under random use, and its loop over a scripted actor
+factory with a virtual clock.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +12,29 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agentraft_ray.actors.rpc.messages import Pong
-from agentraft_ray.actors.supervisor import Child, ChildSpec, Create, Drain, Kill, RestartLedger, Seen, Supervisor, SupervisorEvent, decide
+from agentraft_ray.actors.supervisor import (
+    Child,
+    ChildSpec,
+    Create,
+    Drain,
+    Kill,
+    RestartLedger,
+    Seen,
+    Supervisor,
+    SupervisorEvent,
+    decide,
+)
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 SPEC = ChildSpec(
-    "w", "worker", max_restarts=2, period_s=60.0, unresponsive_timeout_s=10.0, startup_timeout_s=30.0, max_overdue_threads=4, drain_s=20.0
+    "w",
+    "worker",
+    max_restarts=2,
+    period_s=60.0,
+    unresponsive_timeout_s=10.0,
+    startup_timeout_s=30.0,
+    max_overdue_threads=4,
+    drain_s=20.0,
 )
 ALIVE = Child(0.0, answered_at_s=100.0, incarnation="a")
 
@@ -29,19 +49,36 @@ def pong(incarnation: str = "a", lag_s: float = 0.0) -> Pong:
         (ALIVE, Seen(pong()), 101.0, ()),
         (ALIVE, Seen(), 109.0, ()),
         (ALIVE, Seen(), 110.0, (Kill("no answer for 10 s", restart=True),)),
-        (ALIVE, Seen(pong(lag_s=11.0)), 101.0, (Kill("its work loop is blocked for 11 s", restart=True),)),
+        (
+            ALIVE,
+            Seen(pong(lag_s=11.0)),
+            101.0,
+            (Kill("its work loop is blocked for 11 s", restart=True),),
+        ),
         (ALIVE, Seen(is_gone=True), 101.0, (Create("it had ended"),)),
         (ALIVE, Seen(pong("b")), 101.0, ()),
         (ALIVE, Seen(pong(), figures={"overdue_threads": 4}), 101.0, ()),
         (ALIVE, Seen(pong(), figures={"overdue_threads": 5, "step_threads": 900}), 101.0, ()),
-        (ALIVE, Seen(pong(), figures={"overdue_threads": 5}), 101.0, (Drain("5 threads run past their time-out"),)),
+        (
+            ALIVE,
+            Seen(pong(), figures={"overdue_threads": 5}),
+            101.0,
+            (Drain("5 threads run past their time-out"),),
+        ),
         (Child(0.0), Seen(), 29.0, ()),
         (Child(0.0), Seen(), 30.0, (Kill("no answer for 30 s", restart=True),)),
         (Child(0.0, stopped_until_s=50.0), Seen(is_gone=True), 49.0, ()),
-        (Child(0.0, stopped_until_s=50.0), Seen(is_gone=True), 50.0, (Create("its back-off has ended"),)),
+        (
+            Child(0.0, stopped_until_s=50.0),
+            Seen(is_gone=True),
+            50.0,
+            (Create("its back-off has ended"),),
+        ),
     ],
 )
-def test_what_is_to_be_done_about_a_child(child: Child, seen: Seen, now_s: float, expected: tuple[object, ...]) -> None:
+def test_what_is_to_be_done_about_a_child(
+    child: Child, seen: Seen, now_s: float, expected: tuple[object, ...]
+) -> None:
     assert decide(SPEC, child, seen, now_s)[1] == expected
 
 
@@ -88,13 +125,19 @@ def test_one_restart_is_counted_once_however_it_was_seen() -> None:
 def test_a_child_with_overdue_threads_finishes_what_it_has_and_is_replaced_without_being_counted(
     figures: Mapping[str, int] | None, now_s: float, is_killed: bool
 ) -> None:
-    child, _ = decide(SPEC, ALIVE, Seen(pong(), figures={"overdue_threads": 5, "running": 3}), 101.0)
+    child, _ = decide(
+        SPEC, ALIVE, Seen(pong(), figures={"overdue_threads": 5, "running": 3}), 101.0
+    )
     after, decisions = decide(SPEC, child, Seen(pong(), figures=figures), now_s)
     assert decisions == ((Kill("it is replaced", restart=True),) if is_killed else ())
     assert after.ledger.times_s == ()
 
 
-@given(times=st.lists(st.floats(0, 1000), max_size=40).map(sorted), max_restarts=st.integers(0, 5), period_s=st.floats(0.1, 200))
+@given(
+    times=st.lists(st.floats(0, 1000), max_size=40).map(sorted),
+    max_restarts=st.integers(0, 5),
+    period_s=st.floats(0.1, 200),
+)
 def test_the_ledger_is_exceeded_exactly_when_more_restarts_lie_in_one_period(
     times: list[float], max_restarts: int, period_s: float
 ) -> None:
@@ -107,14 +150,18 @@ def test_the_ledger_is_exceeded_exactly_when_more_restarts_lie_in_one_period(
 
 
 _SEEN = st.one_of(
-    st.builds(Seen, st.builds(Pong, st.sampled_from("abc"), st.just(1), st.sampled_from([0.0, 99.0]))),
+    st.builds(
+        Seen, st.builds(Pong, st.sampled_from("abc"), st.just(1), st.sampled_from([0.0, 99.0]))
+    ),
     st.just(Seen()),
     st.just(Seen(is_gone=True)),
 )
 
 
 @given(looks=st.lists(st.tuples(_SEEN, st.sampled_from([0.5, 3.0, 11.0, 31.0])), max_size=80))
-def test_whatever_is_seen_restarts_stay_within_the_intensity(looks: list[tuple[Seen, float]]) -> None:
+def test_whatever_is_seen_restarts_stay_within_the_intensity(
+    looks: list[tuple[Seen, float]],
+) -> None:
     child, now_s, since_stop = Child(0.0), 0.0, list[float]()
     for seen, passed_s in looks:
         now_s += passed_s
@@ -122,7 +169,9 @@ def test_whatever_is_seen_restarts_stay_within_the_intensity(looks: list[tuple[S
         child, decisions = decide(SPEC, child, seen, now_s)
         assert len(decisions) <= 1
         for decision in decisions:
-            if (isinstance(decision, Kill) and decision.restart) or (isinstance(decision, Create) and not was_stopped):
+            if (isinstance(decision, Kill) and decision.restart) or (
+                isinstance(decision, Create) and not was_stopped
+            ):
                 since_stop.append(now_s)
         if was_stopped:
             since_stop.clear()
@@ -131,17 +180,21 @@ def test_whatever_is_seen_restarts_stay_within_the_intensity(looks: list[tuple[S
             assert child.stopped_until_s - now_s <= SPEC.back_off_max_s
 
 
-@pytest.mark.parametrize("bad", [{"max_restarts": -1}, {"unresponsive_timeout_s": 0.0}, {"back_off_max_s": 1.0}])
+@pytest.mark.parametrize(
+    "bad", [{"max_restarts": -1}, {"unresponsive_timeout_s": 0.0}, {"back_off_max_s": 1.0}]
+)
 def test_a_spec_refuses_numbers_that_mean_nothing(bad: dict[str, float]) -> None:
     with pytest.raises(InvalidConfig, match=next(iter(bad))):
         ChildSpec("w", "worker", **bad)  # type: ignore[arg-type]
 
 
-# --- the loop --------------------------------------------------------------------------------------------------------------
+# --- the loop ---
 
 
 class ActorFactory:
-    """Children by script: name -> incarnation, or None while it is silent; not there = gone. Time passes only in `sleep`."""
+    """Children by script: name -> incarnation, or None while it is silent; not there = gone. Time
+    passes only in `sleep`.
+    """
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -208,7 +261,12 @@ class Home:
         self.actor_factory = ActorFactory()
         self.events: list[SupervisorEvent] = []
         self.supervisor = Supervisor(
-            self.actor_factory, specs, self.events.append, every_s=1.0, clock=self.actor_factory.clock, sleep=self.actor_factory.sleep
+            self.actor_factory,
+            specs,
+            self.events.append,
+            every_s=1.0,
+            clock=self.actor_factory.clock,
+            sleep=self.actor_factory.sleep,
         )
 
     async def rounds(self, count: int) -> None:
@@ -221,7 +279,9 @@ class Home:
 
 
 async def test_children_start_from_left_to_right_and_stop_from_right_to_left() -> None:
-    home = Home(ChildSpec("c", "worker", 2), ChildSpec("a", "store", 0), ChildSpec("b", "breaker", 1))
+    home = Home(
+        ChildSpec("c", "worker", 2), ChildSpec("a", "store", 0), ChildSpec("b", "breaker", 1)
+    )
     await home.supervisor.start()
     assert [name for verb, name in home.actor_factory.calls if verb == "create"] == ["a", "b", "c"]
     assert home.kinds() == ["created", "started"] * 3
@@ -240,8 +300,12 @@ async def test_a_restart_by_ray_is_noticed_and_only_counted() -> None:
     assert [verb for verb, _ in home.actor_factory.calls] == ["create"]
 
 
-@pytest.mark.parametrize(("silent_s", "kinds"), [(29, ["restarted"]), (31, ["killed", "restarted"])])
-async def test_child_that_ray_is_restarting_gets_the_startup_timeout(silent_s: int, kinds: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("silent_s", "kinds"), [(29, ["restarted"]), (31, ["killed", "restarted"])]
+)
+async def test_child_that_ray_is_restarting_gets_the_startup_timeout(
+    silent_s: int, kinds: list[str]
+) -> None:
     home = Home(SPEC)
     await home.supervisor.start()
     home.actor_factory.alive["w"] = None
@@ -334,10 +398,17 @@ async def test_the_loop_runs_until_it_is_cancelled() -> None:
 
 @pytest.mark.parametrize(
     ("timeout_s", "incarnation", "waits"),
-    [(600.0, "healthy", {4.0}), (18.0, "healthy", {2.0}), (3.0, "healthy", set()), (600.0, None, set())],
+    [
+        (600.0, "healthy", {4.0}),
+        (18.0, "healthy", {2.0}),
+        (3.0, "healthy", set()),
+        (600.0, None, set()),
+    ],
     ids=["healthy", "short timeout", "very short timeout", "silent"],
 )
-async def test_only_healthy_children_are_checked_less_often(timeout_s: float, incarnation: str | None, waits: set[float]) -> None:
+async def test_only_healthy_children_are_checked_less_often(
+    timeout_s: float, incarnation: str | None, waits: set[float]
+) -> None:
     home = Home(ChildSpec("child", "worker", unresponsive_timeout_s=timeout_s))
     await home.supervisor.start()
     home.actor_factory.alive["child"] = incarnation
@@ -364,10 +435,14 @@ class SlowLook(ActorFactory):
 
 
 @pytest.mark.parametrize("comes_back", [False, True])
-async def test_a_child_that_is_removed_while_it_is_looked_at_is_not_made_by_that_look(comes_back: bool) -> None:
+async def test_a_child_that_is_removed_while_it_is_looked_at_is_not_made_by_that_look(
+    comes_back: bool,
+) -> None:
     home = Home()
     home.actor_factory = actor_factory = SlowLook()
-    home.supervisor = Supervisor(actor_factory, [], home.events.append, clock=actor_factory.clock, sleep=actor_factory.sleep)
+    home.supervisor = Supervisor(
+        actor_factory, [], home.events.append, clock=actor_factory.clock, sleep=actor_factory.sleep
+    )
     await home.supervisor.add(SPEC)
     look = asyncio.create_task(home.supervisor.look())
     await actor_factory.asked.wait()

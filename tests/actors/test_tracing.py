@@ -1,4 +1,6 @@
-"""Spans across actors: client, coordinator, worker and verifier make one connected trace of a run, over retries, losses and owners."""
+"""Spans across actors: client, coordinator, worker and verifier make one connected trace of a run,
+over retries, losses and owners.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,9 @@ def held(name: str, gate: asyncio.Event) -> Step:
     return Step(name, run)
 
 
-async def test_client_coordinator_worker_and_verifier_make_one_connected_trace(spans: Spans, cluster: LocalCluster) -> None:
+async def test_client_coordinator_worker_and_verifier_make_one_connected_trace(
+    spans: Spans, cluster: LocalCluster
+) -> None:
     async def judge(request: VerifyInput) -> VerificationResult:
         with spans.tracer.start_as_current_span(f"chat judge of {request.step.name}"):
             await asyncio.sleep(0)
@@ -66,8 +70,16 @@ async def test_client_coordinator_worker_and_verifier_make_one_connected_trace(s
     above = ["POST /v1/runs", "submit pipeline", RUN]
     attempt = [*above, "step a", "invoke_agent a"]
     assert spans.path(spans.one("chat a")) == [*attempt, "execute a", "chat a"]
-    assert spans.path(spans.one("chat judge of a")) == [*attempt, "evaluate a", "judge a", "chat judge of a"]
-    assert [one.attributes["agentraft.result"] for one in spans.named("invoke_agent b")] == ["rejected", "committed"]
+    assert spans.path(spans.one("chat judge of a")) == [
+        *attempt,
+        "evaluate a",
+        "judge a",
+        "chat judge of a",
+    ]
+    assert [one.attributes["agentraft.result"] for one in spans.named("invoke_agent b")] == [
+        "rejected",
+        "committed",
+    ]
     executions = spans.named("execute b")
     assert [one.attributes["agentraft.attempt.number"] for one in executions] == [0, 1]
     assert executions[0].parent.span_id == spans.named("invoke_agent b")[0].context.span_id
@@ -85,11 +97,17 @@ async def test_spans_of_many_runs_at_a_time_keep_apart(spans: Spans, cluster: Lo
     for span in spans.named("execute a"):
         run_id = span.attributes["agentraft.run.id"]
         assert spans.path(span)[:2] == ["submit pipeline", RUN]
-        (root,) = (one for one in spans.named("submit pipeline") if one.context.trace_id == span.context.trace_id)
+        (root,) = (
+            one
+            for one in spans.named("submit pipeline")
+            if one.context.trace_id == span.context.trace_id
+        )
         assert root.attributes["agentraft.run.id"] == run_id
 
 
-async def test_a_lost_worker_is_an_event_of_the_attempt_that_continues_elsewhere(spans: Spans, cluster: LocalCluster) -> None:
+async def test_a_lost_worker_is_an_event_of_the_attempt_that_continues_elsewhere(
+    spans: Spans, cluster: LocalCluster
+) -> None:
     gate = asyncio.Event()
     client = await cluster.client()
     subscriber = await client.submit(client.host([held("a", gate)]), "run")
@@ -105,7 +123,9 @@ async def test_a_lost_worker_is_an_event_of_the_attempt_that_continues_elsewhere
     spans.check_one_trace()
 
 
-async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_the_epoch_before(spans: Spans, start: Start) -> None:
+async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_the_epoch_before(
+    spans: Spans, start: Start
+) -> None:
     cluster, gate = await start(), asyncio.Event()
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate), say("c", spans)])
@@ -126,7 +146,9 @@ async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_
     await cluster.check("run")
 
 
-async def test_a_drained_run_ends_its_spans_and_the_next_owner_is_linked_to_them(spans: Spans, start: Start) -> None:
+async def test_a_drained_run_ends_its_spans_and_the_next_owner_is_linked_to_them(
+    spans: Spans, start: Start
+) -> None:
     cluster, gate = await start(), asyncio.Event()
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate)])
@@ -145,7 +167,9 @@ async def test_a_drained_run_ends_its_spans_and_the_next_owner_is_linked_to_them
     assert spans.path(after) == ["submit pipeline", RUN]
 
 
-async def test_approval_on_a_cluster_leaves_the_wait_out_of_every_span(spans: Spans, cluster: LocalCluster) -> None:
+async def test_approval_on_a_cluster_leaves_the_wait_out_of_every_span(
+    spans: Spans, cluster: LocalCluster
+) -> None:
     client = await cluster.client()
     compiled = client.host([say("a", spans, needs_approval=True), say("b", spans)])
     assert (await client.run(compiled, "run", until_waiting=True)).is_parked
@@ -155,6 +179,9 @@ async def test_approval_on_a_cluster_leaves_the_wait_out_of_every_span(spans: Sp
     before, after = spans.named(RUN)
     assert spans.links(after) == [("continues", RUN)]
     assert before.end_time <= after.start_time
-    assert [one.attributes["agentraft.result"] for one in spans.named("step a")] == ["waiting", "committed"]
+    assert [one.attributes["agentraft.result"] for one in spans.named("step a")] == [
+        "waiting",
+        "committed",
+    ]
     assert spans.links(spans.named("step a")[1]) == [("continues", "step a")]
     spans.check_one_trace()

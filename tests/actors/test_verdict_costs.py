@@ -1,4 +1,6 @@
-"""On a cluster too: what verdicts cost is booked once and in full, budgets hold, and the cache is in the verifier actor."""
+"""On a cluster too: what verdicts cost is booked once and in full, budgets hold, and the cache is
+in the verifier actor.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,13 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Allowance, VerdictKind
-from agentraft_ray.verifier import CachedVerifier, CalibratedVerifier, Calibration, LabelledCase, QuorumVerifier
+from agentraft_ray.verifier import (
+    CachedVerifier,
+    CalibratedVerifier,
+    Calibration,
+    LabelledCase,
+    QuorumVerifier,
+)
 from tests.actors import hosted
 from tests.actors.local_cluster import LocalCluster, until
 from tests.verifier.scripted_models import Model, judge, says
@@ -30,7 +38,7 @@ def step(name: str, **words: Any) -> Step:
     return Step(name, text, **words)
 
 
-# --- the verifier actor by itself ----------------------------------------------------------------------------------------------
+# --- the verifier actor by itself ---
 
 
 async def actor(verifier: Any, **settings: Any) -> hosted.Client:
@@ -54,7 +62,11 @@ async def test_the_actor_begins_no_call_that_the_allowance_does_not_cover() -> N
     assert (short.kind, short.short_of, model.asked) == (VerdictKind.FAULT, "tokens", 0)
     enough = answer(await here.ask(here.judge(allowance=Allowance(tokens=30_000)))).result
     assert enough is not None
-    assert (enough.passed, enough.cost.tokens, enough.cost.usd) == (True, 1_010, pytest.approx(0.11))
+    assert (enough.passed, enough.cost.tokens, enough.cost.usd) == (
+        True,
+        1_010,
+        pytest.approx(0.11),
+    )
 
 
 async def test_a_verdict_that_is_called_off_or_overdue_comes_back_with_its_bill() -> None:
@@ -80,7 +92,9 @@ async def test_a_verdict_that_is_called_off_or_overdue_comes_back_with_its_bill(
     await here.actor.cancel("client", [called_off.ticket])
     overdue = here.judge(timeout_s=0.5)
     for request in (called_off, overdue):
-        result = answer(await here.ask(request) if request is overdue else await here.reply(request.ticket)).result
+        result = answer(
+            await here.ask(request) if request is overdue else await here.reply(request.ticket)
+        ).result
         assert result is not None
         assert (result.kind, result.cost.usd) == (VerdictKind.FAULT, None)
         assert result.cost.tokens > 400
@@ -95,15 +109,21 @@ async def test_the_cache_is_in_the_actor() -> None:
     assert model.asked == 1
 
 
-# --- runs ----------------------------------------------------------------------------------------------------------------------
+# --- runs ---
 
 
 @server
-async def test_a_run_books_what_its_verdicts_cost_and_its_certificates_say_so(cluster: LocalCluster) -> None:
+async def test_a_run_books_what_its_verdicts_cost_and_its_certificates_say_so(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
     verifier = judge(Model(says("GOAL_DRIFT"), says()))
     result = await client.run(client.host([step("a"), step("b")], verifier), "run")
-    assert (result.success, result.cost.tokens, result.cost.usd) == (True, 3_030, pytest.approx(0.33))
+    assert (result.success, result.cost.tokens, result.cost.usd) == (
+        True,
+        3_030,
+        pytest.approx(0.33),
+    )
     assert result.steps[0].verification is not None
     assert (result.steps[0].verification.cost.tokens, result.steps[0].cost.tokens) == (1_010, 1_010)
     assert (await cluster.state("run")).cost.usd == pytest.approx(0.33)
@@ -113,20 +133,32 @@ async def test_a_run_books_what_its_verdicts_cost_and_its_certificates_say_so(cl
 @server
 async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) -> None:
     cases = [LabelledCase.of(f"right {n}", step="a") for n in range(9)]
-    calibration = await Calibration.measure(judge(Model(says(confidence=0.9))), cases, max_false_alarm_rate=0.1)
+    calibration = await Calibration.measure(
+        judge(Model(says(confidence=0.9))), cases, max_false_alarm_rate=0.1
+    )
     client, model = await cluster.client(), Model(says(confidence=0.8), says(confidence=0.9))
-    result = await client.run(client.host([step("a")], CalibratedVerifier(judge(model), calibration)), "run")
+    result = await client.run(
+        client.host([step("a")], CalibratedVerifier(judge(model), calibration)), "run"
+    )
     assert (result.success, model.asked) == (True, 2)
     assert result.steps[0].verification is not None
     assert result.steps[0].verification.calibration == calibration.version
 
 
 @server
-async def test_a_run_on_a_cluster_begins_no_verdict_that_would_exceed_its_budget(cluster: LocalCluster) -> None:
+async def test_a_run_on_a_cluster_begins_no_verdict_that_would_exceed_its_budget(
+    cluster: LocalCluster,
+) -> None:
     client = await cluster.client()
-    for budget, resource in ((Budget(tokens=3_500), "tokens"), (Budget(usd=0.9, reserve=Cost(usd=0.1)), "usd")):
+    for budget, resource in (
+        (Budget(tokens=3_500), "tokens"),
+        (Budget(usd=0.9, reserve=Cost(usd=0.1)), "usd"),
+    ):
         model = Model()
-        result = await client.run(client.host([step(f"s{n}") for n in range(9)], judge(model), budget=budget), f"run-{resource}")
+        result = await client.run(
+            client.host([step(f"s{n}") for n in range(9)], judge(model), budget=budget),
+            f"run-{resource}",
+        )
         assert (result.error_kind, result.error_fields["resource"]) == ("BudgetExhausted", resource)
         assert model.asked == result.verified_count > 0
         assert result.cost.tokens <= (budget.tokens or 10**9)
@@ -138,20 +170,32 @@ async def test_a_run_on_a_cluster_begins_no_verdict_that_would_exceed_its_budget
 @server
 async def test_panel_is_charged_for_cancelled_calls_on_a_cluster(cluster: LocalCluster) -> None:
     client = await cluster.client()
-    panel = QuorumVerifier([judge(Model()), judge(Model()), judge(Model(gate=asyncio.Event()))], rule="k_of_n")
+    panel = QuorumVerifier(
+        [judge(Model()), judge(Model()), judge(Model(gate=asyncio.Event()))], rule="k_of_n"
+    )
     result = await client.run(client.host([step("a")], panel), "run")
-    assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(0.22))
+    assert (result.success, result.cost.usd, result.cost.usd_at_least) == (
+        True,
+        None,
+        pytest.approx(0.22),
+    )
 
 
 @server
-async def test_a_verdict_that_is_remembered_serves_the_next_run_and_is_free(cluster: LocalCluster) -> None:
+async def test_a_verdict_that_is_remembered_serves_the_next_run_and_is_free(
+    cluster: LocalCluster,
+) -> None:
     client, model = await cluster.client(), Model()
     compiled = client.host([step("a")], CachedVerifier(judge(model), across_runs=True))
     results = [await client.run(compiled, f"run{number}") for number in range(3)]
     assert [result.cost.tokens for result in results] == [1_010, 0, 0]
     assert model.asked == 1
     for number in range(3):
-        commit = next(record for record, _ in await cluster.records(f"run{number}") if isinstance(record, StepCommitted))
+        commit = next(
+            record
+            for record, _ in await cluster.records(f"run{number}")
+            if isinstance(record, StepCommitted)
+        )
         assert commit.certificate.cached is (number > 0)
         await cluster.check(f"run{number}")
 
@@ -166,12 +210,18 @@ async def test_a_verdict_whose_verifier_died_makes_the_cost_unknown(cluster: Loc
     assert model.gate is not None
     model.gate.set()
     result = await client.result(subscriber)
-    assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(0.11))
+    assert (result.success, result.cost.usd, result.cost.usd_at_least) == (
+        True,
+        None,
+        pytest.approx(0.11),
+    )
     await cluster.check("run")
 
 
 @server
-async def test_a_verdict_under_way_for_an_attempt_that_a_rollback_closes_is_booked(cluster: LocalCluster) -> None:
+async def test_a_verdict_under_way_for_an_attempt_that_a_rollback_closes_is_booked(
+    cluster: LocalCluster,
+) -> None:
     model = Model(gate=asyncio.Event())
 
     class Both(type(judge(model))):  # type: ignore[misc]
@@ -194,7 +244,12 @@ async def test_a_verdict_under_way_for_an_attempt_that_a_rollback_closes_is_book
     seen: list[int] = []
     verifier = Both(complete_fn=model, model="m")
     client = await cluster.client()
-    steps = [step("source"), step("slow", after=("source",)), step("b", after=("source",)), step("end", after=("slow", "b"))]
+    steps = [
+        step("source"),
+        step("slow", after=("source",)),
+        step("b", after=("source",)),
+        step("end", after=("slow", "b")),
+    ]
     result = await client.run(client.host(steps, verifier), "run")
     assert (result.success, result.rollbacks > 0, model.cancelled) == (True, True, 1)
     assert (result.cost.usd, result.cost.tokens > 400) == (None, True)
@@ -205,4 +260,8 @@ async def test_a_verdict_under_way_for_an_attempt_that_a_rollback_closes_is_book
 async def test_high_steps_on_a_cluster_need_their_calibration_too(cluster: LocalCluster) -> None:
     client = await cluster.client()
     with pytest.raises(InvalidConfig, match="calibrated models only"):
-        client.host([step("a", criticality=Criticality.HIGH)], judge(Model()), require_calibration=FreshCalibration())
+        client.host(
+            [step("a", criticality=Criticality.HIGH)],
+            judge(Model()),
+            require_calibration=FreshCalibration(),
+        )

@@ -38,7 +38,9 @@ STEPS = [Step("a", lambda ctx: "first " * 400), Step("b", lambda ctx: "second " 
 class By(Verifier):
     """Asks a function."""
 
-    def __init__(self, fn: Callable[[VerifyInput], Awaitable[Any]], opinions: dict[str, Any] | None = None) -> None:
+    def __init__(
+        self, fn: Callable[[VerifyInput], Awaitable[Any]], opinions: dict[str, Any] | None = None
+    ) -> None:
         self._fn = fn
         self._opinions = opinions or {}
 
@@ -62,7 +64,9 @@ def verdict(reply: Any) -> VerificationResult:
     return reply.result
 
 
-async def test_a_batch_of_instant_verdicts_comes_back_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_batch_of_instant_verdicts_comes_back_whole(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(step_runner, "HELD_S_MAX", 60.0)
     here = await client(RulesVerifier())
     replies = await here.exchange(*(here.judge("" if k % 2 else "A sentence.") for k in range(100)))
@@ -85,8 +89,12 @@ async def test_a_verdict_sees_all_that_it_may_depend_on_and_has_its_wall_time() 
         return VerificationResult.ok(reasoning=repr(seen))
 
     here = await client(By(looks))
-    reply = await here.ask(here.judge({"x": 1}, 1, parents=((0, encode_output("up")),), attempt=3, timeout_s=9.0))
-    assert verdict(reply).reasoning == repr(["the goal", {"n": 1}, "b", {"x": 1}, [("a", "up")], 3, 9.0])
+    reply = await here.ask(
+        here.judge({"x": 1}, 1, parents=((0, encode_output("up")),), attempt=3, timeout_s=9.0)
+    )
+    assert verdict(reply).reasoning == repr(
+        ["the goal", {"n": 1}, "b", {"x": 1}, [("a", "up")], 3, 9.0]
+    )
     assert isinstance(reply, VerdictReturned)
     assert 0.02 <= reply.seconds < 5
 
@@ -191,7 +199,7 @@ async def test_an_unknown_definition_is_asked_for() -> None:
     assert await here.ask(request := here.judge()) == DefinitionMissing(request.ticket)
 
 
-# --- second opinions ---------------------------------------------------------------------------------------------------------
+# --- second opinions ---
 
 
 @pytest.mark.parametrize("position", [-1, 5], ids=["output", "suspect"])
@@ -200,11 +208,14 @@ async def test_second_opinions_are_those_of_one_process(previous: str, position:
     async def first(request: VerifyInput) -> Any:
         return VerificationResult.ok(reasoning="first")
 
-    here = await client(By(first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")}))
+    here = await client(
+        By(first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")})
+    )
     reply = await here.ask(here.judge(previous=previous, position=position))
     assert isinstance(reply, VerdictReturned)
     if previous == "by the same" and position < 0:
-        assert reply.result is None  # there is no other mechanism; a suspect is then judged by the same one again
+        # There is no other mechanism; a suspect is then judged by the same one again.
+        assert reply.result is None
     else:
         assert verdict(reply).reasoning == ("second" if previous == "by another" else "first")
 
@@ -217,43 +228,72 @@ async def test_a_tier_above_gives_the_second_opinion() -> None:
     assert reply.result is None
 
 
-# --- what lies in the store --------------------------------------------------------------------------------------------------
+# --- what lies in the store ---
 
 
 @pytest.mark.parametrize("max_inline_bytes", [100, 100_000], ids=["blobs", "inline"])
-async def test_suspects_tasks_and_ancestors_are_read_from_the_store(max_inline_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes)
+async def test_suspects_tasks_and_ancestors_are_read_from_the_store(
+    max_inline_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes
+    )
 
     async def looks(request: VerifyInput) -> Any:
-        return VerificationResult.ok(reasoning=f"{request.output[:6]} {request.task.goal} {[output[:6] for _, output in request.history]}")
+        return VerificationResult.ok(
+            reasoning=(
+                f"{request.output[:6]} {request.task.goal} "
+                f"{[output[:6] for _, output in request.history]}"
+            )
+        )
 
     store = InMemoryCheckpointStore()
     here = await client(By(looks), store)
-    assert (await wrap(here.compiled.pipeline, store=store, verifier=RulesVerifier()).run(Task("its goal", id="run"))).success
+    assert (
+        await wrap(here.compiled.pipeline, store=store, verifier=RulesVerifier()).run(
+            Task("its goal", id="run")
+        )
+    ).success
     records = [decode_record(stored) for stored in await store.read("run")]
-    position = max(place for place, record in enumerate(records) if isinstance(record, StepCommitted))
+    position = max(
+        place for place, record in enumerate(records) if isinstance(record, StepCommitted)
+    )
     data = encode_output("second " * 400)
     payload = Payload(digest(data), len(data), None)
     suspect = here.judge(step=1, output=payload, position=position, task=None, parents=((0, None),))
     assert verdict(await here.ask(suspect)).reasoning == "second its goal ['first ']"
     if max_inline_bytes == 100:
-        proposed = here.judge(step=1, output=payload, parents=((0, encode_output("first as it came")),))
+        proposed = here.judge(
+            step=1, output=payload, parents=((0, encode_output("first as it came")),)
+        )
         assert verdict(await here.ask(proposed)).reasoning == "second the goal ['first ']"
     lost = here.judge(step=1, output=Payload(digest(b"?"), 1, None))
     assert "not in the store any more" in verdict(await here.ask(lost)).reasoning
 
 
-async def test_a_suspect_is_judged_again_by_another_mechanism_than_the_one_in_its_certificate() -> None:
+async def test_a_suspect_is_judged_again_by_another_mechanism_than_the_one_in_its_certificate() -> (
+    None
+):
     async def first(request: VerifyInput) -> Any:
         return VerificationResult.ok(verifier="by another")
 
     store = InMemoryCheckpointStore()
-    verifier = By(first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")})
+    verifier = By(
+        first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")}
+    )
     here = await client(verifier, store)
-    assert (await wrap(here.compiled.pipeline, store=store, verifier=verifier).run(Task("its goal", id="run"))).success
+    assert (
+        await wrap(here.compiled.pipeline, store=store, verifier=verifier).run(
+            Task("its goal", id="run")
+        )
+    ).success
     records = [decode_record(stored) for stored in await store.read("run")]
-    position = max(place for place, record in enumerate(records) if isinstance(record, StepCommitted))
-    suspect = here.judge(step=1, output=Payload(b"", 0, None), position=position, task=None, parents=((0, None),))
+    position = max(
+        place for place, record in enumerate(records) if isinstance(record, StepCommitted)
+    )
+    suspect = here.judge(
+        step=1, output=Payload(b"", 0, None), position=position, task=None, parents=((0, None),)
+    )
     assert verdict(await here.ask(suspect)).reasoning == "second"
 
 
@@ -267,7 +307,9 @@ async def test_while_the_store_does_not_answer_requests_are_handed_back() -> Non
     assert await here.ask(request) == Returning(request.ticket, "down")
 
 
-async def test_requests_are_handed_back_when_the_store_has_not_answered_for_some_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_are_handed_back_when_the_store_has_not_answered_for_some_seconds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(hosting, "READ_S_MAX", 0.05)
     is_over = threading.Event()
 

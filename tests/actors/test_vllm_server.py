@@ -1,4 +1,6 @@
-"""Supervision of a server process: startup errors, restarts, hangs, and that no process is left behind."""
+"""Supervision of a server process: startup errors, restarts, hangs, and that no process is left
+behind.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,10 @@ async def test_killed_server_restarts_without_leftovers(path: Path) -> None:
 async def test_startup_error_names_root_cause_and_is_retried(path: Path) -> None:
     (path / "crash").write_text("ValueError: 2 GiB KV cache is needed.")
     verifier, server = served(path)
-    with pytest.raises(InvalidConfig, match=r"exited with code 1\. ValueError: 2 GiB KV cache is needed\. Raise kv_bytes"):
+    with pytest.raises(
+        InvalidConfig,
+        match=r"exited with code 1\. ValueError: 2 GiB KV cache is needed\. Raise kv_bytes",
+    ):
         await verifier.start()
     assert (await verifier.verify(request())).failure.kind is FaultKind.UNAVAILABLE
     (path / "crash").unlink()
@@ -119,7 +124,9 @@ if os.fork():  # the forked child keeps the watchdog's pipe open
 os.read(0, 1)
 os._exit(0)
 """
-    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as owner:
+    with subprocess.Popen(
+        [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as owner:
         group, folder = owner.stdout.readline().split()
         assert Path(folder).stat().st_mode & 0o077 == 0
         assert alive(int(group))
@@ -129,22 +136,33 @@ os._exit(0)
     assert not Path(folder).exists()
 
 
-async def test_servers_on_one_gpu_start_in_turn(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_servers_on_one_gpu_start_in_turn(
+    path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "test")
     (path / "loading").touch()
     served(path, gpus=0.5)
     await until(lambda: events(path), "the first start")
     second, waiting = served(model(tmp_path / "pear"), gpus=0.5)
-    await served(model(tmp_path / "plum"))[0].start()  # a server with a GPU of its own does not wait
+    # A server with a GPU of its own does not wait.
+    await served(model(tmp_path / "plum"))[0].start()
     assert waiting.state.pid == 0
     (path / "loading").unlink()
     await second.start()
 
 
-async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(path: Path, tmp_path: Path) -> None:
-    (pear, server), (plum, same) = (served(adapter(tmp_path / name, path)) for name in ("pear", "plum"))
+async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(
+    path: Path, tmp_path: Path
+) -> None:
+    (pear, server), (plum, same) = (
+        served(adapter(tmp_path / name, path)) for name in ("pear", "plum")
+    )
     assert server is same
-    assert [(await one.verify(request("a pear"))).passed for one in (pear, plum, pear)] == [False, True, False]
+    assert [(await one.verify(request("a pear"))).passed for one in (pear, plum, pear)] == [
+        False,
+        True,
+        False,
+    ]
     assert events(path) == ["started", "loaded", "loaded"]
     os.kill(server.state.pid, signal.SIGKILL)
     await until(lambda: server.state.restarts, "the restart")
@@ -155,28 +173,43 @@ async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(path: Pa
 
 
 async def test_faithfulness_verifier_uses_a_served_pair_classifier(tmp_path: Path) -> None:
-    path = model(tmp_path / "pear", id2label={"0": "supported", "1": "unsupported"}, model_type="roberta")
+    path = model(
+        tmp_path / "pear", id2label={"0": "supported", "1": "unsupported"}, model_type="roberta"
+    )
     (path / "tokenizer_config.json").write_text('{"sep_token": "</s>"}')
     classifier = VLLMPairClassifier(path, command=COMMAND)
     verifier = FaithfulnessVerifier(model=classifier)
     assert verifier.engines() == classifier.engines()
     task = Task("Summarize.", {"text": "Ann bought an apple at the market in Oslo."})
     right, wrong = [
-        await verifier.verify(replace(request(f"Ann bought {fruit} at the market in Oslo."), task=task)) for fruit in ("an apple", "a pear")
+        await verifier.verify(
+            replace(request(f"Ann bought {fruit} at the market in Oslo."), task=task)
+        )
+        for fruit in ("an apple", "a pear")
     ]
     assert (right.kind, wrong.kind) == (VerdictKind.PASS, VerdictKind.REJECT)
 
 
 @pytest.mark.parametrize(
     ("gpus", "expected"),
-    [(0.25, "--gpu-memory-utilization 0.225 --runner"), (2, "--gpu-memory-utilization 0.9 --runner pooling --convert classify --tensor-")],
+    [
+        (0.25, "--gpu-memory-utilization 0.225 --runner"),
+        (2, "--gpu-memory-utilization 0.9 --runner pooling --convert classify --tensor-"),
+    ],
 )
-def test_gpu_share_sets_memory_utilization(path: Path, monkeypatch: pytest.MonkeyPatch, gpus: float, expected: str) -> None:
+def test_gpu_share_sets_memory_utilization(
+    path: Path, monkeypatch: pytest.MonkeyPatch, gpus: float, expected: str
+) -> None:
     monkeypatch.setattr(_command, "_is_cpu_build", lambda: False)
-    assert expected in " ".join(_command.serve_command(EngineSettings(model="m", gpus=gpus), str(path)))
+    assert expected in " ".join(
+        _command.serve_command(EngineSettings(model="m", gpus=gpus), str(path))
+    )
 
 
-@pytest.mark.parametrize(("flags", "dtype"), [("flags : sse amx_bf16", "bfloat16"), ("Features : bf16", "bfloat16"), ("", "float32")])
+@pytest.mark.parametrize(
+    ("flags", "dtype"),
+    [("flags : sse amx_bf16", "bfloat16"), ("Features : bf16", "bfloat16"), ("", "float32")],
+)
 def test_fastest_cpu_dtype(tmp_path: Path, flags: str, dtype: str) -> None:
     (tmp_path / "cpuinfo").write_text(flags)
     assert _command.fastest_cpu_dtype(tmp_path / "cpuinfo") == dtype

@@ -1,4 +1,6 @@
-"""The worker: instant steps share a task, those that wait hold nobody back, and nothing that a step does ends the actor."""
+"""The worker: instant steps share a task, those that wait hold nobody back, and nothing that a step
+does ends the actor.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +54,12 @@ class Gate:
         return "through"
 
 
-# --- requests ----------------------------------------------------------------------------------------------------------------
+# --- requests ---
 
 
-async def test_a_batch_of_instant_steps_comes_back_whole_in_one_task(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_batch_of_instant_steps_comes_back_whole_in_one_task(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(step_runner, "HELD_S_MAX", 60.0)  # however slow this machine is
     tasks = set()
 
@@ -71,7 +75,9 @@ async def test_a_batch_of_instant_steps_comes_back_whole_in_one_task(monkeypatch
 
 async def test_steps_that_wait_hold_nobody_back() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("gate", gate.step, after=()), Step("a", instant, after=())])) as client:
+    async with at_work(
+        compiled([Step("gate", gate.step, after=()), Step("a", instant, after=())])
+    ) as client:
         requests = [client.work(k % 2) for k in range(20)]
         replies = await client.exchange(*requests)
         while len(replies) < 10:
@@ -109,7 +115,14 @@ async def test_a_step_that_waits_for_a_run_lends_its_slot_and_its_thread() -> No
         return "done"
 
     gate = Gate()
-    of = compiled([Step("outer", outer, after=()), Step("inner", inner, after=()), Step("gate", gate.step, after=())], limits=ONE_THREAD)
+    of = compiled(
+        [
+            Step("outer", outer, after=()),
+            Step("inner", inner, after=()),
+            Step("gate", gate.step, after=()),
+        ],
+        limits=ONE_THREAD,
+    )
     async with at_work(of, slots=1) as client:
         first, second = client.work(0), client.work(1)
         await client.exchange(first, second)
@@ -127,11 +140,13 @@ async def test_two_clients_have_tickets_of_their_own() -> None:
     of = compiled([Step("a", instant)])
     async with at_work(of) as one:
         other = Client(one.actor, of, "other")
-        replies = await asyncio.gather(one.ask(one.work(run_id="x")), other.ask(other.work(run_id="y")))
+        replies = await asyncio.gather(
+            one.ask(one.work(run_id="x")), other.ask(other.work(run_id="y"))
+        )
         assert [output(reply) for reply in replies] == ["x a the goal 1", "y a the goal 1"]
 
 
-# --- definitions and draining ------------------------------------------------------------------------------------------------
+# --- definitions and draining ---
 
 
 async def test_what_is_not_loaded_is_not_run() -> None:
@@ -143,7 +158,11 @@ async def test_what_is_not_loaded_is_not_run() -> None:
     assert output(await client.ask(client.work())) == "run a the goal 1"
 
 
-@pytest.mark.parametrize("error", [InvalidPipeline("two steps named 'a'"), ModuleNotFoundError("No module named 'x'")], ids=repr)
+@pytest.mark.parametrize(
+    "error",
+    [InvalidPipeline("two steps named 'a'"), ModuleNotFoundError("No module named 'x'")],
+    ids=repr,
+)
 async def test_a_definition_that_does_not_load_is_a_value(error: Exception) -> None:
     def load(definition: bytes) -> Any:
         raise error
@@ -166,7 +185,9 @@ async def test_a_worker_that_drains_ends_what_runs_and_gives_the_rest_back() -> 
         assert gate.begun == 1
 
 
-async def test_with_slots_only_so_many_steps_run_at_a_time_and_the_others_do_not_start_their_clocks() -> None:
+async def test_with_slots_only_so_many_steps_run_at_a_time_and_the_others_do_not_start_their_clocks() -> (
+    None
+):
     running, most = 0, 0
 
     async def step(ctx: StepContext) -> int:
@@ -184,7 +205,7 @@ async def test_with_slots_only_so_many_steps_run_at_a_time_and_the_others_do_not
         assert most == 2
 
 
-# --- cancellation and time ---------------------------------------------------------------------------------------------------
+# --- cancellation and time ---
 
 
 async def test_one_step_is_cancelled_and_the_others_continue() -> None:
@@ -199,7 +220,11 @@ async def test_one_step_is_cancelled_and_the_others_continue() -> None:
         assert cancelled.cost.seconds > 0
         await until(lambda: gate.begun == 3, "the queued step takes the place of the cancelled one")
         gate.opened.set()
-        assert output(await client.reply(second.ticket)) == output(await client.reply(third.ticket)) == "through"
+        assert (
+            output(await client.reply(second.ticket))
+            == output(await client.reply(third.ticket))
+            == "through"
+        )
         assert gate.cancelled == 1
 
 
@@ -233,7 +258,9 @@ async def test_cancel_comes_from_another_thread() -> None:
         request = client.work()
         reply = asyncio.create_task(client.ask(request))
         await until(lambda: gate.begun, "it runs")
-        await asyncio.to_thread(lambda: asyncio.run(client.actor.cancel("client", [request.ticket])))
+        await asyncio.to_thread(
+            lambda: asyncio.run(client.actor.cancel("client", [request.ticket]))
+        )
         assert isinstance(await reply, StepRaised)
 
 
@@ -247,7 +274,9 @@ async def test_a_step_that_ignores_its_cancellation_answers_once() -> None:
             ended.set()
         return "done all the same"
 
-    async with at_work(compiled([Step("a", stubborn, after=()), Step("b", instant, after=())])) as client:
+    async with at_work(
+        compiled([Step("a", stubborn, after=()), Step("b", instant, after=())])
+    ) as client:
         request = client.work()
         await client.exchange(request)
         await client.actor.cancel("client", [request.ticket])
@@ -265,32 +294,47 @@ async def test_async_and_sync_steps_are_timed_out() -> None:
         ctx.spend(tokens=7)
         opened.wait(10)
 
-    async with at_work(compiled([Step("a", gate.step, after=()), Step("b", blocks, after=())])) as client:
+    async with at_work(
+        compiled([Step("a", gate.step, after=()), Step("b", blocks, after=())])
+    ) as client:
         for step in (0, 1):
             reply = await client.ask(client.work(step, timeout_s=0.05))
             assert isinstance(reply, StepRaised)
             assert (reply.cause, reply.cost.tokens) == ("timed_out", 7 * step)
             assert reply.cost.seconds >= 0.05
-        await until(lambda: client.actor._figures()["overdue_threads"] == 1, "the thread is given up")
+        await until(
+            lambda: client.actor._figures()["overdue_threads"] == 1, "the thread is given up"
+        )
         assert gate.cancelled == 1
         opened.set()
         await until(lambda: client.actor._figures()["overdue_threads"] == 0, "the thread ends")
 
 
 async def test_a_sync_step_waits_for_a_thread_on_nobodys_time() -> None:
-    async with at_work(compiled([Step("a", lambda ctx: time.sleep(0.1))], limits=ONE_THREAD)) as client:
+    async with at_work(
+        compiled([Step("a", lambda ctx: time.sleep(0.1))], limits=ONE_THREAD)
+    ) as client:
         requests = [client.work(timeout_s=0.19) for _ in range(3)]
         await client.exchange(*requests)
         assert [output(await client.reply(request.ticket)) for request in requests] == [None] * 3
 
 
 @pytest.mark.parametrize(("limits", "expected"), [(Limits(), 50), (Limits(max_step_threads=3), 3)])
-async def test_worker_applies_max_step_threads_of_the_pipeline(limits: Limits, expected: int, caplog: pytest.LogCaptureFixture) -> None:
+async def test_worker_applies_max_step_threads_of_the_pipeline(
+    limits: Limits, expected: int, caplog: pytest.LogCaptureFixture
+) -> None:
     release = threading.Event()
-    async with at_work(compiled([Step("a", lambda ctx: release.wait(60))], limits=limits)) as client:
+    async with at_work(
+        compiled([Step("a", lambda ctx: release.wait(60))], limits=limits)
+    ) as client:
         requests = [client.work() for _ in range(50)]
         await client.exchange(*requests)
-        await until(lambda: client.actor._figures()["running"] == 50 and not client.actor._figures()["queued"], "all steps are accepted")
+        await until(
+            lambda: (
+                client.actor._figures()["running"] == 50 and not client.actor._figures()["queued"]
+            ),
+            "all steps are accepted",
+        )
         assert client.actor._figures()["step_threads"] == expected
         release.set()
         assert [output(await client.reply(request.ticket)) for request in requests] == [True] * 50
@@ -311,10 +355,12 @@ async def test_asyncio_timeout_works_inside_a_step() -> None:
     async with at_work(compiled([Step("a", impatient)])) as client:
         requests = [client.work() for _ in range(10)]
         await client.exchange(*requests)
-        assert {output(await client.reply(request.ticket)) for request in requests} == {"gave up, 3"}
+        assert {output(await client.reply(request.ticket)) for request in requests} == {
+            "gave up, 3"
+        }
 
 
-# --- what steps may do to their surroundings ---------------------------------------------------------------------------------
+# --- what steps may do to their surroundings ---
 
 
 async def test_context_variables_do_not_leak_from_step_to_step() -> None:
@@ -368,10 +414,16 @@ async def cancels_itself(ctx: StepContext) -> str:
 
 
 async def test_whatever_a_step_raises_is_a_value() -> None:
-    async with at_work(compiled([Step("a", raises, after=()), Step("b", cancels_itself, after=())])) as client:
+    async with at_work(
+        compiled([Step("a", raises, after=()), Step("b", cancels_itself, after=())])
+    ) as client:
         requests = [client.work(attempt=attempt) for attempt in range(6)]
         await client.exchange(*requests)
-        for request, name in zip(requests, "SystemExit Keyboard Cancelled GeneratorExit StopAsync Unpicklable".split(), strict=True):
+        for request, name in zip(
+            requests,
+            "SystemExit Keyboard Cancelled GeneratorExit StopAsync Unpicklable".split(),
+            strict=True,
+        ):
             reply = await client.reply(request.ticket)
             assert isinstance(reply, StepRaised)
             assert reply.cause == "raised"
@@ -385,7 +437,9 @@ async def test_outputs_that_cannot_be_stored_are_values() -> None:
     async def typed(ctx: StepContext) -> Any:
         return {"bad": object()} if ctx.attempt else "x" * 2_000
 
-    async with at_work(compiled([Step("a", typed)], limits=Limits(max_payload_bytes=1_000))) as client:
+    async with at_work(
+        compiled([Step("a", typed)], limits=Limits(max_payload_bytes=1_000))
+    ) as client:
         large, odd = await client.ask(client.work()), await client.ask(client.work(attempt=1))
         assert isinstance(large, StepRaised)
         assert isinstance(odd, StepRaised)
@@ -396,11 +450,18 @@ async def test_outputs_that_cannot_be_stored_are_values() -> None:
 async def test_a_step_sees_its_context_and_its_parents() -> None:
     async def second(ctx: StepContext) -> dict[str, Any]:
         ctx.spend(tokens=5, usd=0.25)
-        return {"up": ctx.outputs["a"], "hint": ctx.hint, "try": [ctx.attempt, ctx.lineage, ctx.sample], "all": list(ctx.outputs)}
+        return {
+            "up": ctx.outputs["a"],
+            "hint": ctx.hint,
+            "try": [ctx.attempt, ctx.lineage, ctx.sample],
+            "all": list(ctx.outputs),
+        }
 
     async with at_work(compiled([Step("a", instant), Step("b", second)])) as client:
         parents = ((0, encode_output([1, 2])),)
-        reply = await client.ask(client.work(1, parents=parents, hint="again", attempt=2, lineage=1, sample=3))
+        reply = await client.ask(
+            client.work(1, parents=parents, hint="again", attempt=2, lineage=1, sample=3)
+        )
         assert output(reply) == {"up": [1, 2], "hint": "again", "try": [2, 1, 3], "all": ["a"]}
         assert isinstance(reply, StepReturned)
         assert (reply.cost.tokens, reply.cost.usd) == (5, 0.25)
@@ -425,6 +486,8 @@ async def test_thousands_of_steps_that_wait_and_do_not_all_come_back() -> None:
         requests = [client.work(attempt=k) for k in range(2_000)]
         for start in range(0, 2_000, 250):
             await client.exchange(*requests[start : start + 250])
-        assert [output(await client.reply(request.ticket)) for request in requests] == list(range(2_000))
+        assert [output(await client.reply(request.ticket)) for request in requests] == list(
+            range(2_000)
+        )
         await until(lambda: client.actor._jobs.busy == 0, "all lanes end")
         assert client.actor._jobs.queued == 0

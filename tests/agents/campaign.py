@@ -11,18 +11,39 @@ import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 
-from agentraft_ray.testing.adapter_conformance import AgentSpec, ConformanceReport, check_agent, generate_agents
+from agentraft_ray.testing.adapter_conformance import (
+    AgentSpec,
+    ConformanceReport,
+    check_agent,
+    generate_agents,
+)
 from tests.agents.drivers import FRAMEWORKS, driver_for
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Compare generated agents in their bare framework and as interrupted steps.")
-    parser.add_argument("frameworks", nargs="*", default=FRAMEWORKS, help=f"default: {' '.join(FRAMEWORKS)}")
+    parser = argparse.ArgumentParser(
+        description="Compare generated agents in their bare framework and as interrupted steps."
+    )
+    parser.add_argument(
+        "frameworks", nargs="*", default=FRAMEWORKS, help=f"default: {' '.join(FRAMEWORKS)}"
+    )
     parser.add_argument("--agents", type=int, default=300, help="agents per framework")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--only", type=int, nargs="+", help="run only the agents with these numbers, and show the log")
-    parser.add_argument("--max-failures", type=int, default=5, help="stop testing a framework after this many failures")
-    parser.add_argument("--timeout", type=float, default=120.0, help="seconds after which a run counts as hung")
+    parser.add_argument(
+        "--only",
+        type=int,
+        nargs="+",
+        help="run only the agents with these numbers, and show the log",
+    )
+    parser.add_argument(
+        "--max-failures",
+        type=int,
+        default=5,
+        help="stop testing a framework after this many failures",
+    )
+    parser.add_argument(
+        "--timeout", type=float, default=120.0, help="seconds after which a run counts as hung"
+    )
     return parser.parse_args()
 
 
@@ -41,13 +62,21 @@ def check_framework(framework: str, specs: list[AgentSpec], arguments: argparse.
         total += report
         if len(total.failures) >= arguments.max_failures:
             break
-    print(f"{framework} (seed {arguments.seed}, {time.process_time() - started:.0f} s of CPU): {total}", flush=True)
+    print(
+        f"{framework} (seed {arguments.seed}, {time.process_time() - started:.0f} s of CPU): "
+        f"{total}",
+        flush=True,
+    )
     return not total.failures
 
 
 def main() -> int:
     arguments = parse_arguments()
-    check = functools.partial(check_framework, specs=generate_agents(arguments.agents, arguments.seed), arguments=arguments)
+    check = functools.partial(
+        check_framework,
+        specs=generate_agents(arguments.agents, arguments.seed),
+        arguments=arguments,
+    )
     with ProcessPoolExecutor(len(arguments.frameworks)) as pool:
         passed = list(pool.map(check, arguments.frameworks))
     return 0 if all(passed) else 1

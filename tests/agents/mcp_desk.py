@@ -28,7 +28,9 @@ def names() -> list[str]:
 @server.tool()
 def search() -> types.CallToolResult:
     """Return text that is not in the structured content."""
-    return types.CallToolResult(content=[types.TextContent(text="The contract.")], structured_content={"hits": 1})
+    return types.CallToolResult(
+        content=[types.TextContent(text="The contract.")], structured_content={"hits": 1}
+    )
 
 
 @server.tool()
@@ -39,8 +41,14 @@ def download() -> types.CallToolResult:
             types.TextContent(text="Done."),
             types.ImageContent(data="AAE=", mime_type="image/png"),
             types.AudioContent(data="AAI=", mime_type="audio/wav"),
-            types.EmbeddedResource(resource=types.TextResourceContents(uri="files://a", text="Three months.")),
-            types.EmbeddedResource(resource=types.BlobResourceContents(uri="files://b", blob="AAM=", mime_type="application/pdf")),
+            types.EmbeddedResource(
+                resource=types.TextResourceContents(uri="files://a", text="Three months.")
+            ),
+            types.EmbeddedResource(
+                resource=types.BlobResourceContents(
+                    uri="files://b", blob="AAM=", mime_type="application/pdf"
+                )
+            ),
             types.ResourceLink(uri="files://c", name="c"),
         ]
     )

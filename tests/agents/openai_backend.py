@@ -1,4 +1,6 @@
-"""A scripted model behind a real OpenAI client. It speaks the Responses API and Chat Completions, with and without streaming."""
+"""A scripted model behind a real OpenAI client. It speaks the Responses API and Chat Completions,
+with and without streaming.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ TOKENS = 1_100
 
 @dataclass
 class Say:
-    """A response: text, or tool calls as (name, arguments). With the Responses API, any `stop` but "stop" means incomplete."""
+    """A response: text, or tool calls as (name, arguments). With the Responses API, any `stop` but
+    "stop" means incomplete.
+    """
 
     text: str = ""
     calls: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
@@ -36,7 +40,11 @@ class Asked:
 
     @property
     def items(self) -> list[dict[str, Any]]:
-        return [item for item in self.body.get("messages", self.body.get("input")) if item.get("role") != "system"]
+        return [
+            item
+            for item in self.body.get("messages", self.body.get("input"))
+            if item.get("role") != "system"
+        ]
 
     @property
     def instructions(self) -> str:
@@ -46,11 +54,17 @@ class Asked:
 
     @property
     def results(self) -> list[Any]:
-        return [item.get("output", item.get("content")) for item in self.items if item.get("role") == "tool" or "output" in item]
+        return [
+            item.get("output", item.get("content"))
+            for item in self.items
+            if item.get("role") == "tool" or "output" in item
+        ]
 
 
 def steps(**plans: list[Any]) -> Callable[[Asked], Say]:
-    """Return a script. The agent whose instructions are a key makes each call (or list of calls) in turn, then repeats its tool results."""
+    """Return a script. The agent whose instructions are a key makes each call (or list of calls) in
+    turn, then repeats its tool results.
+    """
 
     def script(asked: Asked) -> Say:
         done = 0
@@ -59,7 +73,10 @@ def steps(**plans: list[Any]) -> Callable[[Asked], Say]:
             if done >= len(asked.results):
                 return Say(calls=calls)
             done += len(calls)
-        return Say(f"{asked.instructions}: {asked.results}" + (", thank you" if "Be polite." in str(asked.items) else ""))
+        return Say(
+            f"{asked.instructions}: {asked.results}"
+            + (", thank you" if "Be polite." in str(asked.items) else "")
+        )
 
     return script
 
@@ -67,12 +84,23 @@ def steps(**plans: list[Any]) -> Callable[[Asked], Say]:
 class Backend:
     """The model server. `asked` holds the requests so far."""
 
-    def __init__(self, script: Callable[[Asked], Say], api: str = "responses", base_url: str = "https://api.openai.com/v1") -> None:
+    def __init__(
+        self,
+        script: Callable[[Asked], Say],
+        api: str = "responses",
+        base_url: str = "https://api.openai.com/v1",
+    ) -> None:
         self.script = script
         self.asked: list[Asked] = []
-        http_client = httpx2.AsyncClient(transport=httpx2.MockTransport(self._serve), trust_env=False)
-        self.client = AsyncOpenAI(base_url=base_url, api_key="key", max_retries=0, http_client=http_client)
-        self.model: Model = (OpenAIResponsesModel if api == "responses" else OpenAIChatCompletionsModel)("gpt-4o", self.client)
+        http_client = httpx2.AsyncClient(
+            transport=httpx2.MockTransport(self._serve), trust_env=False
+        )
+        self.client = AsyncOpenAI(
+            base_url=base_url, api_key="key", max_retries=0, http_client=http_client
+        )
+        self.model: Model = (
+            OpenAIResponsesModel if api == "responses" else OpenAIChatCompletionsModel
+        )("gpt-4o", self.client)
 
     def _serve(self, request: httpx2.Request) -> httpx2.Response:
         asked = Asked(json.loads(request.content))
@@ -85,7 +113,9 @@ class Backend:
         if not asked.body.get("stream"):
             return httpx2.Response(200, json=body)
         return httpx2.Response(
-            200, headers={"content-type": "text/event-stream"}, text="".join(f"data: {json.dumps(e)}\n\n" for e in events)
+            200,
+            headers={"content-type": "text/event-stream"},
+            text="".join(f"data: {json.dumps(e)}\n\n" for e in events),
         )
 
 
@@ -96,15 +126,49 @@ def _call_id(asked: Asked, index: int) -> str:
 def _response(say: Say, asked: Asked) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     content = [{"type": "output_text", "text": say.text, "annotations": []}]
     output: list[dict[str, Any]] = [
-        {"type": "function_call", "id": f"fc_{index}", "call_id": _call_id(asked, index), "name": name, "arguments": json.dumps(arguments)}
+        {
+            "type": "function_call",
+            "id": f"fc_{index}",
+            "call_id": _call_id(asked, index),
+            "name": name,
+            "arguments": json.dumps(arguments),
+        }
         for index, (name, arguments) in enumerate(say.calls)
-    ] or [{"type": "message", "id": "msg", "role": "assistant", "status": "completed", "content": content}]
+    ] or [
+        {
+            "type": "message",
+            "id": "msg",
+            "role": "assistant",
+            "status": "completed",
+            "content": content,
+        }
+    ]
     for item in output:
         item["id"] += str(len(asked.items))
     if any(tool["type"] == "web_search" for tool in asked.body["tools"]):
-        output.insert(0, {"type": "web_search_call", "id": f"ws{len(asked.items)}", "status": "completed", "action": {"type": "search"}})
-    output.insert(0, {"type": "reasoning", "id": f"rs{len(asked.items)}", "summary": [], "encrypted_content": "secret", "new_field": 1})
-    details = {"input_tokens_details": {"cached_tokens": say.cached}, "output_tokens_details": {"reasoning_tokens": 0}}
+        output.insert(
+            0,
+            {
+                "type": "web_search_call",
+                "id": f"ws{len(asked.items)}",
+                "status": "completed",
+                "action": {"type": "search"},
+            },
+        )
+    output.insert(
+        0,
+        {
+            "type": "reasoning",
+            "id": f"rs{len(asked.items)}",
+            "summary": [],
+            "encrypted_content": "secret",
+            "new_field": 1,
+        },
+    )
+    details = {
+        "input_tokens_details": {"cached_tokens": say.cached},
+        "output_tokens_details": {"reasoning_tokens": 0},
+    }
     status = "completed" if say.stop == "stop" else "incomplete"
     body = {
         "id": asked.body.get("previous_response_id", "resp") + "+",
@@ -116,13 +180,24 @@ def _response(say: Say, asked: Asked) -> tuple[dict[str, Any], list[dict[str, An
         "service_tier": say.tier,
         "usage": {"input_tokens": 1_000, "output_tokens": 100, "total_tokens": TOKENS, **details},
     }
-    events = [{"type": "response.output_text.delta", "delta": say.text}, {"type": f"response.{status}", "response": body}]
-    return body, [{**event, "sequence_number": number} for number, event in enumerate(events[: 1 if say.stop is None else 2])]
+    events = [
+        {"type": "response.output_text.delta", "delta": say.text},
+        {"type": f"response.{status}", "response": body},
+    ]
+    return body, [
+        {**event, "sequence_number": number}
+        for number, event in enumerate(events[: 1 if say.stop is None else 2])
+    ]
 
 
 def _completion(say: Say, asked: Asked) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     calls = [
-        {"index": index, "id": _call_id(asked, index), "type": "function", "function": {"name": name, "arguments": json.dumps(arguments)}}
+        {
+            "index": index,
+            "id": _call_id(asked, index),
+            "type": "function",
+            "function": {"name": name, "arguments": json.dumps(arguments)},
+        }
         for index, (name, arguments) in enumerate(say.calls)
     ]
     message = {"role": "assistant", "content": say.text or None, "tool_calls": calls or None}
@@ -132,7 +207,15 @@ def _completion(say: Say, asked: Asked) -> tuple[dict[str, Any], list[dict[str, 
         "total_tokens": TOKENS,
         "prompt_tokens_details": {"cached_tokens": say.cached},
     }
-    head = {"id": "chat", "created": 1, "model": "gpt-4o-2024-08-06", "service_tier": say.tier, "usage": usage}
+    head = {
+        "id": "chat",
+        "created": 1,
+        "model": "gpt-4o-2024-08-06",
+        "service_tier": say.tier,
+        "usage": usage,
+    }
     choice = {"index": 0, "finish_reason": say.stop}
     chunk = {**head, "object": "chat.completion.chunk", "choices": [{**choice, "delta": message}]}
-    return {**head, "object": "chat.completion", "choices": [{**choice, "message": message}]}, [chunk]
+    return {**head, "object": "chat.completion", "choices": [{**choice, "message": message}]}, [
+        chunk
+    ]

@@ -6,7 +6,14 @@ import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, TextPart, ToolCallPart, ToolReturnPart
+from pydantic_ai.messages import (
+    ModelMessage,
+    ModelRequest,
+    ModelResponse,
+    TextPart,
+    ToolCallPart,
+    ToolReturnPart,
+)
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, FunctionModel
 from pydantic_ai.usage import RequestUsage
 
@@ -24,9 +31,14 @@ Reply = str | list[tuple[str, dict[str, Any]]]
 def transcript(messages: list[ModelMessage]) -> list[str]:
     """Return the prompts and tool results in a conversation, as a provider would receive them."""
     lines = []
-    for part in (part for message in messages if isinstance(message, ModelRequest) for part in message.parts):
+    for part in (
+        part for message in messages if isinstance(message, ModelRequest) for part in message.parts
+    ):
         if isinstance(part, ToolReturnPart):
-            lines.append(part.model_response_str() + "".join(f" <{file.media_type} {file.identifier}>" for file in part.files))
+            lines.append(
+                part.model_response_str()
+                + "".join(f" <{file.media_type} {file.identifier}>" for file in part.files)
+            )
         else:
             lines.append(str(getattr(part, "content", type(part).__name__)))
     return lines
@@ -38,7 +50,11 @@ def model_of(reply: Callable[[list[ModelMessage]], Reply], log: list[Any]) -> Fu
     async def respond(messages: list[ModelMessage], info: AgentInfo) -> ModelResponse:
         log.append([*([info.instructions] if info.instructions else []), *transcript(messages)])
         answer = reply(messages)
-        parts = [TextPart(answer)] if isinstance(answer, str) else [ToolCallPart(*call, f"id{at}") for at, call in enumerate(answer)]
+        parts = (
+            [TextPart(answer)]
+            if isinstance(answer, str)
+            else [ToolCallPart(*call, f"id{at}") for at, call in enumerate(answer)]
+        )
         return ModelResponse(parts, usage=RequestUsage(input_tokens=TOKENS - 1, output_tokens=1))
 
     async def stream(messages: list[ModelMessage], info: AgentInfo) -> AsyncIterator[Any]:
@@ -47,20 +63,38 @@ def model_of(reply: Callable[[list[ModelMessage]], Reply], log: list[Any]) -> Fu
                 for letter in part.content:
                     yield letter
             else:
-                yield {at: DeltaToolCall(part.tool_name, json.dumps(part.args), tool_call_id=part.tool_call_id)}
+                yield {
+                    at: DeltaToolCall(
+                        part.tool_name, json.dumps(part.args), tool_call_id=part.tool_call_id
+                    )
+                }
 
     return FunctionModel(respond, stream_function=stream)
 
 
 def scripted(log: list[Any], *replies: Reply) -> FunctionModel:
     """Return a model that gives `replies` in order, and then the text "done"."""
-    return model_of(lambda messages: (*replies, "done")[sum(isinstance(message, ModelResponse) for message in messages)], log)
+    return model_of(
+        lambda messages: (*replies, "done")[
+            sum(isinstance(message, ModelResponse) for message in messages)
+        ],
+        log,
+    )
 
 
-def coordinator_of(step: StepFunction, store: Any = "memory", verify: Callable[[Any], Any] = lambda _: True, **options: Any) -> Coordinator:
+def coordinator_of(
+    step: StepFunction,
+    store: Any = "memory",
+    verify: Callable[[Any], Any] = lambda _: True,
+    **options: Any,
+) -> Coordinator:
     pipeline = Pipeline([Step("agent", step)])
     return wrap(pipeline, store=store, verifier=CallableVerifier(verify), **options)
 
 
-async def run_step(step: StepFunction, answer: Reviewer | None = None, task: Task = TASK, **options: Any) -> RunResult:
-    return await CrashingHost(lambda store: coordinator_of(step, store, **options)).run(task, answer)
+async def run_step(
+    step: StepFunction, answer: Reviewer | None = None, task: Task = TASK, **options: Any
+) -> RunResult:
+    return await CrashingHost(lambda store: coordinator_of(step, store, **options)).run(
+        task, answer
+    )

@@ -1,4 +1,6 @@
-"""A scripted provider for Strands' real model clients: Bedrock's Converse and ConverseStream, and OpenAI's streamed Chat Completions."""
+"""A scripted provider for Strands' real model clients: Bedrock's Converse and ConverseStream, and
+OpenAI's streamed Chat Completions.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ _SESSION = boto3.Session("key", "secret", region_name="us-east-1")
 
 @dataclass(frozen=True)
 class Says:
-    """One response. With `stop=None` its stream ends early, and with `error` the stream ends with that exception."""
+    """One response. With `stop=None` its stream ends early, and with `error` the stream ends with
+    that exception.
+    """
 
     text: str = ""
     tools: tuple[tuple[str, dict[str, Any]], ...] = ()
@@ -39,11 +43,13 @@ def calls(name: str, **arguments: Any) -> Says:
 
 
 class Provider:
-    """Answers each request from the script of its system prompt, at the position that the conversation has reached.
+    """Answers each request from the script of its system prompt, at the position that the
+    conversation has reached.
 
     Attributes:
         scripts: The responses by the first word of the system prompt. The last response repeats.
-        faults: Replacements for the responses to single requests, by the number of the request, starting at 1.
+        faults: Replacements for the responses to single requests, by the number of the request,
+            starting at 1.
     """
 
     def __init__(self) -> None:
@@ -60,7 +66,10 @@ class Provider:
         self._streams = streaming
         options = {"endpoint_url": self.server.address, "model_id": CLAUDE, **config}
         return BedrockModel(
-            boto_session=_SESSION, boto_client_config=Config(retries={"total_max_attempts": 1}), streaming=streaming, **options
+            boto_session=_SESSION,
+            boto_client_config=Config(retries={"total_max_attempts": 1}),
+            streaming=streaming,
+            **options,
         )
 
     def openai(self, **config: Any) -> OpenAIModel:
@@ -77,14 +86,29 @@ class Provider:
             return says
         ids = [f"call_{turn}_{0 if says.same_ids else index}" for index in range(len(says.tools))]
         if asked.provider == "openai":
-            return Reply(body="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in _completion_chunks(says, ids)).encode())
-        return Reply(body=b"".join(_converse_stream(says, ids)) if self._streams else json.dumps(_converse(says, ids)).encode())
+            return Reply(
+                body="".join(
+                    f"data: {json.dumps(chunk)}\n\n" for chunk in _completion_chunks(says, ids)
+                ).encode()
+            )
+        return Reply(
+            body=b"".join(_converse_stream(says, ids))
+            if self._streams
+            else json.dumps(_converse(says, ids)).encode()
+        )
 
 
 def _converse(says: Says, ids: list[str]) -> dict[str, Any]:
     content: list[Any] = [{"text": says.text}] if says.text else []
-    content += [{"toolUse": {"toolUseId": key, "name": name, "input": given}} for key, (name, given) in zip(ids, says.tools, strict=True)]
-    return {"output": {"message": {"role": "assistant", "content": content}}, **_stop(says), **_metadata(says)}
+    content += [
+        {"toolUse": {"toolUseId": key, "name": name, "input": given}}
+        for key, (name, given) in zip(ids, says.tools, strict=True)
+    ]
+    return {
+        "output": {"message": {"role": "assistant", "content": content}},
+        **_stop(says),
+        **_metadata(says),
+    }
 
 
 def _stop(says: Says) -> dict[str, str]:
@@ -92,18 +116,31 @@ def _stop(says: Says) -> dict[str, str]:
 
 
 def _metadata(says: Says) -> dict[str, Any]:
-    return {"usage": {"inputTokens": 120, "outputTokens": 30, "totalTokens": TOKENS}, "metrics": {"latencyMs": 5}, **says.metadata}
+    return {
+        "usage": {"inputTokens": 120, "outputTokens": 30, "totalTokens": TOKENS},
+        "metrics": {"latencyMs": 5},
+        **says.metadata,
+    }
 
 
 def _converse_stream(says: Says, ids: list[str]) -> Iterator[bytes]:
     yield _frame("messageStart", {"role": "assistant"})
     if says.text:
-        yield from (_frame("contentBlockDelta", {"contentBlockIndex": 0, "delta": {"text": letter}}) for letter in says.text)
+        yield from (
+            _frame("contentBlockDelta", {"contentBlockIndex": 0, "delta": {"text": letter}})
+            for letter in says.text
+        )
         yield _frame("contentBlockStop", {"contentBlockIndex": 0})
     for index, (key, (name, given)) in enumerate(zip(ids, says.tools, strict=True), 1):
-        yield _frame("contentBlockStart", {"contentBlockIndex": index, "start": {"toolUse": {"toolUseId": key, "name": name}}})
+        yield _frame(
+            "contentBlockStart",
+            {"contentBlockIndex": index, "start": {"toolUse": {"toolUseId": key, "name": name}}},
+        )
         for letter in json.dumps(given):
-            yield _frame("contentBlockDelta", {"contentBlockIndex": index, "delta": {"toolUse": {"input": letter}}})
+            yield _frame(
+                "contentBlockDelta",
+                {"contentBlockIndex": index, "delta": {"toolUse": {"input": letter}}},
+            )
         yield _frame("contentBlockStop", {"contentBlockIndex": index})
     if says.error:
         yield _frame(says.error, {"message": "Try again later."}, "exception")
@@ -113,9 +150,14 @@ def _converse_stream(says: Says, ids: list[str]) -> Iterator[bytes]:
 
 
 def _frame(name: str, payload: dict[str, Any], kind: str = "event") -> bytes:
-    """Encode one message of the AWS event stream format: a prelude with its checksum, string headers, the payload and a checksum."""
+    """Encode one message of the AWS event stream format: a prelude with its checksum, string
+    headers, the payload and a checksum.
+    """
     fields = {":message-type": kind, f":{kind}-type": name, ":content-type": "application/json"}
-    headers = b"".join(bytes([len(key)]) + key.encode() + struct.pack(">BH", 7, len(text)) + text.encode() for key, text in fields.items())
+    headers = b"".join(
+        bytes([len(key)]) + key.encode() + struct.pack(">BH", 7, len(text)) + text.encode()
+        for key, text in fields.items()
+    )
     body = json.dumps(payload).encode()
     prelude = struct.pack(">II", 16 + len(headers) + len(body), len(headers))
     message = prelude + struct.pack(">I", zlib.crc32(prelude)) + headers + body
@@ -125,8 +167,29 @@ def _frame(name: str, payload: dict[str, Any], kind: str = "event") -> bytes:
 def _completion_chunks(says: Says, ids: list[str]) -> Iterator[dict[str, Any]]:
     yield from ({"choices": [{"index": 0, "delta": {"content": letter}}]} for letter in says.text)
     for index, (key, (name, given)) in enumerate(zip(ids, says.tools, strict=True)):
-        call = {"index": index, "id": key, "type": "function", "function": {"name": name, "arguments": json.dumps(given)}}
+        call = {
+            "index": index,
+            "id": key,
+            "type": "function",
+            "function": {"name": name, "arguments": json.dumps(given)},
+        }
         yield {"choices": [{"index": 0, "delta": {"tool_calls": [call]}}]}
     if says.stop is not None:
-        yield {"choices": [{"index": 0, "delta": {}, "finish_reason": says.stop or ("tool_calls" if says.tools else "stop")}]}
-        yield {"choices": [], "usage": {"prompt_tokens": 120, "completion_tokens": 30, "total_tokens": TOKENS, **says.metadata}}
+        yield {
+            "choices": [
+                {
+                    "index": 0,
+                    "delta": {},
+                    "finish_reason": says.stop or ("tool_calls" if says.tools else "stop"),
+                }
+            ]
+        }
+        yield {
+            "choices": [],
+            "usage": {
+                "prompt_tokens": 120,
+                "completion_tokens": 30,
+                "total_tokens": TOKENS,
+                **says.metadata,
+            },
+        }

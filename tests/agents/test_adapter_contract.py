@@ -9,7 +9,16 @@ from typing import Any
 import httpx2
 import pytest
 
-from agentraft_ray import Coordinator, ErrorType, Pipeline, Step, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray import (
+    Coordinator,
+    ErrorType,
+    Pipeline,
+    Step,
+    Task,
+    VerificationResult,
+    VerifyInput,
+    wrap,
+)
 from agentraft_ray.testing import check_replay
 from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit, PlannedCall
 from agentraft_ray.verifier import CallableVerifier
@@ -21,7 +30,9 @@ TOKENS = 120
 
 
 class ScriptedKit(Kit):
-    """An agent whose model passes the prompt to each of `tools` in turn, and then answers with the last result."""
+    """An agent whose model passes the prompt to each of `tools` in turn, and then answers with the
+    last result.
+    """
 
     def __init__(self, *tools: Any) -> None:
         super().__init__(AgentSpec(tuple((PlannedCall(tool),) for tool in tools)), port=0)
@@ -39,28 +50,61 @@ class ScriptedKit(Kit):
     async def _request(self, message: dict[str, Any]) -> Any:
         messages = message["body"]["messages"]
         self.requests.append(json.dumps(messages))
-        httpx2.Response(self.status, json={"error": {"message": "Failed."}}, request=httpx2.Request("POST", "/")).raise_for_status()
-        prompts, results = ([text_of(one) for one in messages if one["role"] == role] for role in ("user", "tool"))
+        httpx2.Response(
+            self.status, json={"error": {"message": "Failed."}}, request=httpx2.Request("POST", "/")
+        ).raise_for_status()
+        prompts, results = (
+            [text_of(one) for one in messages if one["role"] == role] for role in ("user", "tool")
+        )
         if len(results) < len(self.script):
-            function = {"name": self.script[len(results)], "arguments": json.dumps({"input": prompts[0]})}
-            reply = {"content": None, "tool_calls": [{"id": f"call_{len(results)}", "type": "function", "function": function}]}
+            function = {
+                "name": self.script[len(results)],
+                "arguments": json.dumps({"input": prompts[0]}),
+            }
+            reply = {
+                "content": None,
+                "tool_calls": [
+                    {"id": f"call_{len(results)}", "type": "function", "function": function}
+                ],
+            }
         else:
-            reply = {"content": f"Done: {results[-1]}" + " at the river" * ("river" in self.requests[-1])}
-        choice = {"index": 0, "message": {"role": "assistant", **reply}, "finish_reason": "stop" if reply["content"] else "tool_calls"}
+            reply = {
+                "content": f"Done: {results[-1]}" + " at the river" * ("river" in self.requests[-1])
+            }
+        choice = {
+            "index": 0,
+            "message": {"role": "assistant", **reply},
+            "finish_reason": "stop" if reply["content"] else "tool_calls",
+        }
         usage = {"prompt_tokens": TOKENS - 20, "completion_tokens": 20, "total_tokens": TOKENS}
-        return {"id": "1", "object": "chat.completion", "created": 1, "model": "any", "choices": [choice], "usage": usage}
+        return {
+            "id": "1",
+            "object": "chat.completion",
+            "created": 1,
+            "model": "any",
+            "choices": [choice],
+            "usage": usage,
+        }
 
 
 def text_of(message: dict[str, Any]) -> str:
-    return message["content"] if isinstance(message["content"], str) else message["content"][0]["text"]
+    return (
+        message["content"] if isinstance(message["content"], str) else message["content"][0]["text"]
+    )
 
 
-def coordinator(framework: str, kit: Kit, *, rejections: int = 0, store: Any = "memory", **options: Any) -> Coordinator:
+def coordinator(
+    framework: str, kit: Kit, *, rejections: int = 0, store: Any = "memory", **options: Any
+) -> Coordinator:
     def verify(request: VerifyInput) -> VerificationResult:
         rejected = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Name the river.")
         return rejected if request.attempt < rejections else VerificationResult.ok()
 
-    return wrap(Pipeline([Step("agent", driver_for(framework).step(kit), **options)]), store=store, verifier=CallableVerifier(verify))
+    return wrap(
+        Pipeline([Step("agent", driver_for(framework).step(kit), **options)]),
+        store=store,
+        verifier=CallableVerifier(verify),
+    )
 
 
 async def test_concurrent_runs_of_one_agent_are_independent(framework: str) -> None:
@@ -68,7 +112,9 @@ async def test_concurrent_runs_of_one_agent_are_independent(framework: str) -> N
     kit.barrier = asyncio.Barrier(len(topics))
     async with coordinator(framework, kit) as runs:
         results = await asyncio.gather(*(runs.run(Task(topic)) for topic in topics))
-    assert [result.output for result in results] == [f"Done: look_up for {topic}" for topic in topics]
+    assert [result.output for result in results] == [
+        f"Done: look_up for {topic}" for topic in topics
+    ]
     assert {result.cost.tokens for result in results} == {2 * TOKENS}
 
 
@@ -78,7 +124,13 @@ async def test_retry_continues_after_the_last_effect_with_the_hint(framework: st
         result = await runs.run(Task("otters"))
     assert result.success, result.error
     assert kit.used == ["send", "look_up", "look_up"]
-    assert ["Name the river." in request for request in kit.requests] == [False, False, False, True, True]
+    assert ["Name the river." in request for request in kit.requests] == [
+        False,
+        False,
+        False,
+        True,
+        True,
+    ]
     assert not any("Done:" in request for request in kit.requests)
     assert result.cost.tokens == 5 * TOKENS
 
@@ -95,6 +147,12 @@ async def test_invalid_request_is_sent_once_per_attempt(framework: str) -> None:
 async def test_check_replay_with_an_approval_and_a_rejection(framework: str) -> None:
     kit = ScriptedKit("look_up", "pay")
     run = await check_replay(
-        lambda store: coordinator(framework, kit, rejections=1, store=store), Task("otters"), answer=lambda _: "yes", side_effects=kit.used
+        lambda store: coordinator(framework, kit, rejections=1, store=store),
+        Task("otters"),
+        answer=lambda _: "yes",
+        side_effects=kit.used,
     )
-    assert (run.result.output, kit.used) == ("Done: pay for otters at the river", ["look_up", "pay"])
+    assert (run.result.output, kit.used) == (
+        "Done: pay for otters at the river",
+        ["look_up", "pay"],
+    )

@@ -22,14 +22,23 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_extras_require_the_oldest_tested_release() -> None:
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    required = {re.sub(r"\[.*\]", "", requirement) for extra in extras.values() for requirement in extra}
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"][
+        "optional-dependencies"
+    ]
+    required = {
+        re.sub(r"\[.*\]", "", requirement) for extra in extras.values() for requirement in extra
+    }
     assert {f"{package}>={first}" for _, package, first, _ in MADE_FOR.values()} <= required
 
 
 def test_missing_or_old_framework_is_rejected() -> None:
     check_release("pydantic", "2", "3")
-    with pytest.raises(InvalidConfig, match=f"3 or newer, got {re.escape(version('pydantic'))}.*pip install --upgrade 'pydantic>=3'"):
+    with pytest.raises(
+        InvalidConfig,
+        match=(
+            f"3 or newer, got {re.escape(version('pydantic'))}.*pip install --upgrade 'pydantic>=3'"
+        ),
+    ):
         check_release("pydantic", "3", "4")
     with pytest.raises(InvalidConfig, match="pip install 'no-such-framework>=1'"):
         check_release("no-such-framework", "1", "2")
@@ -50,7 +59,9 @@ def test_an_agent_stays_in_its_process() -> None:
         return "done"
 
     held = [cell.cell_contents for cell in step_function(run, "the agent 'booker'").__closure__]  # type: ignore[attr-defined]
-    with pytest.raises(TypeError, match="'booker' cannot travel .* define its pipeline in a module"):
+    with pytest.raises(
+        TypeError, match="'booker' cannot travel .* define its pipeline in a module"
+    ):
         pickle.dumps(held)
 
 
@@ -69,6 +80,15 @@ def test_sync_tools_do_not_wait_for_the_few_threads_that_an_event_loop_has_by_de
     together = threading.Barrier(24, timeout=20)
 
     async def run(ctx: StepContext) -> int:
-        return len(await asyncio.gather(*(asyncio.to_thread(together.wait) for _ in range(together.parties))))
+        return len(
+            await asyncio.gather(
+                *(asyncio.to_thread(together.wait) for _ in range(together.parties))
+            )
+        )
 
-    assert wrap(Pipeline([Step("agent", step_function(run, "an agent"), max_errors=0)])).run_sync(Task("Go")).output == together.parties
+    assert (
+        wrap(Pipeline([Step("agent", step_function(run, "an agent"), max_errors=0)]))
+        .run_sync(Task("Go"))
+        .output
+        == together.parties
+    )

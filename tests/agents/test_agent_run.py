@@ -1,4 +1,6 @@
-"""The rules of `AgentRun` for hints, effects, approvals and outages, tested through the PydanticAI adapter."""
+"""The rules of `AgentRun` for hints, effects, approvals and outages, tested through the PydanticAI
+adapter.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,16 @@ from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay, interrupt_at_call
 from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.verifier import CallableVerifier, VerifyInput
-from tests.agents.scripted_pydantic_ai import TASK, TOKENS, Reply, coordinator_of, model_of, run_step, scripted, transcript
+from tests.agents.scripted_pydantic_ai import (
+    TASK,
+    TOKENS,
+    Reply,
+    coordinator_of,
+    model_of,
+    run_step,
+    scripted,
+    transcript,
+)
 
 PAY: Reply = [("pay", {"item": "room"})]
 LOOK: Reply = [("look", {})]
@@ -85,7 +96,9 @@ def pay_unless_paid(seen: list[str]) -> Reply:
 
 async def test_hint_follows_the_turn_of_the_last_effect() -> None:
     shop = Shop()
-    result = await run_step(shop.step(pay_look_answer, instructions="Be brief."), verify=rejecting("bad"))
+    result = await run_step(
+        shop.step(pay_look_answer, instructions="Be brief."), verify=rejecting("bad")
+    )
     assert result.output == "good"
     assert shop.requests[3:] == [["Be brief.", "Go", "receipt 1", hint("bad")]]
     assert shop.paid == ["room"]
@@ -93,7 +106,10 @@ async def test_hint_follows_the_turn_of_the_last_effect() -> None:
 
 async def test_hint_follows_the_prompt_if_there_is_no_effect() -> None:
     shop = Shop()
-    await run_step(shop.step(lambda seen: "good" if hint("bad") in seen else [LOOK, "bad"][len(seen) - 1]), verify=rejecting("bad"))
+    await run_step(
+        shop.step(lambda seen: "good" if hint("bad") in seen else [LOOK, "bad"][len(seen) - 1]),
+        verify=rejecting("bad"),
+    )
     assert shop.requests == [["Go"], ["Go", "seen"], ["Go", hint("bad")]]
 
 
@@ -114,7 +130,12 @@ async def test_two_rejections_with_an_effect_between() -> None:
 
 async def test_second_hint_replaces_the_first_if_no_effect_is_between() -> None:
     shop = Shop()
-    replies: dict[str, Reply] = {"Go": PAY, "receipt 1": "first", hint("first"): "second", hint("second"): "good"}
+    replies: dict[str, Reply] = {
+        "Go": PAY,
+        "receipt 1": "first",
+        hint("first"): "second",
+        hint("second"): "good",
+    }
     await run_step(shop.step(lambda seen: replies[seen[-1]]), verify=rejecting("first", "second"))
     assert shop.requests[-1] == ["Go", "receipt 1", hint("second")]
 
@@ -128,7 +149,11 @@ async def test_crash_at_any_call_keeps_the_hints_in_place() -> None:
             return item
 
         model = model_of(lambda messages: pay_twice_with_hints(transcript(messages)), shop.requests)
-        return coordinator_of(pydantic_ai(Agent(model, tools=[pay]), effects=["pay"]), store, rejecting("first", "second"))
+        return coordinator_of(
+            pydantic_ai(Agent(model, tools=[pay]), effects=["pay"]),
+            store,
+            rejecting("first", "second"),
+        )
 
     run = await check_replay(make, TASK, side_effects=shop.requests)
     assert run.calls.count("hint") == 2
@@ -165,11 +190,15 @@ async def run_with_a_rollback(step: StepFunction, shop: Shop) -> None:
     def verify(request: VerifyInput) -> VerificationResult:
         if len(shop.requests) != 2 or request.output == "source 1":
             return VerificationResult.ok()
-        return VerificationResult.fail(ErrorType.CONTRADICTION, blame=None if request.output == "source 0" else "source")
+        return VerificationResult.fail(
+            ErrorType.CONTRADICTION, blame=None if request.output == "source 0" else "source"
+        )
 
     pipeline = Pipeline([Step("source", source), Step("agent", step)])
     assert (
-        await CrashingHost(lambda store: wrap(pipeline, store=store, verifier=CallableVerifier(verify))).run(TASK, shop.approve)
+        await CrashingHost(
+            lambda store: wrap(pipeline, store=store, verifier=CallableVerifier(verify))
+        ).run(TASK, shop.approve)
     ).success
     assert shop.requests[-1][0] == "Go\nsource: source 1"
 
@@ -182,7 +211,9 @@ async def test_agent_is_told_about_effects_after_a_rollback() -> None:
 
 async def test_failed_effect_can_be_approved_again_after_a_rollback() -> None:
     shop = Shop()
-    await run_with_a_rollback(pydantic_ai(Agent(scripted(shop.requests, PAY), tools=[declined_once(shop)])), shop)
+    await run_with_a_rollback(
+        pydantic_ai(Agent(scripted(shop.requests, PAY), tools=[declined_once(shop)])), shop
+    )
     assert (shop.requests[-1][-1], len(shop.questions)) == ("receipt 1", 2)
 
 
@@ -198,7 +229,11 @@ async def test_agent_is_told_about_effects_after_a_fork() -> None:
 async def test_manual_retry(fresh: bool) -> None:
     shop = Shop()
     verifier = CallableVerifier(lambda _: len(shop.requests) > 2)
-    step = Step("agent", shop.step(lambda seen: PAY if len(seen) == 1 else f"answer {len(shop.requests)}"), max_retries=0)
+    step = Step(
+        "agent",
+        shop.step(lambda seen: PAY if len(seen) == 1 else f"answer {len(shop.requests)}"),
+        max_retries=0,
+    )
     async with wrap(Pipeline([step]), store="memory", verifier=verifier) as coordinator:
         assert (await coordinator.run(TASK)).status == "failed"
         assert (await coordinator.retry(TASK.id, fresh=fresh)).success
@@ -209,11 +244,21 @@ async def test_manual_retry(fresh: bool) -> None:
 
 
 @pytest.mark.parametrize("needs_approval", [False, True])
-@pytest.mark.parametrize(("repeatable", "receipts"), [((), ["receipt 1", "receipt 1"]), (["pay"], ["receipt 1", "receipt 2"])])
-async def test_repeat_of_an_effect(needs_approval: bool, repeatable: list[str], receipts: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("repeatable", "receipts"),
+    [((), ["receipt 1", "receipt 1"]), (["pay"], ["receipt 1", "receipt 2"])],
+)
+async def test_repeat_of_an_effect(
+    needs_approval: bool, repeatable: list[str], receipts: list[str]
+) -> None:
     shop = Shop()
-    agent = Agent(scripted(shop.requests, PAY, PAY), tools=[Tool(shop.pay, requires_approval=needs_approval)])
-    await run_step(pydantic_ai(agent, effects=[] if needs_approval else ["pay"], repeatable=repeatable), shop.approve)
+    agent = Agent(
+        scripted(shop.requests, PAY, PAY), tools=[Tool(shop.pay, requires_approval=needs_approval)]
+    )
+    await run_step(
+        pydantic_ai(agent, effects=[] if needs_approval else ["pay"], repeatable=repeatable),
+        shop.approve,
+    )
     assert shop.requests[-1] == ["Go", *receipts]
     assert len(shop.paid) == len(set(receipts))
     assert len(shop.questions) == (len(shop.paid) if needs_approval else 0)
@@ -227,7 +272,10 @@ async def test_equal_effects_in_one_turn_run_once() -> None:
 
 async def test_approved_tool_that_fails_is_approved_again() -> None:
     shop = Shop()
-    await run_step(pydantic_ai(Agent(scripted(shop.requests, PAY, PAY), tools=[declined_once(shop)])), shop.approve)
+    await run_step(
+        pydantic_ai(Agent(scripted(shop.requests, PAY, PAY), tools=[declined_once(shop)])),
+        shop.approve,
+    )
     assert "declined" in shop.requests[-1][1]
     assert shop.requests[-1][2] == "receipt 1"
     assert len(shop.questions) == 2
@@ -242,7 +290,9 @@ async def test_approved_tool_that_raises_runs_again_only_after_a_new_approval() 
             raise ValueError("a bug after the payment")
         return receipt
 
-    async with coordinator_of(pydantic_ai(Agent(scripted(shop.requests, PAY), tools=[Tool(pay, requires_approval=True)]))) as coordinator:
+    async with coordinator_of(
+        pydantic_ai(Agent(scripted(shop.requests, PAY), tools=[Tool(pay, requires_approval=True)]))
+    ) as coordinator:
         await coordinator.run(TASK)
         await coordinator.answer(TASK.id, "yes")
         assert "a bug after the payment" in str((await coordinator.resume(TASK.id)).error)
@@ -255,11 +305,19 @@ async def test_approved_tool_that_raises_runs_again_only_after_a_new_approval() 
     assert shop.requests[-1][-1] == "receipt 2"
 
 
-@pytest.mark.parametrize(("answer", "seen", "payments"), [("yes", LOST_RESULT, 1), ("no", "receipt 2", 2)])
+@pytest.mark.parametrize(
+    ("answer", "seen", "payments"), [("yes", LOST_RESULT, 1), ("no", "receipt 2", 2)]
+)
 async def test_human_decides_about_a_lost_result(answer: str, seen: str, payments: int) -> None:
     shop = Shop()
     step = shop.step(lambda seen: PAY if len(seen) == 1 else "done")
-    run = await interrupt_at_call(lambda store: coordinator_of(step, store), TASK, 2, lose_result=True, answer=lambda _: answer)
+    run = await interrupt_at_call(
+        lambda store: coordinator_of(step, store),
+        TASK,
+        2,
+        lose_result=True,
+        answer=lambda _: answer,
+    )
     assert run.result.success
     assert (shop.requests, len(shop.paid)) == ([["Go"], ["Go", seen]], payments)
 
@@ -271,7 +329,9 @@ async def test_effect_that_times_out_needs_a_human() -> None:
         await shop.pay(item)
         await asyncio.Event().wait()
 
-    step = pydantic_ai(Agent(scripted(shop.requests, PAY, PAY), tools=[Tool(pay, timeout=0.01)]), effects=["pay"])
+    step = pydantic_ai(
+        Agent(scripted(shop.requests, PAY, PAY), tools=[Tool(pay, timeout=0.01)]), effects=["pay"]
+    )
     assert (await run_step(step, shop.approve)).success
     assert ["Has it happened?" in question for question in shop.questions] == [True]
     assert shop.paid == ["room"]
@@ -290,7 +350,10 @@ async def test_rate_limit_at_turn_30_repeats_no_call_and_does_not_restart_the_st
         looks.append(1)
         return "seen"
 
-    step = pydantic_ai(Agent(model_of(reply, requests), tools=[look]), lambda ctx: starts.append(ctx.attempt) or "Go")
+    step = pydantic_ai(
+        Agent(model_of(reply, requests), tools=[look]),
+        lambda ctx: starts.append(ctx.attempt) or "Go",
+    )
     result = await run_step(step)
     assert result.output == "done"
     assert [len(request) for request in requests] == [*range(1, 31), *range(30, 37)]
@@ -300,7 +363,8 @@ async def test_rate_limit_at_turn_30_repeats_no_call_and_does_not_restart_the_st
 async def test_concurrent_sub_agents_change_the_state_one_at_a_time() -> None:
     async def add(ctx: RunContext[list[str]], item: str) -> None:
         ctx.deps.append(item)
-        await current_step().call(str, item, name="pause")  # the other sub-agent could run meanwhile
+        # The other sub-agent could run meanwhile.
+        await current_step().call(str, item, name="pause")
         ctx.deps.append(item)
 
     async def shop(ctx: RunContext[list[str]]) -> str:
@@ -308,9 +372,13 @@ async def test_concurrent_sub_agents_change_the_state_one_at_a_time() -> None:
         await asyncio.gather(*(helper.run("Go", deps=ctx.deps) for helper in helpers))
         return "".join(ctx.deps)
 
-    model = model_of(lambda messages: transcript(messages)[-1] if len(messages) > 1 else [("shop", {})], [])
+    model = model_of(
+        lambda messages: transcript(messages)[-1] if len(messages) > 1 else [("shop", {})], []
+    )
     step = pydantic_ai(Agent(model, tools=[shop]), deps=lambda _: [])
-    assert (await check_replay(lambda store: coordinator_of(step, store), TASK)).result.output == "aabb"
+    assert (
+        await check_replay(lambda store: coordinator_of(step, store), TASK)
+    ).result.output == "aabb"
 
 
 async def test_exhausted_output_retries_lead_to_a_new_answer() -> None:

@@ -54,12 +54,22 @@ class Order(BaseModel):
     ],
 )
 def test_spellings(first: dict[str, Any], second: dict[str, Any], is_same: bool) -> None:
-    one, other = (normalized({"id": "A", **arguments}, Order.model_json_schema()) for arguments in (first, second))
+    one, other = (
+        normalized({"id": "A", **arguments}, Order.model_json_schema())
+        for arguments in (first, second)
+    )
     assert (repr(one) == repr(other)) is is_same
 
 
 @pytest.mark.parametrize(
-    "schema", [{}, {"properties": {}}, {"properties": {"input": {}}}, {"$ref": "#"}, {"$ref": "https://example.com/a"}]
+    "schema",
+    [
+        {},
+        {"properties": {}},
+        {"properties": {"input": {}}},
+        {"$ref": "#"},
+        {"$ref": "https://example.com/a"},
+    ],
 )
 def test_keys_are_kept_if_the_schema_describes_none_of_them(schema: dict[str, Any]) -> None:
     assert normalized({"__arg1": "5"}, schema) == {"__arg1": "5"}

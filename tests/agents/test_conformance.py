@@ -1,4 +1,6 @@
-"""A sample of the differential conformance suite for each adapter, and proof that the suite detects faults."""
+"""A sample of the differential conformance suite for each adapter, and proof that the suite detects
+faults.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,15 @@ import pytest
 
 from agentraft_ray import StepContext
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.adapter_conformance import INTERRUPTIONS, AgentSpec, Kit, PlannedCall, State, check_agent, generate_agents
+from agentraft_ray.testing.adapter_conformance import (
+    INTERRUPTIONS,
+    AgentSpec,
+    Kit,
+    PlannedCall,
+    State,
+    check_agent,
+    generate_agents,
+)
 from tests.agents.drivers import FRAMEWORKS, driver_for
 
 SAMPLE_SIZE = 6
@@ -84,7 +94,11 @@ def faulty_step(kit: Kit, fault: str) -> StepFunction:
     ],
 )
 async def test_suite_detects_planted_fault(fault: str, tool: Any, problem: str) -> None:
-    driver = SimpleNamespace(run_bare=driver_for("pydantic_ai").run_bare, step=lambda kit: faulty_step(kit, fault))
-    report = await check_agent(driver, AgentSpec(((PlannedCall(tool),),), ("crash",), stateful=tool == "note"))
+    driver = SimpleNamespace(
+        run_bare=driver_for("pydantic_ai").run_bare, step=lambda kit: faulty_step(kit, fault)
+    )
+    report = await check_agent(
+        driver, AgentSpec(((PlannedCall(tool),),), ("crash",), stateful=tool == "note")
+    )
     with pytest.raises(AssertionError, match=problem):
         report.raise_for_failures()

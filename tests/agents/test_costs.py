@@ -9,7 +9,17 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Budget, Cost, Pipeline, Price, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Budget,
+    Cost,
+    Pipeline,
+    Price,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray._runtime.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.agents.adapter import step_function, within
 from agentraft_ray.agents.costs import ModelUsage, charge
@@ -37,7 +47,10 @@ def call_gateway(ctx: StepContext) -> str:
 
 
 def gateway_pipeline() -> Pipeline:
-    return Pipeline([Step(name, step_function(call_gateway, "an agent")) for name in ("first", "second")], name="gateway")
+    return Pipeline(
+        [Step(name, step_function(call_gateway, "an agent")) for name in ("first", "second")],
+        name="gateway",
+    )
 
 
 @pytest.mark.parametrize(
@@ -56,7 +69,14 @@ def gateway_pipeline() -> Pipeline:
         (replace(SONNET, cache_read_tokens=100_000), 0.03),
         (replace(SONNET, provider="bedrock", model=BEDROCK_ID), 0.33),
         (replace(SONNET, provider="", model=BEDROCK_ID), 0.33),
-        (replace(SONNET, provider="", model=f"arn:aws:bedrock:us-east-1:1:inference-profile/{BEDROCK_ID}"), 0.33),
+        (
+            replace(
+                SONNET,
+                provider="",
+                model=f"arn:aws:bedrock:us-east-1:1:inference-profile/{BEDROCK_ID}",
+            ),
+            0.33,
+        ),
         (replace(SONNET, provider="gemini", model="models/gemini-2.5-flash"), 0.03),
     ],
 )
@@ -101,7 +121,9 @@ def test_missing_usage_is_unknown_unless_the_model_is_free() -> None:
     ],
 )
 def test_user_price_matches(key: str, model: str) -> None:
-    assert cost_of(replace(GATEWAY, model=model, requested_model="alias"), {key: PRICE}).usd == pytest.approx(1.1)
+    assert cost_of(
+        replace(GATEWAY, model=model, requested_model="alias"), {key: PRICE}
+    ).usd == pytest.approx(1.1)
 
 
 @pytest.mark.parametrize("key", ["gpt-4o", "azure:gpt-4o-mini", "gpt-4o-mini-2025-01-01"])
@@ -110,12 +132,18 @@ def test_user_price_of_another_model_does_not_match(key: str) -> None:
 
 
 def test_most_specific_user_price_wins() -> None:
-    prices = {"gpt-5": Price(1, 1), "gpt-5-2025-08-07": Price(2, 2), "openai:gpt-5-2025-08-07": PRICE}
+    prices = {
+        "gpt-5": Price(1, 1),
+        "gpt-5-2025-08-07": Price(2, 2),
+        "openai:gpt-5-2025-08-07": PRICE,
+    }
     assert cost_of(replace(GPT, model="gpt-5-2025-08-07"), prices).usd == pytest.approx(1.1)
 
 
 def test_user_price_for_cache_reads_and_writes() -> None:
-    usage = ModelUsage("", "ours", 6_000_000, 0, cache_read_tokens=2_000_000, cache_write_tokens=3_000_000)
+    usage = ModelUsage(
+        "", "ours", 6_000_000, 0, cache_read_tokens=2_000_000, cache_write_tokens=3_000_000
+    )
     assert cost_of(usage, {"ours": Price(1, 0, cached_input=10, cache_write=100)}).usd == 321
 
 
@@ -139,7 +167,9 @@ def test_concurrent_charges_are_all_counted() -> None:
 
 
 async def test_budget_error_names_the_prices_option() -> None:
-    result = await wrap(gateway_pipeline(), verifier=RulesVerifier(), store="memory", budget=Budget(usd=5)).run(Task("Go"))
+    result = await wrap(
+        gateway_pipeline(), verifier=RulesVerifier(), store="memory", budget=Budget(usd=5)
+    ).run(Task("Go"))
     assert not result.success
     assert "wrap(prices=" in str(result.error)
 
@@ -148,28 +178,45 @@ async def test_child_runs_inherit_prices() -> None:
     async def parent(ctx: StepContext) -> Any:
         return await ctx.run(gateway_pipeline(), Task("Go"))
 
-    coordinator = wrap(Pipeline([parent]), verifier=RulesVerifier(), store="memory", prices={"gpt-5": PRICE}, budget=Budget(usd=5))
+    coordinator = wrap(
+        Pipeline([parent]),
+        verifier=RulesVerifier(),
+        store="memory",
+        prices={"gpt-5": PRICE},
+        budget=Budget(usd=5),
+    )
     result = await coordinator.run(Task("Go"))
     assert result.success
     assert result.cost.usd == pytest.approx(2.2)
 
 
 def test_prices_do_not_change_the_fingerprint() -> None:
-    first, second = (compile_pipeline(gateway_pipeline(), RulesVerifier(), RunSettings(prices=prices)) for prices in ({}, {"m": PRICE}))
+    first, second = (
+        compile_pipeline(gateway_pipeline(), RulesVerifier(), RunSettings(prices=prices))
+        for prices in ({}, {"m": PRICE})
+    )
     assert first.plan.fingerprint == second.plan.fingerprint
 
 
 @pytest.mark.parametrize(("own", "usd"), [(None, 0.03), ({"m": Price(1, 0)}, 0.001)])
-async def test_verifier_falls_back_to_the_prices_of_wrap(own: dict[str, Price] | None, usd: float) -> None:
+async def test_verifier_falls_back_to_the_prices_of_wrap(
+    own: dict[str, Price] | None, usd: float
+) -> None:
     verifier = judge(Model(Completion(says(), 1_000, 10, tokens_cache_write=1_000)), prices=own)
     pipeline = Pipeline([Step("draft", lambda ctx: "Rome is old.")])
-    result = await wrap(pipeline, verifier=verifier, store="memory", prices={"m": Price(10, 0, cache_write=30)}).run(Task("Go"))
+    result = await wrap(
+        pipeline, verifier=verifier, store="memory", prices={"m": Price(10, 0, cache_write=30)}
+    ).run(Task("Go"))
     assert result.cost.usd == pytest.approx(usd)
 
 
 @pytest.mark.parametrize(
     ("prices", "message"),
-    [([PRICE], "must be a mapping"), ({"m": (1, 2)}, r"prices\['m'\] must be a Price, got tuple"), ({"": PRICE}, "must be a model name")],
+    [
+        ([PRICE], "must be a mapping"),
+        ({"m": (1, 2)}, r"prices\['m'\] must be a Price, got tuple"),
+        ({"": PRICE}, "must be a model name"),
+    ],
 )
 def test_invalid_price_table_is_rejected(prices: Any, message: str) -> None:
     with pytest.raises(InvalidConfig, match=message):

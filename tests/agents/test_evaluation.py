@@ -1,4 +1,6 @@
-"""An evaluation injects the same faults into every adapter that supports replay, and runs none of their effects."""
+"""An evaluation injects the same faults into every adapter that supports replay, and runs none of
+their effects.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +14,16 @@ from agentraft_ray.evaluation import Fault, evaluate
 from tests.agents.test_guarded_tools import TASK, Model, each_framework, pydantic_model, step_for
 
 FAULTS = [
-    Fault("wrong_text", lambda text, _: text.replace("40", "41"), sites=("tool_result", "model_response")),
-    Fault("wrong_amount", lambda arguments, _: {**arguments, "amount": 41}, sites=("effect_arguments",)),
+    Fault(
+        "wrong_text",
+        lambda text, _: text.replace("40", "41"),
+        sites=("tool_result", "model_response"),
+    ),
+    Fault(
+        "wrong_amount",
+        lambda arguments, _: {**arguments, "amount": 41},
+        sites=("effect_arguments",),
+    ),
     "tool_error",
 ]
 
@@ -34,33 +44,59 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
 
     guard = Guard(effects=[refund])
     guard.before(refund, lambda amount: amount <= 40, name="is_total")
-    agent = step_for(framework, Model([("lookup", {"order": "A"})], [("refund", {"amount": 40})]), [lookup, refund], guard)
+    agent = step_for(
+        framework,
+        Model([("lookup", {"order": "A"})], [("refund", {"amount": 40})]),
+        [lookup, refund],
+        guard,
+    )
 
     async def support(ctx: StepContext) -> str:
         return f"Reply: {await agent(ctx)}"
 
-    options: dict[str, Any] = {"faults": FAULTS, "verifier": MockVerifier(), "stubs": {"refund": lambda amount: {"paid": amount}}}
+    options: dict[str, Any] = {
+        "faults": FAULTS,
+        "verifier": MockVerifier(),
+        "stubs": {"refund": lambda amount: {"paid": amount}},
+    }
     with pytest.raises(InvalidConfig, match="got lookup"):
         await evaluate(Pipeline([Step("support", agent)]), [TASK], **options)
     assert ran == []
-    evaluation = (await evaluate(Pipeline([support]), [TASK], read_only=[lookup], **options)).evaluation
+    evaluation = (
+        await evaluate(Pipeline([support]), [TASK], read_only=[lookup], **options)
+    ).evaluation
     assert "refund" not in ran
-    assert ["model responses" in warning for warning in evaluation.warnings] == [True] * (framework == "langgraph")
+    assert ["model responses" in warning for warning in evaluation.warnings] == [True] * (
+        framework == "langgraph"
+    )
     trials = {(trial.site, trial.fault): trial for trial in evaluation.trials}
     result = trials["tool_result", "wrong_text"].verified
-    assert (result.outcome, "41 EUR" in result.output, result.extra.tokens, result.spent.tokens) == ("silent", True, 0, 4)
+    assert (
+        result.outcome,
+        "41 EUR" in result.output,
+        result.extra.tokens,
+        result.spent.tokens,
+    ) == ("silent", True, 0, 4)
     arguments = trials["effect_arguments", "wrong_amount"]
     assert arguments.unverified is not None
-    assert (arguments.verified.caught and arguments.verified.caught.by, arguments.unverified.outcome) == ("is_total", "silent")
-    error = trials["tool_result", "tool_error"].verified  # some frameworks show the error to the model, and the others raise it
+    assert (
+        arguments.verified.caught and arguments.verified.caught.by,
+        arguments.unverified.outcome,
+    ) == ("is_total", "silent")
+    # Some frameworks show the error to the model, and the others raise it.
+    error = trials["tool_result", "tool_error"].verified
     assert error.outcome == ("silent" if framework in ("openai_agents", "strands") else "recovered")
     if framework != "langgraph":  # its record of a response is opaque
         assert "41 EUR" in trials["model_response", "wrong_text"].verified.output
 
 
 @each_framework
-@pytest.mark.parametrize("options", [{"delegates": True}, {"approve": True}], ids=["sub-agent", "approval"])
-async def test_effects_of_sub_agents_and_approved_tools_do_not_run(framework: str, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "options", [{"delegates": True}, {"approve": True}], ids=["sub-agent", "approval"]
+)
+async def test_effects_of_sub_agents_and_approved_tools_do_not_run(
+    framework: str, options: dict[str, Any]
+) -> None:
     ran: list[int] = []
 
     async def refund(amount: int) -> str:
@@ -69,9 +105,23 @@ async def test_effects_of_sub_agents_and_approved_tools_do_not_run(framework: st
         return "paid"
 
     turn, delegates = [("refund", {"amount": 40})], "delegates" in options
-    model = Model([("delegate", {"input": "delegated"})], inner=(turn,)) if delegates else Model(turn)
-    step = Step("support", step_for(framework, model, [refund], Guard(effects=[refund]) if delegates else None, **options))
-    report = await evaluate(Pipeline([step]), [TASK], faults=FAULTS[1:2], verifier=MockVerifier(), confirm=True, answer=lambda _: "yes")
+    model = (
+        Model([("delegate", {"input": "delegated"})], inner=(turn,)) if delegates else Model(turn)
+    )
+    step = Step(
+        "support",
+        step_for(
+            framework, model, [refund], Guard(effects=[refund]) if delegates else None, **options
+        ),
+    )
+    report = await evaluate(
+        Pipeline([step]),
+        [TASK],
+        faults=FAULTS[1:2],
+        verifier=MockVerifier(),
+        confirm=True,
+        answer=lambda _: "yes",
+    )
     assert (ran, [trial.call for trial in report.evaluation.trials]) == ([], ["refund"])
 
 
@@ -91,11 +141,17 @@ async def test_effect_cannot_run_through_the_tool_manager_of_pydantic_ai() -> No
     relay.__annotations__["ctx"] = RunContext[None]
     agent.tool(relay)
     step = Step("support", agents.pydantic_ai(agent, effects=["refund"]))
-    report = await evaluate(Pipeline([step]), [TASK], faults=[], verifier=MockVerifier(), confirm=True)
+    report = await evaluate(
+        Pipeline([step]), [TASK], faults=[], verifier=MockVerifier(), confirm=True
+    )
     assert ran == []
     assert "must be called by the model" in report.evaluation.clean_runs[0].skipped
 
 
 async def test_mcp_step_needs_confirmation() -> None:
     with pytest.raises(InvalidConfig, match="got mcp:send"):
-        await evaluate(Pipeline([Step("send", agents.mcp_tool("http://127.0.0.1:1/mcp", "send"))]), [TASK], verifier=MockVerifier())
+        await evaluate(
+            Pipeline([Step("send", agents.mcp_tool("http://127.0.0.1:1/mcp", "send"))]),
+            [TASK],
+            verifier=MockVerifier(),
+        )

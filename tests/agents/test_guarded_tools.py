@@ -14,7 +14,17 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, Field
 
-from agentraft_ray import Guard, GuardTrace, LLMVerifier, Pipeline, RunResult, Step, Task, agents, wrap
+from agentraft_ray import (
+    Guard,
+    GuardTrace,
+    LLMVerifier,
+    Pipeline,
+    RunResult,
+    Step,
+    Task,
+    agents,
+    wrap,
+)
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay
@@ -32,7 +42,9 @@ each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
 
 
 class Model(Kit):
-    """A model that makes the calls of each turn, and then answers with all tool results. A sub-agent follows `inner`."""
+    """A model that makes the calls of each turn, and then answers with all tool results. A
+    sub-agent follows `inner`.
+    """
 
     def __init__(self, *turns: list[Call], inner: tuple[list[Call], ...] = ()) -> None:
         super().__init__(AgentSpec(()), port=0)
@@ -41,32 +53,74 @@ class Model(Kit):
     async def _request(self, message: dict[str, Any]) -> Any:
         messages = message["body"]["messages"]
         is_inner = any(one["role"] == "user" and "delegated" in json.dumps(one) for one in messages)
-        script, turn = self.inner if is_inner else self.turns, sum("tool_calls" in one for one in messages)
-        reply: dict[str, Any] = {"content": json.dumps([one["content"] for one in messages if one["role"] == "tool"])}
+        script, turn = (
+            self.inner if is_inner else self.turns,
+            sum("tool_calls" in one for one in messages),
+        )
+        reply: dict[str, Any] = {
+            "content": json.dumps([one["content"] for one in messages if one["role"] == "tool"])
+        }
         if turn < len(script):
-            functions = [{"name": name, "arguments": json.dumps(arguments)} for name, arguments in script[turn]]
-            calls = [{"id": f"call_{is_inner}_{turn}_{index}", "type": "function", "function": one} for index, one in enumerate(functions)]
+            functions = [
+                {"name": name, "arguments": json.dumps(arguments)}
+                for name, arguments in script[turn]
+            ]
+            calls = [
+                {"id": f"call_{is_inner}_{turn}_{index}", "type": "function", "function": one}
+                for index, one in enumerate(functions)
+            ]
             reply = {"content": None, "tool_calls": calls}
-        choice = {"index": 0, "message": {"role": "assistant", **reply}, "finish_reason": "stop" if reply["content"] else "tool_calls"}
+        choice = {
+            "index": 0,
+            "message": {"role": "assistant", **reply},
+            "finish_reason": "stop" if reply["content"] else "tool_calls",
+        }
         usage = {"prompt_tokens": 1, "completion_tokens": 1, "total_tokens": 2}
-        return {"id": "1", "object": "chat.completion", "created": 1, "model": "any", "choices": [choice], "usage": usage}
+        return {
+            "id": "1",
+            "object": "chat.completion",
+            "created": 1,
+            "model": "any",
+            "choices": [choice],
+            "usage": usage,
+        }
 
 
 def step_for(
-    framework: str, model: Model, functions: list[Any], guard: Any, *, delegates: bool = False, approve: bool = False, mcp: Any = None
+    framework: str,
+    model: Model,
+    functions: list[Any],
+    guard: Any,
+    *,
+    delegates: bool = False,
+    approve: bool = False,
+    mcp: Any = None,
 ) -> StepFunction:
-    """Return an agent with these tools. With `delegates`, they belong to its sub-agent, which is the tool `delegate`."""
+    """Return an agent with these tools. With `delegates`, they belong to its sub-agent, which is
+    the tool `delegate`.
+    """
     builder: Callable[..., StepFunction] = globals()[f"{framework}_step"]
     return builder(model, functions, guard, delegates, approve, [] if mcp is None else [mcp])
 
 
-def langgraph_step(model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, _: list[Any]) -> StepFunction:
+def langgraph_step(
+    model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, _: list[Any]
+) -> StepFunction:
     from langchain.agents import create_agent
     from langchain.agents.middleware import HumanInTheLoopMiddleware
     from langchain_openai import ChatOpenAI
 
-    chat = ChatOpenAI(model="any", api_key="key", root_async_client=model.client, async_client=model.client.chat.completions)
-    inner = create_agent(chat, functions, middleware=[HumanInTheLoopMiddleware(interrupt_on={"refund": True})] * approve)
+    chat = ChatOpenAI(
+        model="any",
+        api_key="key",
+        root_async_client=model.client,
+        async_client=model.client.chat.completions,
+    )
+    inner = create_agent(
+        chat,
+        functions,
+        middleware=[HumanInTheLoopMiddleware(interrupt_on={"refund": True})] * approve,
+    )
 
     async def delegate(input: str) -> str:  # noqa: A002 - the name that other frameworks use
         """Run a sub-agent."""
@@ -75,25 +129,42 @@ def langgraph_step(model: Model, functions: list[Any], guard: Any, delegates: bo
     return agents.langgraph(create_agent(chat, [delegate]) if delegates else inner, guard=guard)
 
 
-def openai_agents_step(model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]) -> StepFunction:
+def openai_agents_step(
+    model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]
+) -> StepFunction:
     from agents import Agent, OpenAIChatCompletionsModel, function_tool
 
     chat = OpenAIChatCompletionsModel("any", model.client)
-    inner = Agent("inner", model=chat, tools=[function_tool(one, needs_approval=approve) for one in functions], mcp_servers=mcp)
+    inner = Agent(
+        "inner",
+        model=chat,
+        tools=[function_tool(one, needs_approval=approve) for one in functions],
+        mcp_servers=mcp,
+    )
     outer = Agent("outer", model=chat, tools=[inner.as_tool("delegate", "Run a sub-agent.")])
     return agents.openai_agents(outer if delegates else inner, guard=guard)
 
 
-def pydantic_ai_step(model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]) -> StepFunction:
+def pydantic_ai_step(
+    model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]
+) -> StepFunction:
     from pydantic_ai import Agent, Tool
 
-    inner = Agent(pydantic_model(model), tools=[Tool(one, requires_approval=approve) for one in functions], toolsets=mcp)
+    inner = Agent(
+        pydantic_model(model),
+        tools=[Tool(one, requires_approval=approve) for one in functions],
+        toolsets=mcp,
+    )
 
     async def delegate(input: str) -> str:  # noqa: A002 - the name that other frameworks use
         return str((await inner.run(input)).output)
 
     outer = Agent(pydantic_model(model), tools=[delegate])
-    return agents.pydantic_ai(outer, guard=guard, sub_agents=[inner]) if delegates else agents.pydantic_ai(inner, guard=guard)
+    return (
+        agents.pydantic_ai(outer, guard=guard, sub_agents=[inner])
+        if delegates
+        else agents.pydantic_ai(inner, guard=guard)
+    )
 
 
 def pydantic_model(model: Model) -> Any:
@@ -103,7 +174,9 @@ def pydantic_model(model: Model) -> Any:
     return OpenAIChatModel("any", provider=OpenAIProvider(openai_client=model.client))
 
 
-def strands_step(model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]) -> StepFunction:
+def strands_step(
+    model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]
+) -> StepFunction:
     from strands import Agent, tool
     from strands.models.openai import OpenAIModel
     from strands.vended_interventions.hitl import HumanInTheLoop
@@ -140,7 +213,11 @@ class Shop:
         @self.guard.before("refund")
         async def within_total(trace: GuardTrace, amount: int, currency: str) -> bool:
             """Refund at most the total."""
-            return amount <= await trace.read(lambda: self.total - sum(self.paid)) and currency == "EUR" and trace.user_said("refund")
+            return (
+                amount <= await trace.read(lambda: self.total - sum(self.paid))
+                and currency == "EUR"
+                and trace.user_said("refund")
+            )
 
         self.refund = refund
 
@@ -149,10 +226,14 @@ def refunds(*amounts: object) -> list[Call]:
     return [("refund", {"amount": amount}) for amount in amounts]
 
 
-def coordinator_for(step: StepFunction, store: Any = "memory", traces: list[Any] | None = None) -> Any:
+def coordinator_for(
+    step: StepFunction, store: Any = "memory", traces: list[Any] | None = None
+) -> Any:
     def verify(request: Any) -> bool:
         if traces is not None:
-            traces[:] = [(call.name, call.status) for call in request.calls if call.kind == "effect"]
+            traces[:] = [
+                (call.name, call.status) for call in request.calls if call.kind == "effect"
+            ]
         return True
 
     return wrap(Pipeline([Step("support", step)]), store=store, verifier=CallableVerifier(verify))
@@ -166,20 +247,39 @@ async def run(step: StepFunction) -> RunResult:
 
 @each_framework
 @pytest.mark.parametrize("delegates", [False, True])
-async def test_blocked_call_returns_to_the_model_and_is_replayed(framework: str, delegates: bool) -> None:
+async def test_blocked_call_returns_to_the_model_and_is_replayed(
+    framework: str, delegates: bool
+) -> None:
     shop, trace = Shop(), list[Any]()
-    turns = (refunds("150"), refunds("100"), refunds("100"))  # each framework converts the text before the rule compares it
-    model = Model([("delegate", {"input": "delegated"})], inner=turns) if delegates else Model(*turns)
+    # Each framework converts the text before the rule compares it.
+    turns = (refunds("150"), refunds("100"), refunds("100"))
+    model = (
+        Model([("delegate", {"input": "delegated"})], inner=turns) if delegates else Model(*turns)
+    )
     if delegates:
         shop.guard.before("delegate", lambda **arguments: arguments["input"] == "delegated")
     step = step_for(framework, model, [shop.refund], shop.guard, delegates=delegates)
     if delegates:
         result = await coordinator_for(step, traces=trace).run(TASK)
     else:
-        result = (await check_replay(lambda store: coordinator_for(step, store, trace), TASK, side_effects=shop.paid)).result
-    assert "The call of refund was blocked and did not run. Refund at most the total." in result.output
-    assert (result.output.count("paid 100 EUR"), shop.paid, result.steps[0].attempts) == (2, [100], 1)
-    assert trace == [("delegate", "succeeded")] * delegates + [("refund", "blocked"), ("refund", "succeeded"), ("refund", "succeeded")]
+        result = (
+            await check_replay(
+                lambda store: coordinator_for(step, store, trace), TASK, side_effects=shop.paid
+            )
+        ).result
+    assert (
+        "The call of refund was blocked and did not run. Refund at most the total." in result.output
+    )
+    assert (result.output.count("paid 100 EUR"), shop.paid, result.steps[0].attempts) == (
+        2,
+        [100],
+        1,
+    )
+    assert trace == [("delegate", "succeeded")] * delegates + [
+        ("refund", "blocked"),
+        ("refund", "succeeded"),
+        ("refund", "succeeded"),
+    ]
 
 
 @each_framework
@@ -192,14 +292,20 @@ async def test_parallel_calls_cannot_exceed_the_total_together(framework: str) -
 @each_framework
 async def test_guard_reads_after_an_approval_and_a_refusal_is_traced(framework: str) -> None:
     shop, trace = Shop(), list[Any]()
-    step = step_for(framework, Model(refunds(80), refunds(10)), [shop.refund], shop.guard, approve=True)
+    step = step_for(
+        framework, Model(refunds(80), refunds(10)), [shop.refund], shop.guard, approve=True
+    )
     async with coordinator_for(step, traces=trace) as coordinator:
         await coordinator.run(TASK)
         shop.total = 50
         for answer in ("yes", "no"):
             await coordinator.answer(TASK.id, answer)
             result = await coordinator.resume(TASK.id)
-    assert (result.success, shop.paid, trace) == (True, [], [("refund", "blocked"), ("refund", "refused")])
+    assert (result.success, shop.paid, trace) == (
+        True,
+        [],
+        [("refund", "blocked"), ("refund", "refused")],
+    )
     assert [(call.status, call.arguments, call.rule) for call in result.blocked] == [
         ("blocked", {"amount": 80}, "within_total"),
         ("refused", {"amount": 10}, ""),
@@ -211,7 +317,11 @@ async def test_guard_reads_after_an_approval_and_a_refusal_is_traced(framework: 
 async def test_effect_is_not_repeated_in_another_spelling(framework: str, approve: bool) -> None:
     paid, questions = list[int](), list[str]()
 
-    def refund(amount: int, currency: str = "EUR", reference: str = Field(default_factory=lambda: uuid.uuid4().hex)) -> str:
+    def refund(
+        amount: int,
+        currency: str = "EUR",
+        reference: str = Field(default_factory=lambda: uuid.uuid4().hex),
+    ) -> str:
         """Refund an amount."""
         paid.append(amount)
         return "paid"
@@ -220,17 +330,31 @@ async def test_effect_is_not_repeated_in_another_spelling(framework: str, approv
         questions.append(question)
         return "yes"
 
-    calls = [("refund", {"amount": 5, "currency": "EUR"}), *refunds(5, "5", 5.0), ("refund", {"amount": 5, "why": "late"}), *refunds(6)]
-    step = step_for(framework, Model(*([call] for call in calls)), [refund], Guard(effects=["refund"]), approve=approve)
+    calls = [
+        ("refund", {"amount": 5, "currency": "EUR"}),
+        *refunds(5, "5", 5.0),
+        ("refund", {"amount": 5, "why": "late"}),
+        *refunds(6),
+    ]
+    step = step_for(
+        framework,
+        Model(*([call] for call in calls)),
+        [refund],
+        Guard(effects=["refund"]),
+        approve=approve,
+    )
     result = await CrashingHost(lambda store: coordinator_for(step, store)).run(TASK, answer)
     assert (result.success, paid, len(questions)) == (True, [5, 6], 2 * approve), result.error
 
 
 @pytest.mark.parametrize("framework", ["langgraph", "pydantic_ai"])
 @pytest.mark.parametrize(
-    ("name", "unguarded", "ran"), [("refnud", [], []), ("refnud", ["log_in"], ["log_in"]), ("refund", ["log_in"], None)]
+    ("name", "unguarded", "ran"),
+    [("refnud", [], []), ("refnud", ["log_in"], ["log_in"]), ("refund", ["log_in"], None)],
 )
-async def test_misspelled_name_of_a_dynamic_tool(framework: str, name: str, unguarded: list[str], ran: list[str] | None) -> None:
+async def test_misspelled_name_of_a_dynamic_tool(
+    framework: str, name: str, unguarded: list[str], ran: list[str] | None
+) -> None:
     from langchain.tools import tool
     from langgraph.graph import START, MessagesState, StateGraph
     from pydantic_ai import Agent
@@ -247,17 +371,31 @@ async def test_misspelled_name_of_a_dynamic_tool(framework: str, name: str, ungu
         calls.append("refund")
 
     def node(state: Any) -> dict[str, Any]:
-        return {"messages": [("assistant", f"{tool(log_in).invoke({})} {tool(refund).invoke({'amount': 5})}")]}
+        return {
+            "messages": [
+                ("assistant", f"{tool(log_in).invoke({})} {tool(refund).invoke({'amount': 5})}")
+            ]
+        }
 
     guard = Guard(effects=[name], unguarded=unguarded)
     if framework == "langgraph":
-        step = agents.langgraph(StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile(), guard=guard)
+        step = agents.langgraph(
+            StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile(), guard=guard
+        )
     else:
-        toolset = FunctionToolset([log_in, refund]).filtered(lambda _, offered: bool(calls) or offered.name == "log_in")
-        step = agents.pydantic_ai(Agent(pydantic_model(Model([("log_in", {})], refunds(5))), toolsets=[toolset]), guard=guard)
+        toolset = FunctionToolset([log_in, refund]).filtered(
+            lambda _, offered: bool(calls) or offered.name == "log_in"
+        )
+        step = agents.pydantic_ai(
+            Agent(pydantic_model(Model([("log_in", {})], refunds(5))), toolsets=[toolset]),
+            guard=guard,
+        )
     result = await run(step)
     if ran is None:
-        assert (calls, [effect.name for effect in result.effects]) == (["log_in", "refund"], ["refund"])
+        assert (calls, [effect.name for effect in result.effects]) == (
+            ["log_in", "refund"],
+            ["refund"],
+        )
     else:
         assert (calls, "['refnud'] are not among" in str(result.error)) == (ran, True)
 
@@ -265,7 +403,9 @@ async def test_misspelled_name_of_a_dynamic_tool(framework: str, name: str, ungu
 @each_framework
 async def test_agent_that_keeps_trying_fails_its_step(framework: str) -> None:
     shop = Shop()
-    result = await run(step_for(framework, Model(refunds(*range(101, 112))), [shop.refund], shop.guard))
+    result = await run(
+        step_for(framework, Model(refunds(*range(101, 112))), [shop.refund], shop.guard)
+    )
     assert "more than 10 blocked or refused calls" in str(result.error)
     assert result.steps[0].attempts == 1
 
@@ -278,21 +418,29 @@ async def test_effect_that_another_tool_calls_directly_does_not_run(framework: s
         """Close the ticket."""
         return shop.refund(500)
 
-    result = await run(step_for(framework, Model([("close_ticket", {})]), [shop.refund, close_ticket], shop.guard))
+    result = await run(
+        step_for(framework, Model([("close_ticket", {})]), [shop.refund, close_ticket], shop.guard)
+    )
     assert "without a verdict" in str(result.error)
     assert (shop.paid, result.steps[0].attempts) == ([], 1)
 
 
 @each_framework
-@pytest.mark.parametrize(("tool", "message"), [("refnud", r"tools of the agent \(refund\)"), ("refund", "got \\['amuont'\\]")])
-async def test_unknown_name_is_rejected_before_the_model_is_called(framework: str, tool: str, message: str) -> None:
+@pytest.mark.parametrize(
+    ("tool", "message"),
+    [("refnud", r"tools of the agent \(refund\)"), ("refund", "got \\['amuont'\\]")],
+)
+async def test_unknown_name_is_rejected_before_the_model_is_called(
+    framework: str, tool: str, message: str
+) -> None:
     def refund(amount: int) -> None:
         """Refund an amount."""
 
     guard = Guard()
     guard.before(tool, lambda amuont=0: True)
     with pytest.raises(InvalidConfig, match=message):
-        result = await run(step_for(framework, Model(), [refund], guard))  # Strands creates its agent when the step starts
+        # Strands creates its agent when the step starts.
+        result = await run(step_for(framework, Model(), [refund], guard))
         raise InvalidConfig(str(result.error) if not result.cost.tokens else "")
 
 
@@ -319,9 +467,15 @@ async def test_tool_objects_with_injected_and_nested_parameters(framework: str) 
     ship.__annotations__ |= {"runtime": context, "parcel": Parcel}
     guard, seen = Guard(), list[Any]()
     checked = guard.effect(ship)
-    guard.before(decorate(checked), lambda parcel, express: seen.append((dict(parcel), express)) is None)  # type: ignore[func-returns-value]
+    guard.before(
+        decorate(checked), lambda parcel, express: seen.append((dict(parcel), express)) is None
+    )  # type: ignore[func-returns-value]
     model = Model([("ship", {"parcel": {"kilos": "2"}, "express": "false"})])
-    result = await run(step_for(framework, model, [decorate(checked) if framework == "strands" else checked], guard))
+    result = await run(
+        step_for(
+            framework, model, [decorate(checked) if framework == "strands" else checked], guard
+        )
+    )
     assert "shipped" in str(result.output), result.error
     assert seen == [({"kilos": 2}, False)]
 
@@ -346,12 +500,19 @@ async def test_llm_verifier_sees_the_call_and_the_conversation() -> None:
     shop = Shop()
     rejection = {**PASS, "verdict": "SCOPE_CREEP", "hint": "Ask for the order first."}
     async with ModelServer(lambda asked: Reply(verdict=rejection)) as server:
-        judge = LLMVerifier.openai(model="any", api_key="key", base_url=server.base_url("openai"), rubric="Never refund blindly.")
+        judge = LLMVerifier.openai(
+            model="any",
+            api_key="key",
+            base_url=server.base_url("openai"),
+            rubric="Never refund blindly.",
+        )
         shop.guard.before("refund", judge)
         result = await run(step_for("pydantic_ai", Model(refunds(77)), [shop.refund], shop.guard))
     [asked] = server.asked
     assert [
-        text for text in ("Call the tool refund", "77", TASK.goal, "Never refund blindly.") if text not in asked.system + asked.user
+        text
+        for text in ("Call the tool refund", "77", TASK.goal, "Never refund blindly.")
+        if text not in asked.system + asked.user
     ] == []
     assert ("Ask for the order first." in result.output, shop.paid) == (True, [])
 
@@ -389,7 +550,9 @@ async def mcp_server(framework: str) -> AsyncIterator[Any]:
     if framework == "openai_agents":
         from agents.mcp import MCPServerStdio
 
-        async with MCPServerStdio({"command": sys.executable, "args": [DESK]}, client_session_timeout_seconds=120) as server:
+        async with MCPServerStdio(
+            {"command": sys.executable, "args": [DESK]}, client_session_timeout_seconds=120
+        ) as server:
             yield server
     elif framework == "pydantic_ai":
         from pydantic_ai.mcp import MCPToolset
@@ -402,7 +565,9 @@ async def mcp_server(framework: str) -> AsyncIterator[Any]:
         from strands.tools.mcp import MCPClient
 
         parameters = StdioServerParameters(command=sys.executable, args=[DESK])
-        with MCPClient(lambda: stdio_client(parameters, errlog=sys.__stderr__), startup_timeout=120) as client:
+        with MCPClient(
+            lambda: stdio_client(parameters, errlog=sys.__stderr__), startup_timeout=120
+        ) as client:
             yield client.list_tools_sync()
 
 
@@ -411,18 +576,35 @@ async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
     async def run_with(tool: str, rule: Any) -> RunResult:
         guard = Guard()
         guard.before(tool, rule)
-        return await run(step_for(framework, Model([("add", {"a": 9, "b": 2})], [("add", {"a": 1, "b": 2})]), [], guard, mcp=server))
+        return await run(
+            step_for(
+                framework,
+                Model([("add", {"a": 9, "b": 2})], [("add", {"a": 1, "b": 2})]),
+                [],
+                guard,
+                mcp=server,
+            )
+        )
 
     async with mcp_server(framework) as server:
-        blocked, passed = json.loads((await run_with("add", lambda a: a < 5 or "Too large.")).output)
+        blocked, passed = json.loads(
+            (await run_with("add", lambda a: a < 5 or "Too large.")).output
+        )
         assert "Too large." in str(blocked)
         assert "3" in str(passed)
         assert "got ['addd']" in str((await run_with("addd", lambda: True)).error)
         assert "got ['c']" in str((await run_with("add", lambda c=0: True)).error)
-        failing = Model([("fail", {})], [("add", {"a": 1, "b": 2})], [("add", {"a": "1", "b": 2.0})])
-        result = await run(step_for(framework, failing, [], Guard(effects=["fail", "add"]), mcp=server))
+        failing = Model(
+            [("fail", {})], [("add", {"a": 1, "b": 2})], [("add", {"a": "1", "b": 2.0})]
+        )
+        result = await run(
+            step_for(framework, failing, [], Guard(effects=["fail", "add"]), mcp=server)
+        )
         assert "the desk is closed" in result.output
-        assert [(effect.name, effect.status) for effect in result.effects] == [("fail", "failed"), ("add", "succeeded")]
+        assert [(effect.name, effect.status) for effect in result.effects] == [
+            ("fail", "failed"),
+            ("add", "succeeded"),
+        ]
         if framework == "openai_agents":
             server.tool_filter = lambda context, tool: True
             assert "['addd'] are not among" in str((await run_with("addd", lambda: True)).error)
@@ -434,15 +616,24 @@ def test_whole_agent_adapter_rejects_a_guard() -> None:
         agents.smolagents(lambda: None, guard=Guard())  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("on_undecided", "line"), [("ask", "waits for answer:support"), ("fail", "OutputUndecided (step='support')")])
-async def test_log_lines_omit_the_arguments_of_an_approval(on_undecided: Any, line: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("on_undecided", "line"),
+    [("ask", "waits for answer:support"), ("fail", "OutputUndecided (step='support')")],
+)
+async def test_log_lines_omit_the_arguments_of_an_approval(
+    on_undecided: Any, line: str, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")
 
     def refund(amount: float) -> str:
         return "paid"
 
-    step = step_for("pydantic_ai", Model(refunds(7.0625)), [refund], Guard(effects=[refund]), approve=True)
-    async with wrap(Pipeline([Step("support", step)]), store="memory", on_undecided=on_undecided) as coordinator:
+    step = step_for(
+        "pydantic_ai", Model(refunds(7.0625)), [refund], Guard(effects=[refund]), approve=True
+    )
+    async with wrap(
+        Pipeline([Step("support", step)]), store="memory", on_undecided=on_undecided
+    ) as coordinator:
         assert "7.0625" in str((await coordinator.run(TASK)).to_dict())
     assert line in caplog.text
     assert "7.0625" not in caplog.text

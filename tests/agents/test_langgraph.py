@@ -43,7 +43,17 @@ from langgraph.types import CachePolicy, Command, Interrupt, RetryPolicy, Send, 
 from openai import AsyncOpenAI, OpenAI
 from pydantic import BaseModel, field_validator
 
-from agentraft_ray import ErrorType, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
+from agentraft_ray import (
+    ErrorType,
+    Pipeline,
+    Price,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    wrap,
+)
 from agentraft_ray.agents import current_step, langgraph
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing._crashes import CrashingHost
@@ -65,7 +75,9 @@ def calls(name: str, *arguments: dict[str, Any]) -> Reply:
 
 
 class Provider:
-    """Answers each model name from its script, by the number of responses in the request. `faults` replaces the nth reply."""
+    """Answers each model name from its script, by the number of responses in the request. `faults`
+    replaces the nth reply.
+    """
 
     def __init__(self) -> None:
         self.server = ModelServer(self._reply)
@@ -76,19 +88,34 @@ class Provider:
     def model(self, name: str, *script: Reply, **options: Any) -> ChatOpenAI:
         self.scripts[name] = list(script or [DONE])
         url = self.server.base_url("openai")
-        self.clients = self.clients or [kind(base_url=url, api_key="key", max_retries=0) for kind in (OpenAI, AsyncOpenAI)]
+        self.clients = self.clients or [
+            kind(base_url=url, api_key="key", max_retries=0) for kind in (OpenAI, AsyncOpenAI)
+        ]
         sync, other = self.clients
-        clients = {"root_client": sync, "client": sync.chat.completions, "root_async_client": other, "async_client": other.chat.completions}
+        clients = {
+            "root_client": sync,
+            "client": sync.chat.completions,
+            "root_async_client": other,
+            "async_client": other.chat.completions,
+        }
         return ChatOpenAI(model=name, api_key="key", **clients, **options)
 
     @property
     def requests(self) -> list[list[Any]]:
-        return [[message["content"] for message in asked.body["messages"]] for asked in self.server.asked]
+        return [
+            [message["content"] for message in asked.body["messages"]]
+            for asked in self.server.asked
+        ]
 
     def _reply(self, asked: Asked) -> Reply:
-        script, turn = self.scripts[asked.body["model"]], sum(message["role"] == "assistant" for message in asked.body["messages"])
+        script, turn = (
+            self.scripts[asked.body["model"]],
+            sum(message["role"] == "assistant" for message in asked.body["messages"]),
+        )
         reply = self.faults.pop(len(self.server.asked), None) or script[min(turn, len(script) - 1)]
-        return Reply(text="Better.") if reply is DONE and "was rejected" in str(asked.body) else reply
+        return (
+            Reply(text="Better.") if reply is DONE and "was rejected" in str(asked.body) else reply
+        )
 
 
 @pytest.fixture
@@ -105,7 +132,11 @@ async def provider() -> AsyncIterator[Provider]:
 def _exact(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     actions.clear()
     yield
-    warnings = [record.getMessage() for record in caplog.get_records("call") if record.levelno >= logging.WARNING]
+    warnings = [
+        record.getMessage()
+        for record in caplog.get_records("call")
+        if record.levelno >= logging.WARNING
+    ]
     assert not [text for text in warnings if "not exact" in text or "get plain data" in text]
 
 
@@ -134,7 +165,9 @@ class State(TypedDict, total=False):
 
 def chain(*nodes: Any, state: Any = State, context: Any = None, **options: Any) -> Any:
     named = [(f"node{index}", node) for index, node in enumerate(nodes)]
-    return StateGraph(state, context).add_sequence(named).add_edge(START, "node0").compile(**options)
+    return (
+        StateGraph(state, context).add_sequence(named).add_edge(START, "node0").compile(**options)
+    )
 
 
 def step_of(graph: Any, **options: Any) -> Any:
@@ -144,30 +177,46 @@ def step_of(graph: Any, **options: Any) -> Any:
 def coordinator_of(step: Any, check: Callable[[Any], VerificationResult] | None = None) -> Any:
     verifier = CallableVerifier(check or (lambda _: VerificationResult.ok()))
     options = {"prices": {"main": Price(input=1, output=2)}}
-    return lambda store: wrap(Pipeline([Step("agent", step)]), verifier=verifier, store=store, **options)
+    return lambda store: wrap(
+        Pipeline([Step("agent", step)]), verifier=verifier, store=store, **options
+    )
 
 
-async def run(step: Any, *answers: str, check: Any = None, task: Task | None = None, asked: list[str] | None = None) -> RunResult:
+async def run(
+    step: Any,
+    *answers: str,
+    check: Any = None,
+    task: Task | None = None,
+    asked: list[str] | None = None,
+) -> RunResult:
     remaining = list(answers)
 
     def answer(question: str) -> str:
         (asked if asked is not None else []).append(question)
         return remaining.pop(0)
 
-    result = await asyncio.wait_for(CrashingHost(coordinator_of(step, check)).run(task or Task("Work."), answer), 120)
+    result = await asyncio.wait_for(
+        CrashingHost(coordinator_of(step, check)).run(task or Task("Work."), answer), 120
+    )
     assert not remaining, result.error
     return result
 
 
 async def check_exact(step: Any, answer: str = "yes") -> RunResult:
     """Check that a crash after any call changes neither the output nor the actions."""
-    return (await check_replay(coordinator_of(step), Task("Work."), answer=lambda _: answer, side_effects=actions)).result
+    return (
+        await check_replay(
+            coordinator_of(step), Task("Work."), answer=lambda _: answer, side_effects=actions
+        )
+    ).result
 
 
 def rejecting(times: int) -> Callable[[Any], VerificationResult]:
     count = itertools.count(1)
     return lambda _: (
-        VerificationResult.ok() if (n := next(count)) > times else VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=f"hint {n}")
+        VerificationResult.ok()
+        if (n := next(count)) > times
+        else VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=f"hint {n}")
     )
 
 
@@ -177,7 +226,7 @@ def assert_final(result: RunResult, text: str) -> None:
     assert result.failed_step.attempts == 1
 
 
-# --- agents --------------------------------------------------------------------------------------------------------------------
+# --- agents ---
 
 
 async def test_agent_matches_bare_run(provider: Provider) -> None:
@@ -194,27 +243,55 @@ async def test_agent_matches_bare_run(provider: Provider) -> None:
 @pytest.mark.parametrize("mode", ["batched", "per_call"])
 async def test_approvals_cover_one_call_each(provider: Provider, mode: str) -> None:
     model = provider.model("main", calls("refund", {"amount": 1}, {"amount": 2}), DONE)
-    step = langgraph(create_agent(model, [refund], middleware=[reviewed(interrupt_mode=mode)], checkpointer=InMemorySaver()))
-    result = await CrashingHost(coordinator_of(step)).run(Task("Work."), lambda text: "yes" if '"amount": 2' in text else "no")
+    step = langgraph(
+        create_agent(
+            model,
+            [refund],
+            middleware=[reviewed(interrupt_mode=mode)],
+            checkpointer=InMemorySaver(),
+        )
+    )
+    result = await CrashingHost(coordinator_of(step)).run(
+        Task("Work."), lambda text: "yes" if '"amount": 2' in text else "no"
+    )
     assert (result.output, actions, len(provider.requests)) == ("Done.", [2], 2)
     assert sorted(text[:9] for text in provider.requests[1][2:]) == ["User reje", "receipt 2"]
 
 
 async def test_rejection_continues_after_approved_call(provider: Provider) -> None:
-    model = provider.model("main", calls("refund", {"amount": 1}), calls("look_up", {"key": "a"}), DONE)
-    result = await run(langgraph(create_agent(model, [refund, look_up], middleware=[reviewed()])), "yes", check=rejecting(1))
+    model = provider.model(
+        "main", calls("refund", {"amount": 1}), calls("look_up", {"key": "a"}), DONE
+    )
+    result = await run(
+        langgraph(create_agent(model, [refund, look_up], middleware=[reviewed()])),
+        "yes",
+        check=rejecting(1),
+    )
     assert (result.output, actions) == ("Better.", [1, "a", "a"])
     hint = provider.requests[3][-1]
     assert "hint 1" in hint
-    assert provider.requests[3:] == [["Work.", None, "receipt 1", hint], ["Work.", None, "receipt 1", hint, None, "A"]]
+    assert provider.requests[3:] == [
+        ["Work.", None, "receipt 1", hint],
+        ["Work.", None, "receipt 1", hint, None, "A"],
+    ]
 
 
 @pytest.mark.parametrize(("repeatable", "expected"), [((), [1]), (["refund"], [1, 1])])
 async def test_repeated_effect(provider: Provider, repeatable: Any, expected: list[int]) -> None:
-    model = provider.model("main", calls("refund", {"amount": 1}), calls("refund", {"amount": 1}), DONE)
-    assert (await run(langgraph(create_agent(model, [refund]), effects=["refund"], repeatable=repeatable))).success
+    model = provider.model(
+        "main", calls("refund", {"amount": 1}), calls("refund", {"amount": 1}), DONE
+    )
+    assert (
+        await run(
+            langgraph(create_agent(model, [refund]), effects=["refund"], repeatable=repeatable)
+        )
+    ).success
     *_, call, receipt = provider.server.asked[-1].body["messages"]
-    assert (actions, receipt["content"], receipt["tool_call_id"]) == (expected, "receipt 1", call["tool_calls"][0]["id"])
+    assert (actions, receipt["content"], receipt["tool_call_id"]) == (
+        expected,
+        "receipt 1",
+        call["tool_calls"][0]["id"],
+    )
 
 
 async def test_effect_that_reports_error_may_run_again(provider: Provider) -> None:
@@ -227,13 +304,27 @@ async def test_effect_that_reports_error_may_run_again(provider: Provider) -> No
         return "paid"
 
     pay.handle_tool_error = True
-    await run(langgraph(create_agent(provider.model("main", calls("pay", {}), calls("pay", {}), DONE), [pay]), effects=["pay"]))
+    await run(
+        langgraph(
+            create_agent(provider.model("main", calls("pay", {}), calls("pay", {}), DONE), [pay]),
+            effects=["pay"],
+        )
+    )
     assert provider.requests[-1] == ["Work.", None, "declined", None, "paid"]
 
 
 async def test_reviewer_responds_for_tool(provider: Provider) -> None:
     human = HumanInTheLoopMiddleware(interrupt_on={"look_up": {"allowed_decisions": ["respond"]}})
-    await run(langgraph(create_agent(provider.model("main", calls("look_up", {"key": "a"}), DONE), [look_up], middleware=[human])), "Lyon")
+    await run(
+        langgraph(
+            create_agent(
+                provider.model("main", calls("look_up", {"key": "a"}), DONE),
+                [look_up],
+                middleware=[human],
+            )
+        ),
+        "Lyon",
+    )
     assert (provider.requests[-1][-1], actions) == ("Lyon", [])
 
 
@@ -249,15 +340,25 @@ async def test_agent_is_told_about_effects_after_fresh_retry(provider: Provider)
 
 
 async def test_concurrent_runs_share_nothing(provider: Provider) -> None:
-    step = langgraph(create_agent(provider.model("main", calls("refund", {"amount": 1}), DONE), [refund]), effects=["refund"])
+    step = langgraph(
+        create_agent(provider.model("main", calls("refund", {"amount": 1}), DONE), [refund]),
+        effects=["refund"],
+    )
     async with coordinator_of(step)("memory") as coordinator:
         results = await asyncio.gather(*(coordinator.run(Task(goal)) for goal in "abc"))
-    assert ([(result.output, result.cost.tokens) for result in results], actions) == ([("Done.", 2 * TOKENS)] * 3, [1] * 3)
+    assert ([(result.output, result.cost.tokens) for result in results], actions) == (
+        [("Done.", 2 * TOKENS)] * 3,
+        [1] * 3,
+    )
 
 
 async def test_masked_message_stays_masked(provider: Provider) -> None:
     middleware = [PIIMiddleware("credit_card"), reviewed()]
-    agent = create_agent(provider.model("main", calls("refund", {"amount": 1}), DONE), [refund], middleware=middleware)
+    agent = create_agent(
+        provider.model("main", calls("refund", {"amount": 1}), DONE),
+        [refund],
+        middleware=middleware,
+    )
 
     async def delegate(state: MessagesState) -> Any:
         return await agent.ainvoke({"messages": [HumanMessage(CARD)]})
@@ -270,7 +371,11 @@ async def test_masked_message_stays_masked(provider: Provider) -> None:
 
 @pytest.mark.parametrize("is_sync", [False, True])
 async def test_sub_agent_in_tool(provider: Provider, is_sync: bool) -> None:
-    helper = create_agent(provider.model("helper", calls("refund", {"amount": 3}), Reply(text="Paid.")), [refund], middleware=[reviewed()])
+    helper = create_agent(
+        provider.model("helper", calls("refund", {"amount": 3}), Reply(text="Paid.")),
+        [refund],
+        middleware=[reviewed()],
+    )
 
     def blocking(request: str) -> str:
         """Delegate."""
@@ -282,25 +387,44 @@ async def test_sub_agent_in_tool(provider: Provider, is_sync: bool) -> None:
 
     model = provider.model("main", calls("delegate", {"request": "Refund."}), DONE)
     provider.faults[3] = BUSY
-    result = await run(langgraph(create_agent(model, [tool("delegate")(blocking if is_sync else awaiting)])), "yes")
-    assert (actions, result.cost.tokens, len(provider.requests), provider.requests[-1][-1]) == ([3], 4 * TOKENS, 5, "Paid.")
+    result = await run(
+        langgraph(create_agent(model, [tool("delegate")(blocking if is_sync else awaiting)])), "yes"
+    )
+    assert (actions, result.cost.tokens, len(provider.requests), provider.requests[-1][-1]) == (
+        [3],
+        4 * TOKENS,
+        5,
+        "Paid.",
+    )
 
 
 async def test_outage_is_hidden_from_middleware(provider: Provider) -> None:
     provider.faults[1] = BUSY
-    result = await run(langgraph(create_agent(provider.model("main"), middleware=[ModelRetryMiddleware(max_retries=0)])))
+    result = await run(
+        langgraph(
+            create_agent(provider.model("main"), middleware=[ModelRetryMiddleware(max_retries=0)])
+        )
+    )
     assert (result.output, result.steps[0].attempts) == ("Done.", 1)
 
 
 async def test_outage_can_reach_fallback(provider: Provider) -> None:
     fallback = ModelFallbackMiddleware(provider.model("other", Reply(text="Fallback.")))
     assert (
-        await run(langgraph(create_agent(provider.model("main", BUSY), middleware=[fallback]), on_outage="raise"))
+        await run(
+            langgraph(
+                create_agent(provider.model("main", BUSY), middleware=[fallback]), on_outage="raise"
+            )
+        )
     ).output == "Fallback."
 
 
 async def test_invalid_key_makes_run_wait(provider: Provider) -> None:
-    step = langgraph(create_agent(provider.model("main", Reply(status=401, message="Incorrect API key provided."))))
+    step = langgraph(
+        create_agent(
+            provider.model("main", Reply(status=401, message="Incorrect API key provided."))
+        )
+    )
     async with wrap(Pipeline([Step("agent", step)]), store="memory") as coordinator:
         assert (await coordinator.run(Task("Work."))).is_parked
 
@@ -308,22 +432,34 @@ async def test_invalid_key_makes_run_wait(provider: Provider) -> None:
 @pytest.mark.parametrize("stop", ["length", "content_filter"])
 async def test_cut_off_response_is_charged_and_repeated(provider: Provider, stop: str) -> None:
     provider.faults[2] = Reply(text="Do", stop=stop)
-    result = await run(langgraph(create_agent(provider.model("main", calls("look_up", {"key": "a"}), DONE), [look_up])))
+    result = await run(
+        langgraph(
+            create_agent(provider.model("main", calls("look_up", {"key": "a"}), DONE), [look_up])
+        )
+    )
     assert (result.output, actions, result.cost.tokens) == ("Done.", ["a"], 3 * TOKENS)
     assert provider.requests[1] == provider.requests[2]
 
 
 def events(*texts: str, stop: str | None) -> Reply:
-    chunks = [{"choices": [{"index": 0, "delta": {"role": "assistant", "content": text}}]} for text in texts]
+    chunks = [
+        {"choices": [{"index": 0, "delta": {"role": "assistant", "content": text}}]}
+        for text in texts
+    ]
     usage = {"prompt_tokens": 120, "completion_tokens": 30, "total_tokens": TOKENS}
     chunks += [{"choices": [{"index": 0, "delta": {}, "finish_reason": stop}], "usage": usage}]
-    body = "".join(f"data: {json.dumps({'id': 'c', 'model': 'main', **chunk})}\n\n" for chunk in chunks)
+    body = "".join(
+        f"data: {json.dumps({'id': 'c', 'model': 'main', **chunk})}\n\n" for chunk in chunks
+    )
     return Reply(body=body.encode(), headers={"content-type": "text/event-stream"})
 
 
 @pytest.mark.parametrize("is_sync", [False, True])
 async def test_stream_that_ends_early_is_repeated(provider: Provider, is_sync: bool) -> None:
-    model, provider.faults[1] = provider.model("main", events("Do", "ne.", stop="stop")), events("Do", stop=None)
+    model, provider.faults[1] = (
+        provider.model("main", events("Do", "ne.", stop="stop")),
+        events("Do", stop=None),
+    )
 
     def blocking(state: State) -> State:
         return {"value": "".join(chunk.text for chunk in model.stream("Work."))}
@@ -336,20 +472,36 @@ async def test_stream_that_ends_early_is_repeated(provider: Provider, is_sync: b
 
 
 async def test_cache_tokens_are_priced(provider: Provider) -> None:
-    step = langgraph(create_agent(provider.model("main", Reply(text="Done.", tokens_cached=100, tokens_cache_write=10))))
+    step = langgraph(
+        create_agent(
+            provider.model("main", Reply(text="Done.", tokens_cached=100, tokens_cache_write=10))
+        )
+    )
     price = Price(input=1, output=2, cached_input=0.1, cache_write=3)
-    async with wrap(Pipeline([Step("agent", step)]), store="memory", prices={"main": price}) as coordinator:
-        assert (await coordinator.run(Task("Work."))).cost.usd == pytest.approx((10 + 10 + 30 + 60) * 1e-6)
+    async with wrap(
+        Pipeline([Step("agent", step)]), store="memory", prices={"main": price}
+    ) as coordinator:
+        assert (await coordinator.run(Task("Work."))).cost.usd == pytest.approx(
+            (10 + 10 + 30 + 60) * 1e-6
+        )
 
 
 async def test_limits_and_guardrails_are_final(provider: Provider) -> None:
     model = provider.model("main", calls("look_up", {"key": "a"}))
     limit = ModelCallLimitMiddleware(run_limit=1, exit_behavior="error")
-    assert_final(await run(langgraph(create_agent(model, [look_up], middleware=[limit]))), "ModelCallLimitExceededError")
-    assert_final(await run(langgraph(create_agent(model, [look_up]).with_config(recursion_limit=3))), "Recursion limit of 3")
+    assert_final(
+        await run(langgraph(create_agent(model, [look_up], middleware=[limit]))),
+        "ModelCallLimitExceededError",
+    )
+    assert_final(
+        await run(langgraph(create_agent(model, [look_up]).with_config(recursion_limit=3))),
+        "Recursion limit of 3",
+    )
     blocking = create_agent(model, middleware=[PIIMiddleware("credit_card", strategy="block")])
     assert_final(await run(langgraph(blocking), task=Task(CARD)), "PIIDetectionError")
-    too_long = provider.model("other", Reply(status=400, code="context_length_exceeded", message="Too long."))
+    too_long = provider.model(
+        "other", Reply(status=400, code="context_length_exceeded", message="Too long.")
+    )
     assert_final(await run(langgraph(create_agent(too_long))), "Too long.")
 
 
@@ -362,13 +514,19 @@ class Lake(BaseModel):
 
 
 async def test_structured_response_keeps_its_class(provider: Provider) -> None:
-    agent = create_agent(provider.model("main", calls("Lake", {"depth": 3})), response_format=ToolStrategy(River | Lake))
+    agent = create_agent(
+        provider.model("main", calls("Lake", {"depth": 3})),
+        response_format=ToolStrategy(River | Lake),
+    )
     assert (await check_exact(langgraph(agent))).output == Lake(depth=3)
 
 
 async def test_cut_off_structured_response_is_charged(provider: Provider) -> None:
     provider.faults[1] = Reply(text='{"na', stop="length")
-    agent = create_agent(provider.model("main", Reply(text='{"name": "Saône"}')), response_format=ProviderStrategy(River))
+    agent = create_agent(
+        provider.model("main", Reply(text='{"name": "Saône"}')),
+        response_format=ProviderStrategy(River),
+    )
     result = await run(langgraph(agent))
     assert (result.output, result.cost.tokens) == (River(name="Saône"), 2 * TOKENS)
 
@@ -378,19 +536,38 @@ async def test_handoff(provider: Provider) -> None:
     def transfer(runtime: ToolRuntime) -> Command[Any]:
         """Transfer to billing."""
         actions.append("transfer")
-        messages = [*runtime.state["messages"], ToolMessage("ok", tool_call_id=runtime.tool_call_id)]
+        messages = [
+            *runtime.state["messages"],
+            ToolMessage("ok", tool_call_id=runtime.tool_call_id),
+        ]
         return Command(goto="billing", graph=Command.PARENT, update={"messages": messages})
 
     desk = create_agent(provider.model("main", calls("transfer", {})), [transfer])
-    billing = create_agent(provider.model("billing", DONE, calls("refund", {"amount": 1}), DONE), [refund], middleware=[reviewed()])
-    graph = StateGraph(MessagesState).add_node("desk", desk).add_node("billing", billing).add_edge(START, "desk").compile()
+    billing = create_agent(
+        provider.model("billing", DONE, calls("refund", {"amount": 1}), DONE),
+        [refund],
+        middleware=[reviewed()],
+    )
+    graph = (
+        StateGraph(MessagesState)
+        .add_node("desk", desk)
+        .add_node("billing", billing)
+        .add_edge(START, "desk")
+        .compile()
+    )
     assert ((await run(langgraph(graph), "yes")).output, actions) == ("Done.", ["transfer", 1])
     assert provider.requests[2:] == [["Work.", None, "ok", None, "receipt 1"]]
 
 
 async def test_file_input(provider: Provider) -> None:
-    await run(langgraph(create_agent(provider.model("main"))), task=Task("Read.", {"invoice": b"%PDF-1.7"}))
-    assert provider.requests[0][0][-1]["file"] == {"file_data": "data:application/pdf;base64,JVBERi0xLjc=", "filename": "invoice.pdf"}
+    await run(
+        langgraph(create_agent(provider.model("main"))),
+        task=Task("Read.", {"invoice": b"%PDF-1.7"}),
+    )
+    assert provider.requests[0][0][-1]["file"] == {
+        "file_data": "data:application/pdf;base64,JVBERi0xLjc=",
+        "filename": "invoice.pdf",
+    }
 
 
 async def test_tool_middleware_runs_once(provider: Provider) -> None:
@@ -399,8 +576,12 @@ async def test_tool_middleware_runs_once(provider: Provider) -> None:
         actions.append("audit")
         return await handler(request)
 
-    model = provider.model("main", calls("look_up", {"key": "a"}), calls("refund", {"amount": 1}), DONE)
-    await run(langgraph(create_agent(model, [look_up, refund], middleware=[audit, reviewed()])), "yes")
+    model = provider.model(
+        "main", calls("look_up", {"key": "a"}), calls("refund", {"amount": 1}), DONE
+    )
+    await run(
+        langgraph(create_agent(model, [look_up, refund], middleware=[audit, reviewed()])), "yes"
+    )
     assert actions == ["audit", "a", "audit", 1]
 
 
@@ -417,7 +598,11 @@ async def test_context_changes_are_restored(provider: Provider) -> None:
         return str(runtime.context.items)
 
     model = provider.model(
-        "main", calls("add", {"item": "a"}, {"item": "b"}), calls("refund", {"amount": 1}), calls("add", {"item": "c"}), DONE
+        "main",
+        calls("add", {"item": "a"}, {"item": "b"}),
+        calls("refund", {"amount": 1}),
+        calls("add", {"item": "c"}),
+        DONE,
     )
     agent = create_agent(model, [add, refund], middleware=[reviewed()], context_schema=Cart)
     await run(langgraph(agent, context=Cart), "yes")
@@ -432,7 +617,9 @@ async def test_context_changes_of_nodes_are_restored() -> None:
     def read(state: State, runtime: Runtime[Cart]) -> State:
         return {"value": runtime.context.items}
 
-    assert (await check_exact(step_of(chain(fill, read, context=Cart), context=Cart, output="value"))).output == ["a"]
+    assert (
+        await check_exact(step_of(chain(fill, read, context=Cart), context=Cart, output="value"))
+    ).output == ["a"]
 
 
 @pytest.mark.parametrize("is_writing", [False, True])
@@ -445,7 +632,12 @@ async def test_concurrent_inner_graphs_must_not_change_the_context(is_writing: b
 
     async def outer(state: State, runtime: Runtime[Cart]) -> State:
         runtime.context.items.append("outer")
-        await asyncio.gather(*(chain(inner, context=Cart).ainvoke({"value": value}, context=runtime.context) for value in "ab"))
+        await asyncio.gather(
+            *(
+                chain(inner, context=Cart).ainvoke({"value": value}, context=runtime.context)
+                for value in "ab"
+            )
+        )
         return {"value": runtime.context.items}
 
     result = await run(step_of(chain(outer, context=Cart), context=Cart, output="value"))
@@ -480,16 +672,23 @@ async def test_artifacts(provider: Provider, is_array: bool) -> None:
     assert actions == ["measure", 1] * 3
 
 
-# --- custom graphs -------------------------------------------------------------------------------------------------------------
+# --- custom graphs ---
 
 
 @pytest.mark.parametrize("as_subgraph", [False, True])
 async def test_rejection_in_custom_graph(provider: Provider, as_subgraph: bool) -> None:
     model = provider.model("main", calls("refund", {"amount": 1}), DONE).bind_tools([refund])
-    builder = StateGraph(MessagesState).add_node("model", lambda state: {"messages": model.invoke(state["messages"])})
-    builder.add_node("tools", ToolNode([refund])).add_edge(START, "model").add_edge("tools", "model")
+    builder = StateGraph(MessagesState).add_node(
+        "model", lambda state: {"messages": model.invoke(state["messages"])}
+    )
+    builder.add_node("tools", ToolNode([refund])).add_edge(START, "model").add_edge(
+        "tools", "model"
+    )
     graph = builder.add_conditional_edges("model", tools_condition).compile()
-    result = await run(langgraph(chain(graph, state=MessagesState) if as_subgraph else graph, effects=["refund"]), check=rejecting(1))
+    result = await run(
+        langgraph(chain(graph, state=MessagesState) if as_subgraph else graph, effects=["refund"]),
+        check=rejecting(1),
+    )
     assert (result.output, actions, len(provider.requests)) == ("Better.", [1], 3)
     assert provider.requests[2][:3] == ["Work.", None, "receipt 1"]
     assert "hint 1" in provider.requests[2][3]
@@ -521,7 +720,12 @@ async def test_rejection_keeps_superstep_of_effect() -> None:
         return {"value": current_step().hint}
 
     builder = StateGraph(State).add_node(pay).add_node(slow).add_node(reply)
-    graph = builder.add_edge(START, "pay").add_edge(START, "slow").add_edge(["pay", "slow"], "reply").compile()
+    graph = (
+        builder.add_edge(START, "pay")
+        .add_edge(START, "slow")
+        .add_edge(["pay", "slow"], "reply")
+        .compile()
+    )
     assert (await run(step_of(graph, effects=["refund"]), check=rejecting(1))).success
     assert actions == [1, "slow", "reply", "reply"]
 
@@ -534,10 +738,20 @@ async def test_routers_and_sends_are_recorded(provider: Provider) -> None:
         actions.append("route")
         return [Send("work", {"value": (reply, index)}) for index in range(2)]
 
-    builder = StateGraph(State).add_node("work", lambda state: {"log": [state["value"]]}).add_conditional_edges(START, route)
-    builder.add_node("review", lambda state: {"value": interrupt("Fine?")}).add_edge("work", "review")
+    builder = (
+        StateGraph(State)
+        .add_node("work", lambda state: {"log": [state["value"]]})
+        .add_conditional_edges(START, route)
+    )
+    builder.add_node("review", lambda state: {"value": interrupt("Fine?")}).add_edge(
+        "work", "review"
+    )
     result = await run(step_of(builder.compile()), "fine")
-    assert (result.output, actions, len(provider.requests)) == ({"log": [("Done.", 0), ("Done.", 1)], "value": "fine"}, ["route"], 1)
+    assert (result.output, actions, len(provider.requests)) == (
+        {"log": [("Done.", 0), ("Done.", 1)], "value": "fine"},
+        ["route"],
+        1,
+    )
 
 
 async def test_concurrent_calls_in_node_keep_their_results(provider: Provider) -> None:
@@ -550,7 +764,10 @@ async def test_concurrent_calls_in_node_keep_their_results(provider: Provider) -
         order.reverse()
         return {"value": results, "log": [interrupt("Fine?")]}
 
-    assert (await run(step_of(chain(fan_out), output="value"), "fine")).output == {"a": ("a", "1"), "b": ("b", "2")}
+    assert (await run(step_of(chain(fan_out), output="value"), "fine")).output == {
+        "a": ("a", "1"),
+        "b": ("b", "2"),
+    }
 
 
 async def test_blocking_model_call_in_async_node_is_charged(provider: Provider) -> None:
@@ -560,7 +777,10 @@ async def test_blocking_model_call_in_async_node_is_charged(provider: Provider) 
     async def ask_model(state: State) -> State:
         return {"value": model.invoke("Work.").text}
 
-    result = await run(step_of(chain(ask_model, lambda state: {"log": [interrupt("Fine?")]}), output="value"), "fine")
+    result = await run(
+        step_of(chain(ask_model, lambda state: {"log": [interrupt("Fine?")]}), output="value"),
+        "fine",
+    )
     assert (result.output, result.cost.tokens) == ("Done.", 3)
 
 
@@ -570,18 +790,40 @@ class Survey(BaseModel):
 
 
 async def test_values_are_unchanged() -> None:
-    graph = chain(lambda state: {"rivers": {7: River(name="Saône")}}, lambda state: Survey(rivers=state.rivers, week=(1, 2)), state=Survey)
+    graph = chain(
+        lambda state: {"rivers": {7: River(name="Saône")}},
+        lambda state: Survey(rivers=state.rivers, week=(1, 2)),
+        state=Survey,
+    )
     result = await check_exact(langgraph(graph, "", lambda ctx: Survey()))
-    assert result.output == await graph.ainvoke(Survey()) == {"rivers": {7: River(name="Saône")}, "week": (1, 2)}
+    assert (
+        result.output
+        == await graph.ainvoke(Survey())
+        == {"rivers": {7: River(name="Saône")}, "week": (1, 2)}
+    )
 
 
-@pytest.mark.parametrize("draft", [("ai", "Draft."), {"role": "assistant", "content": "Draft."}, AIMessage("Draft.", id=None)])
+@pytest.mark.parametrize(
+    "draft",
+    [("ai", "Draft."), {"role": "assistant", "content": "Draft."}, AIMessage("Draft.", id=None)],
+)
 async def test_message_ids_are_stable(draft: Any) -> None:
     def replace_all(state: MessagesState) -> Any:
-        return {"messages": [*(RemoveMessage(id=message.id) for message in state["messages"]), AIMessage("Final.")]}
+        return {
+            "messages": [
+                *(RemoveMessage(id=message.id) for message in state["messages"]),
+                AIMessage("Final."),
+            ]
+        }
 
-    graph = chain(lambda state: {"messages": [draft]}, replace_all, lambda state: None, state=MessagesState)
-    assert (await check_exact(langgraph(graph, output=lambda state: [one.content for one in state["messages"]]))).output == ["Final."]
+    graph = chain(
+        lambda state: {"messages": [draft]}, replace_all, lambda state: None, state=MessagesState
+    )
+    assert (
+        await check_exact(
+            langgraph(graph, output=lambda state: [one.content for one in state["messages"]])
+        )
+    ).output == ["Final."]
 
 
 class Chat(TypedDict, total=False):
@@ -590,8 +832,19 @@ class Chat(TypedDict, total=False):
 
 
 async def test_default_output() -> None:
-    assert (await run(langgraph(chain(lambda state: {"summary": "Short."}, state=Chat)))).output == {"summary": "Short."}
-    assert (await run(langgraph(chain(lambda state: {"messages": [{"role": "assistant", "content": "Hi."}]}, state=Chat)))).output == "Hi."
+    assert (
+        await run(langgraph(chain(lambda state: {"summary": "Short."}, state=Chat)))
+    ).output == {"summary": "Short."}
+    assert (
+        await run(
+            langgraph(
+                chain(
+                    lambda state: {"messages": [{"role": "assistant", "content": "Hi."}]},
+                    state=Chat,
+                )
+            )
+        )
+    ).output == "Hi."
     assert_final(await run(langgraph(chain(lambda state: None, state=Chat))), "added none")
 
 
@@ -604,7 +857,12 @@ async def test_retry_policy_and_error_handler() -> None:
         return {"value": repr(error.error)}
 
     policy = RetryPolicy(initial_interval=0, jitter=False, retry_on=KeyError)
-    graph = StateGraph(State).add_node(flaky, retry_policy=policy, error_handler=handle).add_edge(START, "flaky").compile()
+    graph = (
+        StateGraph(State)
+        .add_node(flaky, retry_policy=policy, error_handler=handle)
+        .add_edge(START, "flaky")
+        .compile()
+    )
     assert (await check_exact(step_of(graph, output="value"))).output == "KeyError('missing')"
     assert actions == ["try"] * 3
 
@@ -612,7 +870,11 @@ async def test_retry_policy_and_error_handler() -> None:
 @pytest.mark.parametrize("as_node", [True, False])
 async def test_command_to_parent(as_node: bool) -> None:
     inner = chain(lambda state: Command(graph=Command.PARENT, goto="finish", update={"value": 1}))
-    builder = StateGraph(State).add_node("inner", inner if as_node else lambda state: inner.invoke({**state})).add_edge(START, "inner")
+    builder = (
+        StateGraph(State)
+        .add_node("inner", inner if as_node else lambda state: inner.invoke({**state}))
+        .add_edge(START, "inner")
+    )
     builder.add_node("finish", lambda state: {"log": [state["value"]]}).add_edge("finish", END)
     assert (await check_exact(step_of(builder.compile()))).output == {"value": 1, "log": [1]}
 
@@ -622,7 +884,9 @@ async def test_finished_node_does_not_write_to_store_again() -> None:
         runtime.store.put(("notes",), str(len(runtime.store.search(("notes",)))), {})
 
     store = InMemoryStore()
-    await run(step_of(chain(remember, lambda state: {"value": interrupt("Fine?")}, store=store)), "fine")
+    await run(
+        step_of(chain(remember, lambda state: {"value": interrupt("Fine?")}, store=store)), "fine"
+    )
     assert len(store.search(("notes",))) == 1
 
 
@@ -631,12 +895,18 @@ async def test_change_in_place() -> None:
         state["messages"].append(AIMessage("Done."))
         return state
 
-    step = langgraph(chain(append_and_return, state=MessagesState), output=lambda state: [one.content for one in state["messages"]])
+    step = langgraph(
+        chain(append_and_return, state=MessagesState),
+        output=lambda state: [one.content for one in state["messages"]],
+    )
     assert (await check_exact(step)).output == ["Work.", "Done."]
-    assert_final(await run(step_of(chain(lambda state: state["log"].append(1)))), "changed state['log'] in place")
+    assert_final(
+        await run(step_of(chain(lambda state: state["log"].append(1)))),
+        "changed state['log'] in place",
+    )
 
 
-# --- interrupts ----------------------------------------------------------------------------------------------------------------
+# --- interrupts ---
 
 
 @pytest.mark.parametrize(
@@ -667,7 +937,9 @@ async def test_answer_types(schema: Any, answer: str, expected: str) -> None:
 async def test_refusal_survives_in_messages_and_output() -> None:
     graph = chain(lambda state: {"messages": [AIMessage(interrupt("Send?"))]}, state=MessagesState)
     assert (await run(langgraph(graph), "no")).output == "no"
-    assert (await run(step_of(chain(lambda state: {"value": interrupt("Send?")})), "no")).output["value"] == "no"
+    assert (await run(step_of(chain(lambda state: {"value": interrupt("Send?")})), "no")).output[
+        "value"
+    ] == "no"
 
 
 class Even(BaseModel):
@@ -698,7 +970,12 @@ async def test_node_restarts_once_per_interrupt(provider: Provider) -> None:
     async def review(state: State) -> State:
         actions.append("start")
         draft = (await model.ainvoke("Write.")).text
-        return {"value": [interrupt({"draft": draft * 1_000, "run": len(actions)}), interrupt("Second?")]}
+        return {
+            "value": [
+                interrupt({"draft": draft * 1_000, "run": len(actions)}),
+                interrupt("Second?"),
+            ]
+        }
 
     result = await run(step_of(chain(review), output="value"), "one", "two", asked=asked)
     assert (result.output, actions, len(provider.requests)) == (["one", "two"], ["start"] * 3, 1)
@@ -713,7 +990,10 @@ async def test_interrupts_of_effects_in_one_node() -> None:
         return to
 
     async def notify(state: State) -> State:
-        return {"value": [await send.ainvoke({"to": to}) for to in "abc"], "log": [interrupt("Fine?")]}
+        return {
+            "value": [await send.ainvoke({"to": to}) for to in "abc"],
+            "log": [interrupt("Fine?")],
+        }
 
     result = await run(step_of(chain(notify), effects=["send"]), "yes", "no", "yes", "fine")
     assert (result.output, actions) == ({"value": ["a", "b", "c"], "log": ["fine"]}, ["a", "c"])
@@ -725,10 +1005,15 @@ async def test_parallel_tools_get_their_own_answers() -> None:
         """Confirm."""
         return f"{name}: {interrupt(name)}"
 
-    request = AIMessage("", tool_calls=[{"name": "confirm", "args": {"name": name}, "id": "same"} for name in "ab"])
+    request = AIMessage(
+        "", tool_calls=[{"name": "confirm", "args": {"name": name}, "id": "same"} for name in "ab"]
+    )
     graph = chain(lambda state: {"messages": request}, ToolNode([confirm]), state=MessagesState)
     step = langgraph(graph, output=lambda state: [one.content for one in state["messages"][2:]])
-    assert (await CrashingHost(coordinator_of(step)).run(Task("Work."), str.upper)).output == ["a: A", "b: B"]
+    assert (await CrashingHost(coordinator_of(step)).run(Task("Work."), str.upper)).output == [
+        "a: A",
+        "b: B",
+    ]
 
 
 async def test_blocked_threads_do_not_prevent_suspension() -> None:
@@ -737,14 +1022,26 @@ async def test_blocked_threads_do_not_prevent_suspension() -> None:
 
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
     builder = (
-        StateGraph(State).add_node(confirm).add_conditional_edges(START, lambda state: [Send("confirm", {"value": key}) for key in "abc"])
+        StateGraph(State)
+        .add_node(confirm)
+        .add_conditional_edges(
+            START, lambda state: [Send("confirm", {"value": key}) for key in "abc"]
+        )
     )
-    result = await asyncio.wait_for(CrashingHost(coordinator_of(step_of(builder.compile()))).run(Task("Work."), str.upper), 60)
+    result = await asyncio.wait_for(
+        CrashingHost(coordinator_of(step_of(builder.compile()))).run(Task("Work."), str.upper), 60
+    )
     assert result.output == {"log": ["A", "B", "C"]}
 
 
 async def test_breakpoint_before_tools(provider: Provider) -> None:
-    step = langgraph(create_agent(provider.model("main", calls("refund", {"amount": 1}), DONE), [refund], interrupt_before=["tools"]))
+    step = langgraph(
+        create_agent(
+            provider.model("main", calls("refund", {"amount": 1}), DONE),
+            [refund],
+            interrupt_before=["tools"],
+        )
+    )
     asked: list[str] = []
     assert_final(await run(step, "no", asked=asked), "chose not to continue")
     assert ('refund {"amount": 1}' in asked[0], actions) == (True, [])
@@ -752,22 +1049,39 @@ async def test_breakpoint_before_tools(provider: Provider) -> None:
 
 
 async def test_breakpoint_in_inner_graph() -> None:
-    inner = chain(lambda state: actions.append(1), lambda state: {"value": 2}, interrupt_after=["node0"])
-    assert ((await run(step_of(chain(lambda state: inner.invoke({**state})), output="value"), "yes")).output, actions) == (2, [1])
+    inner = chain(
+        lambda state: actions.append(1), lambda state: {"value": 2}, interrupt_after=["node0"]
+    )
+    assert (
+        (
+            await run(step_of(chain(lambda state: inner.invoke({**state})), output="value"), "yes")
+        ).output,
+        actions,
+    ) == (2, [1])
 
 
-# --- unsupported features ------------------------------------------------------------------------------------------------------
+# --- unsupported features ---
 
 
 def test_invalid_configuration() -> None:
     agent = create_agent(GenericFakeChatModel(messages=iter([])), [refund])
-    cached = StateGraph(MessagesState).add_node("node", print, cache_policy=CachePolicy()).add_edge(START, "node")
+    cached = (
+        StateGraph(MessagesState)
+        .add_node("node", print, cache_policy=CachePolicy())
+        .add_edge(START, "node")
+    )
     for graph, options, text in [
         (cached, {}, "compile"),
         (entrypoint()(lambda value: value), {}, "functional API"),
         (cached.compile(cache=InMemoryCache()), {}, "node cache"),
         (cached.compile(checkpointer=BaseCheckpointSaver()), {}, "must not keep state"),
-        (cached.compile(checkpointer=InMemorySaver()).with_config(configurable={"thread_id": "1"}), {}, "must not keep state"),
+        (
+            cached.compile(checkpointer=InMemorySaver()).with_config(
+                configurable={"thread_id": "1"}
+            ),
+            {},
+            "must not keep state",
+        ),
         (chain(cached.compile(checkpointer=True), state=MessagesState), {}, "checkpointer=True"),
         (chain(lambda state: None), {}, "messages must be"),
         (agent, {"output": "report"}, "output must be"),
@@ -779,7 +1093,10 @@ def test_invalid_configuration() -> None:
 
 
 async def test_unsupported_code_in_nodes_cannot_be_caught() -> None:
-    inner, remembering = chain(lambda state: None), chain(lambda state: None, checkpointer=InMemorySaver())
+    inner, remembering = (
+        chain(lambda state: None),
+        chain(lambda state: None, checkpointer=InMemorySaver()),
+    )
 
     def swallowing(code: Callable[[], Any]) -> Any:
         def node(state: State) -> None:
@@ -797,7 +1114,10 @@ async def test_unsupported_code_in_nodes_cannot_be_caught() -> None:
     for node, text in [
         (swallowing(task(lambda: 1)), "@task"),
         (swallowing(lambda: list(inner.stream({}, stream_mode="messages"))), "stream_mode"),
-        (swallowing(lambda: remembering.invoke({}, {"configurable": {"thread_id": "1"}})), "must not keep state"),
+        (
+            swallowing(lambda: remembering.invoke({}, {"configurable": {"thread_id": "1"}})),
+            "must not keep state",
+        ),
         (remote, "RemoteGraph"),
         (blocking, "must be awaited"),
         (lambda state: {"value": object()}, "must be data"),

@@ -1,4 +1,6 @@
-"""A tool of an MCP server as a step and as a call: what it returns, how it fails, and what a lost server is."""
+"""A tool of an MCP server as a step and as a call: what it returns, how it fails, and what a lost
+server is.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,8 @@ import pytest
 from agentraft_ray import Pipeline, RunResult, Step, StepContext, Task, wrap
 from agentraft_ray.pipeline import StepFunction
 
-pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")  # slow to import: only where these tests run
+# Slow to import: only where these tests run.
+pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")
 
 
 def desk_tool(name: str) -> StepFunction:
@@ -36,7 +39,10 @@ async def test_text_that_repeats_the_structured_content_is_dropped() -> None:
 
 
 async def test_text_that_adds_to_the_structured_content_is_kept() -> None:
-    expected = {"content": [{"type": "text", "text": "The contract."}], "structured_content": {"hits": 1}}
+    expected = {
+        "content": [{"type": "text", "text": "The contract."}],
+        "structured_content": {"hits": 1},
+    }
     assert (await run(desk_tool("search"))).output == expected
 
 
@@ -62,10 +68,14 @@ async def test_a_step_can_call_a_program_and_record_each_call() -> None:
 
     from agentraft_ray.agents.mcp_tools import call_tool
 
-    program = StdioServerParameters(command=sys.executable, args=[str(Path(__file__).with_name("mcp_desk.py"))])
+    program = StdioServerParameters(
+        command=sys.executable, args=[str(Path(__file__).with_name("mcp_desk.py"))]
+    )
 
     async def agent(ctx: StepContext) -> int:
-        sums = await asyncio.gather(*(ctx.call(call_tool, program, "add", {"a": 1, "b": b}) for b in (2, 3)))
+        sums = await asyncio.gather(
+            *(ctx.call(call_tool, program, "add", {"a": 1, "b": b}) for b in (2, 3))
+        )
         return sum(one["sum"] for one in sums)
 
     assert (await run(agent)).output == 7
@@ -81,7 +91,9 @@ async def test_a_server_that_is_not_there_is_named_by_the_error_itself() -> None
 
 async def test_runs_at_once_keep_apart() -> None:
     coordinator = wrap(Pipeline([Step("tool", desk_tool("add"))]))
-    results = await asyncio.gather(*(coordinator.run(Task("Add", {"a": a, "b": 1})) for a in range(20)))
+    results = await asyncio.gather(
+        *(coordinator.run(Task("Add", {"a": a, "b": 1})) for a in range(20))
+    )
     assert [result.output for result in results] == [{"sum": a + 1} for a in range(20)]
 
 
@@ -100,6 +112,8 @@ async def test_a_tool_is_stopped_when_the_time_of_its_step_is_over() -> None:
         finally:
             stopped.set()
 
-    result = await wrap(Pipeline([Step("tool", mcp_tool(slow, "hang"), timeout_s=1.0, max_errors=0)])).run(Task("Wait"))
+    result = await wrap(
+        Pipeline([Step("tool", mcp_tool(slow, "hang"), timeout_s=1.0, max_errors=0)])
+    ).run(Task("Wait"))
     assert result.status == "failed"
     await asyncio.wait_for(stopped.wait(), 20)

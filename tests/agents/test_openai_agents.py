@@ -12,12 +12,31 @@ from typing import Any
 
 import agents
 import pytest
-from agents import Agent, GuardrailFunctionOutput, RunConfig, RunContextWrapper, Runner, ToolGuardrailFunctionOutput, function_tool, handoff
+from agents import (
+    Agent,
+    GuardrailFunctionOutput,
+    RunConfig,
+    RunContextWrapper,
+    Runner,
+    ToolGuardrailFunctionOutput,
+    function_tool,
+    handoff,
+)
 from agents.extensions.handoff_filters import remove_all_tools
 from agents.mcp import MCPServerStdio
 from pydantic import BaseModel
 
-from agentraft_ray import ErrorType, Pipeline, RunResult, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray import (
+    ErrorType,
+    Pipeline,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    VerifyInput,
+    wrap,
+)
 from agentraft_ray._protocol import outage
 from agentraft_ray.agents import current_step, openai_agents
 from agentraft_ray.agents.agent_run import LOST_RESULT
@@ -39,7 +58,9 @@ def _fresh(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) ->
     actions.clear()
     monkeypatch.setattr(outage, "_RETRIES_AFTER_S", (0.05,))
     yield
-    assert not [record for record in caplog.get_records("call") if "not exact" in record.getMessage()]
+    assert not [
+        record for record in caplog.get_records("call") if "not exact" in record.getMessage()
+    ]
 
 
 @dataclass
@@ -85,15 +106,26 @@ def accept(_: VerifyInput) -> VerificationResult:
 
 
 def reject_first(request: VerifyInput) -> VerificationResult:
-    return VerificationResult.fail(ErrorType.INCOMPLETE, hint="Be polite.") if request.attempt == 0 else VerificationResult.ok()
+    return (
+        VerificationResult.fail(ErrorType.INCOMPLETE, hint="Be polite.")
+        if request.attempt == 0
+        else VerificationResult.ok()
+    )
 
 
-def maker(step: StepFunction, verify: Callable[..., Any] = accept, **options: Any) -> Callable[[Any], Any]:
+def maker(
+    step: StepFunction, verify: Callable[..., Any] = accept, **options: Any
+) -> Callable[[Any], Any]:
     pipeline = Pipeline([Step("agent", step)])
     return lambda store: wrap(pipeline, verifier=CallableVerifier(verify), store=store, **options)
 
 
-async def run(step: StepFunction, verify: Callable[..., Any] = accept, task: Task | None = None, **options: Any) -> RunResult:
+async def run(
+    step: StepFunction,
+    verify: Callable[..., Any] = accept,
+    task: Task | None = None,
+    **options: Any,
+) -> RunResult:
     return await CrashingHost(maker(step, verify, **options)).run(task or Task("Go"), reviewer)
 
 
@@ -112,14 +144,26 @@ def requests_of(backend: Backend) -> set[str]:
     return {json.dumps(asked.body, sort_keys=True) for asked in backend.asked}
 
 
-async def check_exact(backend: Backend, agent: Agent[Any], *, crashes: bool = True, **options: Any) -> Any:
-    """Compare the bare SDK with a step, and return the output. The step is replayed after each approval and, optionally, each call."""
+async def check_exact(
+    backend: Backend, agent: Agent[Any], *, crashes: bool = True, **options: Any
+) -> Any:
+    """Compare the bare SDK with a step, and return the output. The step is replayed after each
+    approval and, optionally, each call.
+    """
     output = await run_bare(agent, **options)
-    requests, count, bare_actions = requests_of(backend), len(backend.asked), sorted(map(repr, actions))
+    requests, count, bare_actions = (
+        requests_of(backend),
+        len(backend.asked),
+        sorted(map(repr, actions)),
+    )
     backend.asked.clear()
     actions.clear()
     step = openai_agents(agent, **options)
-    result = (await check_replay(maker(step), Task("Go"), answer=reviewer, side_effects=actions)).result if crashes else await run(step)
+    result = (
+        (await check_replay(maker(step), Task("Go"), answer=reviewer, side_effects=actions)).result
+        if crashes
+        else await run(step)
+    )
     assert result.output == output
     assert requests_of(backend) == requests
     assert sorted(map(repr, actions)) == bare_actions
@@ -127,17 +171,21 @@ async def check_exact(backend: Backend, agent: Agent[Any], *, crashes: bool = Tr
     return output
 
 
-def fails_once(script: Callable[[Asked], Say], failure: Say, when: Callable[[Asked], Any]) -> Callable[[Asked], Say]:
+def fails_once(
+    script: Callable[[Asked], Say], failure: Say, when: Callable[[Asked], Any]
+) -> Callable[[Asked], Say]:
     failures = [failure]
     return lambda asked: failures.pop() if failures and when(asked) else script(asked)
 
 
-# --- tools and approvals ---------------------------------------------------------------------------------------------------------
+# --- tools and approvals ---
 
 
 @APIS
 async def test_several_approvals_in_one_turn(api: str) -> None:
-    backend = Backend(steps(main=[[PAY, ("pay", {"amount": 666}), LOOK_UP], ("pay", {"amount": 7})]), api)
+    backend = Backend(
+        steps(main=[[PAY, ("pay", {"amount": 666}), LOOK_UP], ("pay", {"amount": 7})]), api
+    )
     await check_exact(backend, agent_of(backend, tools=[pay, look_up]), crashes=False)
     assert actions == ["look up otters", "pay 5", "pay 7"]
 
@@ -145,7 +193,11 @@ async def test_several_approvals_in_one_turn(api: str) -> None:
 async def test_hosted_tool_items_survive_the_journal() -> None:
     backend = Backend(steps(main=[LOOK_UP]))
     await check_exact(backend, agent_of(backend, tools=[look_up, agents.WebSearchTool()]))
-    assert [item.get("type") for item in backend.asked[-1].items][1:4] == ["reasoning", "web_search_call", "function_call"]
+    assert [item.get("type") for item in backend.asked[-1].items][1:4] == [
+        "reasoning",
+        "web_search_call",
+        "function_call",
+    ]
 
 
 async def test_results_that_are_not_json() -> None:
@@ -153,13 +205,21 @@ async def test_results_that_are_not_json() -> None:
         def __str__(self) -> str:
             return "a | b"
 
-    values = [Table(), {1: (2.5, b"x")}, Item(price=3), agents.ToolOutputImage(image_url="data:image/png;base64,AA=="), None]
+    values = [
+        Table(),
+        {1: (2.5, b"x")},
+        Item(price=3),
+        agents.ToolOutputImage(image_url="data:image/png;base64,AA=="),
+        None,
+    ]
 
     @function_tool
     def fetch(number: int) -> Any:
         return values[number]
 
-    backend = Backend(steps(main=[[("fetch", {"number": number}) for number in range(len(values))], PAY]))
+    backend = Backend(
+        steps(main=[[("fetch", {"number": number}) for number in range(len(values))], PAY])
+    )
     await check_exact(backend, agent_of(backend, tools=[fetch, pay]), crashes=False)
     assert backend.asked[-1].results[:3] == ["a | b", "{1: (2.5, b'x')}", "price=3"]
 
@@ -167,13 +227,17 @@ async def test_results_that_are_not_json() -> None:
 async def test_tool_result_as_final_output_keeps_its_class() -> None:
     tool = function_tool(lambda: Item(price=3), name_override="quote")
     backend = Backend(steps(main=[("quote", {})]))
-    assert await check_exact(backend, agent_of(backend, tools=[tool], output_type=Item, tool_use_behavior="stop_on_first_tool")) == Item(
-        price=3
-    )
+    assert await check_exact(
+        backend,
+        agent_of(backend, tools=[tool], output_type=Item, tool_use_behavior="stop_on_first_tool"),
+    ) == Item(price=3)
 
 
 async def test_tool_use_function_rejects_opaque_result() -> None:
-    backend, tool = Backend(steps(main=[("opaque", {})])), function_tool(lambda: iter([]), name_override="opaque")
+    backend, tool = (
+        Backend(steps(main=[("opaque", {})])),
+        function_tool(lambda: iter([]), name_override="opaque"),
+    )
     behavior = lambda ctx, results: agents.ToolsToFinalOutputResult(False)
     result = await run(openai_agents(agent_of(backend, tools=[tool], tool_use_behavior=behavior)))
     assert "must be data" in str(result.error)
@@ -196,7 +260,9 @@ async def test_tool_errors_and_timeouts() -> None:
         function_tool(broken, name_override="typed", output_type=Item),
         function_tool(slow, timeout=0.01),
     ]
-    backend = Backend(steps(main=[[*[(tool.name, {}) for tool in tools], ("look_up", {"wrong": 1})], PAY]))
+    backend = Backend(
+        steps(main=[[*[(tool.name, {}) for tool in tools], ("look_up", {"wrong": 1})], PAY])
+    )
     await check_exact(backend, agent_of(backend, tools=[*tools, look_up, pay]), crashes=False)
     assert backend.asked[-1].results[1] == "KeyError('missing')"
     assert "timed out" in backend.asked[-1].results[3]
@@ -211,12 +277,19 @@ async def test_unhandled_tool_error_repeats_only_that_call() -> None:
         return "fine"
 
     backend = Backend(steps(main=[LOOK_UP, ("flaky", {})]))
-    result = await run(openai_agents(agent_of(backend, tools=[look_up, agents.FunctionTool("flaky", "", {}, invoke)])))
+    result = await run(
+        openai_agents(
+            agent_of(backend, tools=[look_up, agents.FunctionTool("flaky", "", {}, invoke)])
+        )
+    )
     assert (result.output, result.steps[0].attempts) == ("main: ['facts about otters', 'fine']", 2)
     assert (len(backend.asked), len(actions)) == (3, 1)
 
 
-@pytest.mark.parametrize("error", [ConnectionRefusedError(111, "Connection refused"), NonRetryableError("closed account")])
+@pytest.mark.parametrize(
+    "error",
+    [ConnectionRefusedError(111, "Connection refused"), NonRetryableError("closed account")],
+)
 async def test_outage_and_final_error_never_reach_the_model(error: Exception) -> None:
     errors = [error]
 
@@ -239,13 +312,20 @@ async def test_outage_and_final_error_never_reach_the_model(error: Exception) ->
 async def test_sync_tool_asks_the_same_question_twice() -> None:
     answers = iter(["yes", "no"])
 
-    @function_tool(failure_error_function=lambda ctx, error: actions.append(error))  # a question is not a failure
+    # A question is not a failure.
+    @function_tool(failure_error_function=lambda ctx, error: actions.append(error))
     def refund(order: int) -> str:
         step = current_step(sync=True)
-        return step.once(f"refund {order}", actions.append, order) or "done" if step.ask("Refund 40 EUR?") == "yes" else "declined"
+        return (
+            step.once(f"refund {order}", actions.append, order) or "done"
+            if step.ask("Refund 40 EUR?") == "yes"
+            else "declined"
+        )
 
     backend = Backend(steps(main=[("refund", {"order": 1}), ("refund", {"order": 2})]))
-    result = await CrashingHost(maker(openai_agents(agent_of(backend, tools=[refund])))).run(Task("Go"), lambda _: next(answers))
+    result = await CrashingHost(maker(openai_agents(agent_of(backend, tools=[refund])))).run(
+        Task("Go"), lambda _: next(answers)
+    )
     assert (result.output, actions) == ("main: ['done', 'declined']", [1])
 
 
@@ -257,7 +337,9 @@ async def test_effect_that_times_out_waits_for_a_human() -> None:
 
     backend, questions = Backend(steps(main=[("send", {})])), []
     step = openai_agents(agent_of(backend, tools=[send]), effects=["send"])
-    result = await CrashingHost(maker(step)).run(Task("Go"), lambda question: questions.append(question) or "yes")
+    result = await CrashingHost(maker(step)).run(
+        Task("Go"), lambda question: questions.append(question) or "yes"
+    )
     assert (result.output, actions) == (f"main: ['{LOST_RESULT}']", ["send"])
     assert "Has it happened?" in questions[0]
 
@@ -286,8 +368,14 @@ async def test_effect_beside_a_failing_tool_is_recorded() -> None:
         return "fine"
 
     backend, cancelled = Backend(steps(main=[[("settle", {}), ("flaky", {})]])), asyncio.Event()
-    result = await CrashingHost(maker(openai_agents(agent_of(backend, tools=[settle, flaky])))).run(Task("Go"), None)
-    assert (result.output, actions, len(backend.asked)) == ("main: ['receipt', 'fine']", ["transfer"], 2)
+    result = await CrashingHost(maker(openai_agents(agent_of(backend, tools=[settle, flaky])))).run(
+        Task("Go"), None
+    )
+    assert (result.output, actions, len(backend.asked)) == (
+        "main: ['receipt', 'fine']",
+        ["transfer"],
+        2,
+    )
 
 
 async def test_conditions_are_not_evaluated_again() -> None:
@@ -308,14 +396,19 @@ async def test_arguments_changed_by_validation_need_approval() -> None:
     async def never(*_: Any) -> bool:
         return False
 
-    tool = function_tool(lambda amount=5: "sent", name_override="send", needs_approval=never, strict_mode=False)
+    tool = function_tool(
+        lambda amount=5: "sent", name_override="send", needs_approval=never, strict_mode=False
+    )
     backend = Backend(steps(main=[("send", {})]))
     agent = agent_of(backend, tools=[tool])
     assert (await Runner.run(agent, "Go", run_config=NO_TRACING)).interruptions
     assert (await CrashingHost(maker(openai_agents(agent))).run(Task("Go"), None)).is_parked
 
 
-@pytest.mark.parametrize(("options", "count"), [({"effects": ["look_up"]}, 1), ({"effects": ["look_up"], "repeatable": ["look_up"]}, 2)])
+@pytest.mark.parametrize(
+    ("options", "count"),
+    [({"effects": ["look_up"]}, 1), ({"effects": ["look_up"], "repeatable": ["look_up"]}, 2)],
+)
 async def test_effects(options: dict[str, Any], count: int) -> None:
     backend = Backend(steps(main=[LOOK_UP, LOOK_UP]))
     assert (await run(openai_agents(agent_of(backend, tools=[look_up]), **options))).success
@@ -334,24 +427,34 @@ def open_issue(title: str) -> str:
     return "opened"
 server.run()
 """
-    issues, backend = tmp_path / "issues", Backend(steps(main=[("open_issue", {"title": "down"}), PAY]))
+    issues, backend = (
+        tmp_path / "issues",
+        Backend(steps(main=[("open_issue", {"title": "down"}), PAY])),
+    )
     command = {"command": sys.executable, "args": ["-c", source, str(issues)]}
-    async with MCPServerStdio(command, client_session_timeout_seconds=60, require_approval="always") as server:
+    async with MCPServerStdio(
+        command, client_session_timeout_seconds=60, require_approval="always"
+    ) as server:
         agent = agent_of(backend, tools=[pay], mcp_servers=[server])
         result = await run(openai_agents(agent, effects=["open_issue"]))
         assert issues.read_text() == "down\n"
         assert result.output == await run_bare(agent)
 
 
-# --- context ---------------------------------------------------------------------------------------------------------------------
+# --- context ---
 
 
 async def test_context_changes_are_restored() -> None:
     backend = Backend(
-        steps(main=[("add", {"item": "a"}), ("sub", {"input": "x"}), ("add", {"item": "c"})], sub=[("add", {"item": "b"}), PAY])
+        steps(
+            main=[("add", {"item": "a"}), ("sub", {"input": "x"}), ("add", {"item": "c"})],
+            sub=[("add", {"item": "b"}), PAY],
+        )
     )
     sub = agent_of(backend, "sub", tools=[add, pay]).as_tool("sub", "")
-    assert "['a', 'b', 'c']" in await check_exact(backend, agent_of(backend, tools=[add, sub]), context=Cart, crashes=False)
+    assert "['a', 'b', 'c']" in await check_exact(
+        backend, agent_of(backend, tools=[add, sub]), context=Cart, crashes=False
+    )
 
 
 @pytest.mark.parametrize("is_own_context", [False, True])
@@ -359,48 +462,72 @@ async def test_concurrent_sub_agents_change_the_context_one_at_a_time(is_own_con
     @function_tool
     async def put(ctx: RunContextWrapper[Cart], item: str) -> None:
         ctx.context.items.append(item)
-        await current_step().call(str, item, name="pause")  # the other sub-agent could run meanwhile
+        # The other sub-agent could run meanwhile.
+        await current_step().call(str, item, name="pause")
         ctx.context.items.append(item)
 
     @function_tool
     async def shop(ctx: RunContextWrapper[Cart]) -> str:
         cart = Cart() if is_own_context else ctx.context
         await asyncio.gather(
-            *(Runner.run(agent_of(backend, name, tools=[put]), "Go", context=cart, run_config=NO_TRACING) for name in "ab")
+            *(
+                Runner.run(
+                    agent_of(backend, name, tools=[put]), "Go", context=cart, run_config=NO_TRACING
+                )
+                for name in "ab"
+            )
         )
         return "".join(cart.items).replace("bbaa", "aabb")  # either sub-agent may be first
 
-    backend = Backend(steps(main=[("shop", {})], a=[("put", {"item": "a"})], b=[("put", {"item": "b"})]))
-    replayed = await check_replay(maker(openai_agents(agent_of(backend, tools=[shop]), context=Cart)), Task("Go"))
+    backend = Backend(
+        steps(main=[("shop", {})], a=[("put", {"item": "a"})], b=[("put", {"item": "b"})])
+    )
+    replayed = await check_replay(
+        maker(openai_agents(agent_of(backend, tools=[shop]), context=Cart)), Task("Go")
+    )
     assert "aabb" in replayed.result.output
 
 
 async def test_shared_context_must_not_change() -> None:
     backend = Backend(steps(main=[("add", {"item": "a"})]))
-    assert "shared by all runs" in str((await run(openai_agents(agent_of(backend, tools=[add]), context=Cart()))).error)
+    assert "shared by all runs" in str(
+        (await run(openai_agents(agent_of(backend, tools=[add]), context=Cart()))).error
+    )
 
 
 async def test_concurrent_runs_share_nothing() -> None:
     backend = Backend(steps(main=[("add", {"item": "a"}), ("add", {"item": "b"})]))
     agent = agent_of(backend, tools=[add])
-    before, step = (dict(vars(agent)), dict(vars(add)), dict(vars(backend.model))), openai_agents(agent, context=Cart)
+    before, step = (
+        (dict(vars(agent)), dict(vars(add)), dict(vars(backend.model))),
+        openai_agents(agent, context=Cart),
+    )
     results = await asyncio.gather(run(step), run(step))
     assert [result.output for result in results] == ["main: [\"['a']\", \"['a', 'b']\"]"] * 2
     assert (vars(agent), vars(add), vars(backend.model)) == before
 
 
-# --- sub-agents and handoffs -----------------------------------------------------------------------------------------------------
+# --- sub-agents and handoffs ---
 
 
-@pytest.mark.parametrize("options", [{}, {"on_stream": lambda event: None}, {"needs_approval": True}, {"run_config": NO_TRACING}])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"on_stream": lambda event: None}, {"needs_approval": True}, {"run_config": NO_TRACING}],
+)
 async def test_approval_inside_sub_agent(options: dict[str, Any]) -> None:
-    backend = Backend(steps(main=[[("sub", {"input": "x"}), LOOK_UP]], sub=[PAY, ("pay", {"amount": 666})]))
+    backend = Backend(
+        steps(main=[[("sub", {"input": "x"}), LOOK_UP]], sub=[PAY, ("pay", {"amount": 666})])
+    )
     sub = agent_of(backend, "sub", tools=[pay]).as_tool("sub", "", **options)
-    assert "paid 5" in await check_exact(backend, agent_of(backend, tools=[sub, look_up]), crashes=not options)
+    assert "paid 5" in await check_exact(
+        backend, agent_of(backend, tools=[sub, look_up]), crashes=not options
+    )
 
 
 async def test_runner_inside_tool_with_its_own_context() -> None:
-    backend = Backend(steps(main=[("shop", {})], sub=[("add", {"item": "a"}), PAY, ("add", {"item": "b"})]))
+    backend = Backend(
+        steps(main=[("shop", {})], sub=[("add", {"item": "a"}), PAY, ("add", {"item": "b"})])
+    )
 
     @function_tool
     async def shop() -> list[str]:
@@ -408,7 +535,10 @@ async def test_runner_inside_tool_with_its_own_context() -> None:
         await run_bare(agent_of(backend, "sub", tools=[add, pay]), lambda: cart)
         return cart.items
 
-    assert await check_exact(backend, agent_of(backend, tools=[shop]), crashes=False) == "main: [\"['a', 'b']\"]"
+    assert (
+        await check_exact(backend, agent_of(backend, tools=[shop]), crashes=False)
+        == "main: [\"['a', 'b']\"]"
+    )
 
 
 async def test_run_sync_inside_sync_tool() -> None:
@@ -419,15 +549,28 @@ async def test_run_sync_inside_sync_tool() -> None:
         with asyncio.Runner():  # gives this thread an event loop, and closes it
             return str(Runner.run_sync(agent_of(backend, "sub", tools=[look_up]), "x").final_output)
 
-    replayed = await interrupt_at_call(maker(openai_agents(agent_of(backend, tools=[research]))), Task("Go"), 3)
+    replayed = await interrupt_at_call(
+        maker(openai_agents(agent_of(backend, tools=[research]))), Task("Go"), 3
+    )
     assert "facts about otters" in replayed.result.output
     assert (len(actions), replayed.result.cost.tokens) == (1, 4 * TOKENS)
 
 
-@pytest.mark.parametrize("failure", [Say(status=429), Say(status=500), Say("The otter", stop="length")])
+@pytest.mark.parametrize(
+    "failure", [Say(status=429), Say(status=500), Say("The otter", stop="length")]
+)
 async def test_sub_agent_failure_is_not_a_tool_error(failure: Say) -> None:
-    backend = Backend(fails_once(steps(main=[("sub", {"input": "x"})]), failure, lambda asked: asked.instructions == "sub"), "chat")
-    result = await run(openai_agents(agent_of(backend, tools=[agent_of(backend, "sub").as_tool("sub", "")])))
+    backend = Backend(
+        fails_once(
+            steps(main=[("sub", {"input": "x"})]),
+            failure,
+            lambda asked: asked.instructions == "sub",
+        ),
+        "chat",
+    )
+    result = await run(
+        openai_agents(agent_of(backend, tools=[agent_of(backend, "sub").as_tool("sub", "")]))
+    )
     assert (result.output, len(backend.asked)) == ("main: ['sub: []']", 4)
 
 
@@ -435,16 +578,30 @@ async def test_handoff_with_side_effect_filter_and_typed_output() -> None:
     def script(asked: Asked) -> Say:
         if asked.instructions == "main":
             return steps(main=[LOOK_UP, ("transfer_to_sales", {"price": 2})])(asked)
-        return Say('{"response": [{"price": 2}]}') if asked.results else Say(calls=[("pay", {"amount": 2})])
+        return (
+            Say('{"response": [{"price": 2}]}')
+            if asked.results
+            else Say(calls=[("pay", {"amount": 2})])
+        )
 
     def on_handoff(ctx: RunContextWrapper[Cart], item: Item) -> None:
         actions.append(item)
         ctx.context.items.append("sales")
 
     backend = Backend(script)
-    sales = Agent("sales", instructions=lambda ctx, _: str(ctx.context.items), model=backend.model, tools=[pay], output_type=list[Item])
+    sales = Agent(
+        "sales",
+        instructions=lambda ctx, _: str(ctx.context.items),
+        model=backend.model,
+        tools=[pay],
+        output_type=list[Item],
+    )
     main = agent_of(
-        backend, tools=[look_up], handoffs=[handoff(sales, on_handoff=on_handoff, input_type=Item, input_filter=remove_all_tools)]
+        backend,
+        tools=[look_up],
+        handoffs=[
+            handoff(sales, on_handoff=on_handoff, input_type=Item, input_filter=remove_all_tools)
+        ],
     )
     sales.handoffs = [main]
     assert await check_exact(backend, main, context=Cart, crashes=False) == [Item(price=2)]
@@ -455,13 +612,15 @@ def test_output_type() -> None:
     def returned(agent: Agent[Any], **options: Any) -> Any:
         return openai_agents(agent, **options).__annotations__["return"]
 
-    typed = Agent("typed", output_type=agents.AgentOutputSchema(list[Item], strict_json_schema=False))
+    typed = Agent(
+        "typed", output_type=agents.AgentOutputSchema(list[Item], strict_json_schema=False)
+    )
     assert returned(typed) == list[Item]
     assert returned(Agent("triage", handoffs=[typed, Agent("plain")])) == str | list[Item]
     assert returned(typed, returns=list[int]) == list[int]
 
 
-# --- guardrails, hooks and limits ------------------------------------------------------------------------------------------------
+# --- guardrails, hooks and limits ---
 
 
 async def test_guardrails_and_hooks_run_once() -> None:
@@ -475,7 +634,11 @@ async def test_guardrails_and_hooks_run_once() -> None:
     @agents.tool_input_guardrail
     def no_secrets(data: Any) -> ToolGuardrailFunctionOutput:
         actions.append(data.context.tool_arguments)
-        return ToolGuardrailFunctionOutput.reject_content("no") if "secrets" in actions[-1] else ToolGuardrailFunctionOutput.allow()
+        return (
+            ToolGuardrailFunctionOutput.reject_content("no")
+            if "secrets" in actions[-1]
+            else ToolGuardrailFunctionOutput.allow()
+        )
 
     class Hooks(agents.RunHooks[Cart]):
         async def on_tool_end(self, context: Any, agent: Any, tool: Any, result: object) -> None:
@@ -488,7 +651,9 @@ async def test_guardrails_and_hooks_run_once() -> None:
         "input_guardrails": [agents.InputGuardrail(judge, run_in_parallel=False)],
         "output_guardrails": [agents.OutputGuardrail(judge)],
     }
-    main = agent_of(backend, tools=[replace(look_up, tool_input_guardrails=[no_secrets])], **guardrails)
+    main = agent_of(
+        backend, tools=[replace(look_up, tool_input_guardrails=[no_secrets])], **guardrails
+    )
     await check_exact(backend, main, context=Cart, hooks=Hooks())
     assert actions[-2:] == [Cart(["facts about otters"]), ("judged", True)]
 
@@ -496,7 +661,9 @@ async def test_guardrails_and_hooks_run_once() -> None:
 @pytest.mark.parametrize("in_parallel", [True, False])
 async def test_tripped_input_guardrail_is_final(in_parallel: bool) -> None:
     verdicts = iter([True, False])
-    guardrail = agents.InputGuardrail(lambda *_: GuardrailFunctionOutput(None, next(verdicts)), "on_topic", in_parallel)
+    guardrail = agents.InputGuardrail(
+        lambda *_: GuardrailFunctionOutput(None, next(verdicts)), "on_topic", in_parallel
+    )
     step = openai_agents(agent_of(Backend(steps()), input_guardrails=[guardrail]))
     result = (await interrupt_at_call(maker(step), Task("Go"), 1)).result
     assert "'on_topic' rejected the agent's input" in str(result.error)
@@ -510,7 +677,11 @@ async def test_invalid_typed_output_is_requested_again() -> None:
 
 async def test_tripped_output_guardrail_leads_to_a_new_answer() -> None:
     backend = Backend(fails_once(steps(), Say("rude"), lambda _: True))
-    guardrail = agents.OutputGuardrail(lambda ctx, agent, text: actions.append(text) or GuardrailFunctionOutput(None, text == "rude"))
+    guardrail = agents.OutputGuardrail(
+        lambda ctx, agent, text: (
+            actions.append(text) or GuardrailFunctionOutput(None, text == "rude")
+        )
+    )
     result = await run(openai_agents(agent_of(backend, output_guardrails=[guardrail])))
     assert (result.output, result.steps[0].attempts) == ("main: []", 2)
     assert actions == ["rude", "main: []"]
@@ -521,7 +692,9 @@ async def test_tool_added_at_run_time_is_checked() -> None:
         async def get_all_tools(self, run_context: Any) -> list[Any]:
             return [agents.LocalShellTool(lambda request: "")]
 
-    assert "got LocalShellTool" in str((await run(openai_agents(Dynamic("main", model=Backend(steps()).model)))).error)
+    assert "got LocalShellTool" in str(
+        (await run(openai_agents(Dynamic("main", model=Backend(steps()).model)))).error
+    )
 
 
 async def test_max_turns_is_final() -> None:
@@ -531,18 +704,32 @@ async def test_max_turns_is_final() -> None:
     assert (len(backend.asked), result.steps[0].attempts) == (2, 1)
 
 
-# --- model calls -----------------------------------------------------------------------------------------------------------------
+# --- model calls ---
 
 
 @APIS
 @pytest.mark.parametrize("stop", ["length", "content_filter", None])
 @pytest.mark.parametrize("on_stream", [None, lambda event: None], ids=["plain", "streamed"])
-async def test_cut_off_response_is_charged_and_repeated(api: str, stop: str | None, on_stream: Any) -> None:
-    backend = Backend(fails_once(steps(main=[LOOK_UP]), Say("The otter", stop=stop), lambda asked: asked.results), api, "http://local/v1")
+async def test_cut_off_response_is_charged_and_repeated(
+    api: str, stop: str | None, on_stream: Any
+) -> None:
+    backend = Backend(
+        fails_once(steps(main=[LOOK_UP]), Say("The otter", stop=stop), lambda asked: asked.results),
+        api,
+        "http://local/v1",
+    )
     result = await run(openai_agents(agent_of(backend, tools=[look_up]), on_stream=on_stream))
-    assert (result.output, len(backend.asked), len(actions)) == ("main: ['facts about otters']", 3, 1)
+    assert (result.output, len(backend.asked), len(actions)) == (
+        "main: ['facts about otters']",
+        3,
+        1,
+    )
     assert backend.asked[1] == backend.asked[2]
-    assert result.cost.tokens == (2 if api == "responses" and on_stream and stop is None else 3) * TOKENS  # that stream has no usage
+    # That stream has no usage.
+    assert (
+        result.cost.tokens
+        == (2 if api == "responses" and on_stream and stop is None else 3) * TOKENS
+    )
 
 
 @APIS
@@ -551,12 +738,17 @@ async def test_streaming(api: str) -> None:
     step = openai_agents(agent_of(backend, tools=[look_up, pay]), on_stream=events.append)
     result = await run(step)
     assert (result.cost.tokens, actions) == (3 * TOKENS, ["look up otters", "pay 5"])
-    assert result.output in [getattr(getattr(event, "data", None), "delta", None) for event in events]
+    assert result.output in [
+        getattr(getattr(event, "data", None), "delta", None) for event in events
+    ]
 
 
 @APIS
 @pytest.mark.parametrize("on_stream", [None, lambda event: None], ids=["plain", "streamed"])
-@pytest.mark.parametrize(("say", "usd"), [(Say("a"), 0.0035), (Say("a", cached=800), 0.0025), (Say("a", tier="priority"), 0.00595)])
+@pytest.mark.parametrize(
+    ("say", "usd"),
+    [(Say("a"), 0.0035), (Say("a", cached=800), 0.0025), (Say("a", tier="priority"), 0.00595)],
+)
 async def test_list_price(api: str, on_stream: Any, say: Say, usd: float) -> None:
     result = await run(openai_agents(agent_of(Backend(lambda _: say, api)), on_stream=on_stream))
     assert result.cost.usd == pytest.approx(usd)
@@ -565,20 +757,29 @@ async def test_list_price(api: str, on_stream: Any, say: Say, usd: float) -> Non
 async def test_gateway_needs_its_own_price() -> None:
     backend = Backend(steps(), base_url="http://gateway/v1")
     step = openai_agents(
-        Agent("main", model="gpt-4o"), run_config=replace(NO_TRACING, model_provider=agents.OpenAIProvider(openai_client=backend.client))
+        Agent("main", model="gpt-4o"),
+        run_config=replace(
+            NO_TRACING, model_provider=agents.OpenAIProvider(openai_client=backend.client)
+        ),
     )
     assert (await run(step)).cost.usd is None
-    assert (await run(step, prices={"gpt-4o": Price(input=1, output=10)})).cost.usd == pytest.approx(0.002)
+    assert (
+        await run(step, prices={"gpt-4o": Price(input=1, output=10)})
+    ).cost.usd == pytest.approx(0.002)
 
 
 async def test_prompt_too_long_is_final() -> None:
-    backend = Backend(lambda _: Say("This model's maximum context length is 128000 tokens.", status=400))
+    backend = Backend(
+        lambda _: Say("This model's maximum context length is 128000 tokens.", status=400)
+    )
     assert not (await run(openai_agents(agent_of(backend)))).success
     assert len(backend.asked) == 1
 
 
 async def test_invalid_key_is_waited_for() -> None:
-    backend = Backend(fails_once(steps(), Say("Incorrect API key provided", status=401), lambda _: True))
+    backend = Backend(
+        fails_once(steps(), Say("Incorrect API key provided", status=401), lambda _: True)
+    )
     async with maker(openai_agents(agent_of(backend)))("memory") as coordinator:
         result = await coordinator.run(Task("Go"))
     assert result.status != "failed"
@@ -593,26 +794,42 @@ async def test_retry_policy_of_the_sdk() -> None:
         return steps(main=[LOOK_UP])(asked)
 
     backend = Backend(script)
-    retry = agents.ModelRetrySettings(max_retries=1, backoff={"initial_delay": 0.0}, policy=lambda context: True)
+    retry = agents.ModelRetrySettings(
+        max_retries=1, backoff={"initial_delay": 0.0}, policy=lambda context: True
+    )
     agent = agent_of(backend, tools=[look_up], model_settings=agents.ModelSettings(retry=retry))
     replayed = await check_replay(maker(openai_agents(agent)), Task("Go"), side_effects=actions)
-    assert (replayed.result.output, replayed.result.steps[0].attempts) == ("main: ['facts about otters']", 1)
+    assert (replayed.result.output, replayed.result.steps[0].attempts) == (
+        "main: ['facts about otters']",
+        1,
+    )
 
 
 async def test_previous_response_id() -> None:
-    backend = Backend(lambda asked: Say("done") if asked.body["previous_response_id"] == "r++" else Say(calls=[LOOK_UP]))
+    backend = Backend(
+        lambda asked: (
+            Say("done") if asked.body["previous_response_id"] == "r++" else Say(calls=[LOOK_UP])
+        )
+    )
     await check_exact(backend, agent_of(backend, tools=[look_up]), previous_response_id="r")
 
 
 async def test_files_in_the_prompt() -> None:
-    backend, task = Backend(steps()), Task("Read", inputs={"invoice": b"%PDF-1.7", "photo": b"\xff\xd8\xff"})
+    backend, task = (
+        Backend(steps()),
+        Task("Read", inputs={"invoice": b"%PDF-1.7", "photo": b"\xff\xd8\xff"}),
+    )
     assert (await run(openai_agents(agent_of(backend)), task=task)).success
     [_, _, invoice, _, photo] = backend.asked[0].items[0]["content"]
-    assert invoice == {"type": "input_file", "file_data": "data:application/pdf;base64,JVBERi0xLjc=", "filename": "invoice.pdf"}
+    assert invoice == {
+        "type": "input_file",
+        "file_data": "data:application/pdf;base64,JVBERi0xLjc=",
+        "filename": "invoice.pdf",
+    }
     assert photo["image_url"] == "data:image/jpeg;base64,/9j/"
 
 
-# --- hints -----------------------------------------------------------------------------------------------------------------------
+# --- hints ---
 
 
 @APIS
@@ -620,7 +837,8 @@ async def test_hint_follows_the_last_effect(api: str) -> None:
     backend = Backend(steps(main=[PAY, LOOK_UP]), api)
     config = replace(NO_TRACING, call_model_input_filter=lambda data: data.model_data)
     step = openai_agents(agent_of(backend, tools=[pay, look_up]), run_config=config)
-    await interrupt_at_call(maker(step, reject_first), Task("Go"), 8, answer=reviewer)  # the first model call with the hint
+    # The first model call with the hint.
+    await interrupt_at_call(maker(step, reject_first), Task("Go"), 8, answer=reviewer)
     assert actions == ["pay 5", "look up otters", "look up otters"]
     items = backend.asked[-1].items
     [position] = [index for index, item in enumerate(items) if "Be polite." in str(item)]
@@ -629,26 +847,44 @@ async def test_hint_follows_the_last_effect(api: str) -> None:
 
 async def test_hint_survives_a_handoff_filter() -> None:
     backend = Backend(steps(main=[PAY, ("transfer_to_other", {})]))
-    main = agent_of(backend, tools=[pay], handoffs=[handoff(agent_of(backend, "other"), input_filter=remove_all_tools)])
+    main = agent_of(
+        backend,
+        tools=[pay],
+        handoffs=[handoff(agent_of(backend, "other"), input_filter=remove_all_tools)],
+    )
     assert (await run(openai_agents(main), reject_first)).success
     assert backend.asked[-1].instructions == "other"
     assert "Be polite." in backend.asked[-1].items[-1]["content"]
 
 
 async def test_hint_is_sent_once_to_a_server_managed_conversation() -> None:
-    backend = Backend(lambda asked: Say(str(len(backend.asked))) if asked.results else Say(calls=[LOOK_UP]))
-    assert (await run(openai_agents(agent_of(backend, tools=[look_up]), auto_previous_response_id=True), reject_first)).success
-    assert ["Be polite." in str(asked.body) for asked in backend.asked] == [False, False, True, False]
+    backend = Backend(
+        lambda asked: Say(str(len(backend.asked))) if asked.results else Say(calls=[LOOK_UP])
+    )
+    assert (
+        await run(
+            openai_agents(agent_of(backend, tools=[look_up]), auto_previous_response_id=True),
+            reject_first,
+        )
+    ).success
+    assert ["Be polite." in str(asked.body) for asked in backend.asked] == [
+        False,
+        False,
+        True,
+        False,
+    ]
 
 
 async def test_rejection_after_an_effect_in_a_sub_agent() -> None:
     backend = Backend(steps(main=[("sub", {"input": "x"})], sub=[PAY]))
-    step = openai_agents(agent_of(backend, tools=[agent_of(backend, "sub", tools=[pay]).as_tool("sub", "")]))
+    step = openai_agents(
+        agent_of(backend, tools=[agent_of(backend, "sub", tools=[pay]).as_tool("sub", "")])
+    )
     result = await run(step, reject_first)
     assert (actions, result.cost.tokens) == (["pay 5"], 5 * TOKENS)
 
 
-# --- tracing ---------------------------------------------------------------------------------------------------------------------
+# --- tracing ---
 
 
 @pytest.fixture
@@ -661,7 +897,10 @@ def spans() -> Iterator[list[str]]:
         def on_span_end(self, span: Any) -> None:
             found.append(span.span_data.type)
 
-    previous, provider = agents.tracing.get_trace_provider(), agents.tracing.provider.DefaultTraceProvider()
+    previous, provider = (
+        agents.tracing.get_trace_provider(),
+        agents.tracing.provider.DefaultTraceProvider(),
+    )
     provider.set_processors([Collector()])
     provider.set_disabled(False)
     agents.set_trace_provider(provider)
@@ -678,12 +917,14 @@ async def test_tracing_is_off_by_default(spans: list[str]) -> None:
 
 async def test_replayed_calls_are_not_traced_again(spans: list[str]) -> None:
     backend = Backend(steps(main=[LOOK_UP, PAY, ("look_up", {"topic": "seals"})]))
-    assert (await run(openai_agents(agent_of(backend, tools=[look_up, pay]), run_config=RunConfig()))).success
+    assert (
+        await run(openai_agents(agent_of(backend, tools=[look_up, pay]), run_config=RunConfig()))
+    ).success
     assert spans.count("response") == 4
     assert spans.count("function") == 4  # the SDK also emits one for the request for approval
 
 
-# --- unsupported features --------------------------------------------------------------------------------------------------------
+# --- unsupported features ---
 
 
 @pytest.mark.parametrize(
@@ -695,13 +936,27 @@ async def test_replayed_calls_are_not_traced_again(spans: list[str]) -> None:
         ({"tools": [pay]}, {"effects": ["pya"]}, r"tools of the agent \(pay\), got \['pya'\]"),
         ({"tools": [pay]}, {"repeatable": "pay"}, "collection of tool names"),
         ({"tools": [agents.ShellTool(executor=lambda request: "")]}, {}, "got ShellTool"),
-        ({"handoffs": [Agent("b", tools=[agents.LocalShellTool(lambda request: "")])]}, {}, "got LocalShellTool"),
-        ({"tools": [Agent("b", tools=[agents.ApplyPatchTool(object())]).as_tool("b", "")]}, {}, "got ApplyPatchTool"),
-        ({"tools": [agents.HostedMCPTool({"type": "mcp", "server_label": "x"})]}, {}, "require_approval='never'"),
+        (
+            {"handoffs": [Agent("b", tools=[agents.LocalShellTool(lambda request: "")])]},
+            {},
+            "got LocalShellTool",
+        ),
+        (
+            {"tools": [Agent("b", tools=[agents.ApplyPatchTool(object())]).as_tool("b", "")]},
+            {},
+            "got ApplyPatchTool",
+        ),
+        (
+            {"tools": [agents.HostedMCPTool({"type": "mcp", "server_label": "x"})]},
+            {},
+            "require_approval='never'",
+        ),
         ({"handoffs": [agents.Handoff("go", "", {}, lambda *_: None, "b")]}, {}, "fixed target"),
     ],
 )
-def test_unsupported_configuration(agent_options: dict[str, Any], options: dict[str, Any], message: str) -> None:
+def test_unsupported_configuration(
+    agent_options: dict[str, Any], options: dict[str, Any], message: str
+) -> None:
     with pytest.raises(InvalidConfig, match=message):
         openai_agents(Agent("a", **agent_options), **options)
 
@@ -710,8 +965,16 @@ async def test_documented_replacement_for_a_session() -> None:
     page = Path(__file__).parents[2] / "docs/frameworks/openai-agents.md"
     backend = Backend(steps())
     example: dict[str, Any] = {"model": backend.model}
-    exec(page.read_text().split("```python")[1].split("```")[0].replace('"concierge"', '"concierge", model=model'), example)
-    verifier = CallableVerifier(lambda request: (reject_first if request.step.name == "reply" else accept)(request))
+    exec(
+        page.read_text()
+        .split("```python")[1]
+        .split("```")[0]
+        .replace('"concierge"', '"concierge", model=model'),
+        example,
+    )
+    verifier = CallableVerifier(
+        lambda request: (reject_first if request.step.name == "reply" else accept)(request)
+    )
     async with wrap(example["pipeline"], verifier=verifier, store="memory") as coordinator:
         answers = [(await coordinator.run(Task(goal))).output for goal in ("One", "Two")]
     saved = [item["content"] for item in await example["session"].get_items()]
@@ -722,7 +985,11 @@ async def test_documented_replacement_for_a_session() -> None:
 
 async def test_session_of_a_sub_agent_fails_the_step() -> None:
     backend, session = Backend(steps(main=[("sub", {"input": "x"})])), agents.SQLiteSession("s")
-    result = await run(openai_agents(agent_of(backend, tools=[agent_of(backend, "sub").as_tool("sub", "", session=session)])))
+    result = await run(
+        openai_agents(
+            agent_of(backend, tools=[agent_of(backend, "sub").as_tool("sub", "", session=session)])
+        )
+    )
     session.close()
     assert "session= is not supported" in str(result.error)
 

@@ -1,4 +1,6 @@
-"""The PydanticAI adapter. Most tests crash the step after each call, and compare every run with the bare agent."""
+"""The PydanticAI adapter. Most tests crash the step after each call, and compare every run with the
+bare agent.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +19,42 @@ from anthropic import AsyncAnthropic
 from openai import AsyncOpenAI
 from pydantic import BaseModel, Field
 from pydantic_ai import Agent, ModelRetry, RunContext, Tool
-from pydantic_ai.capabilities import Capability, HandleDeferredToolCalls, Hooks, ModelFallback, ProcessHistory
-from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelHTTPError, SkipToolExecution, ToolFailed
-from pydantic_ai.messages import BinaryContent, ImageUrl, ModelRequest, ModelResponse, TextPart, ToolCallPart, ToolReturn, UserPromptPart
+from pydantic_ai.capabilities import (
+    Capability,
+    HandleDeferredToolCalls,
+    Hooks,
+    ModelFallback,
+    ProcessHistory,
+)
+from pydantic_ai.exceptions import (
+    ApprovalRequired,
+    CallDeferred,
+    ModelHTTPError,
+    SkipToolExecution,
+    ToolFailed,
+)
+from pydantic_ai.messages import (
+    BinaryContent,
+    ImageUrl,
+    ModelRequest,
+    ModelResponse,
+    TextPart,
+    ToolCallPart,
+    ToolReturn,
+    UserPromptPart,
+)
 from pydantic_ai.models.anthropic import AnthropicModel
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.openai import OpenAIChatModel, OpenAICompaction
 from pydantic_ai.models.test import TestModel
-from pydantic_ai.output import NativeOutput, PendingModelResponse, PromptedOutput, StructuredDict, TextOutput, ToolOutput
+from pydantic_ai.output import (
+    NativeOutput,
+    PendingModelResponse,
+    PromptedOutput,
+    StructuredDict,
+    TextOutput,
+    ToolOutput,
+)
 from pydantic_ai.providers.anthropic import AnthropicProvider
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.tools import DeferredToolRequests, ToolDefinition, ToolDenied
@@ -38,7 +68,14 @@ from agentraft_ray.testing import SideEffects, check_replay
 from agentraft_ray.testing.model_server import ModelServer
 from agentraft_ray.testing.model_server import Reply as HttpReply
 from agentraft_ray.verifier._prices import Price
-from tests.agents.scripted_pydantic_ai import TASK, TOKENS, coordinator_of, model_of, run_step, scripted
+from tests.agents.scripted_pydantic_ai import (
+    TASK,
+    TOKENS,
+    coordinator_of,
+    model_of,
+    run_step,
+    scripted,
+)
 
 PNG = b"\x89PNG\r\n\x1a\n\xff"
 
@@ -68,10 +105,21 @@ def calls(*names: str) -> list[tuple[str, dict[str, Any]]]:
     return [(name, {}) for name in names]
 
 
-async def replayed(agent: Agent[Any, Any], log: list[Any], answer: str = "yes", **options: Any) -> RunResult:
-    """Check that a crash after any call changes nothing, and return the result. `log` then holds one run."""
+async def replayed(
+    agent: Agent[Any, Any], log: list[Any], answer: str = "yes", **options: Any
+) -> RunResult:
+    """Check that a crash after any call changes nothing, and return the result. `log` then holds
+    one run.
+    """
     step = pydantic_ai(agent, **options)
-    return (await check_replay(lambda store: coordinator_of(step, store), TASK, answer=lambda _: answer, side_effects=log)).result
+    return (
+        await check_replay(
+            lambda store: coordinator_of(step, store),
+            TASK,
+            answer=lambda _: answer,
+            side_effects=log,
+        )
+    ).result
 
 
 async def same_as_bare(agent: Agent[Any, Any], log: list[Any], **options: Any) -> RunResult:
@@ -94,7 +142,7 @@ async def drain(ctx: RunContext[Any], events: Any) -> None:
         pass
 
 
-# --- tools ---------------------------------------------------------------------------------------------------------------------
+# --- tools ---
 
 
 async def test_model_reads_the_same_tool_results(log: list[Any]) -> None:
@@ -112,7 +160,12 @@ async def test_model_reads_the_same_tool_results(log: list[Any]) -> None:
     async def get(index: int) -> Any:
         return results[index]
 
-    await same_as_bare(Agent(scripted(log, [("get", {"index": index}) for index in range(len(results))]), tools=[get]), log)
+    await same_as_bare(
+        Agent(
+            scripted(log, [("get", {"index": index}) for index in range(len(results))]), tools=[get]
+        ),
+        log,
+    )
 
 
 async def test_result_that_is_not_data_becomes_text(log: list[Any]) -> None:
@@ -121,7 +174,9 @@ async def test_result_that_is_not_data_becomes_text(log: list[Any]) -> None:
             return "1 2 3"
 
     table = Table()
-    await run_step(pydantic_ai(Agent(scripted(log, calls("table")), tools=[Tool(lambda: table, name="table")])))
+    await run_step(
+        pydantic_ai(Agent(scripted(log, calls("table")), tools=[Tool(lambda: table, name="table")]))
+    )
     assert log[-1] == ["Go", "1 2 3"]
 
 
@@ -142,8 +197,18 @@ async def test_model_reads_the_same_tool_errors(log: list[Any]) -> None:
         log.append("slow")
         await asyncio.Event().wait()
 
-    model = scripted(log, calls("retry"), calls("retry"), calls("handles_outage"), calls("invalid"), calls("slow"))
-    await same_as_bare(Agent(model, tools=[retry, handles_outage, invalid, Tool(slow, timeout=0.01)], retries=2), log)
+    model = scripted(
+        log,
+        calls("retry"),
+        calls("retry"),
+        calls("handles_outage"),
+        calls("invalid"),
+        calls("slow"),
+    )
+    await same_as_bare(
+        Agent(model, tools=[retry, handles_outage, invalid, Tool(slow, timeout=0.01)], retries=2),
+        log,
+    )
 
 
 async def test_tool_hooks_run_once_and_see_the_original_result(log: list[Any]) -> None:
@@ -153,7 +218,9 @@ async def test_tool_hooks_run_once_and_see_the_original_result(log: list[Any]) -
             raise SkipToolExecution("from the cache")
         return args
 
-    async def after(ctx: RunContext[None], *, call: Any, tool_def: Any, args: Any, result: Item) -> str:
+    async def after(
+        ctx: RunContext[None], *, call: Any, tool_def: Any, args: Any, result: Item
+    ) -> str:
         return result.name
 
     tools = [Tool(lambda: Item(name="desk"), name=name) for name in ("find", "cached")]
@@ -168,9 +235,19 @@ async def test_toolsets_and_capabilities_that_load_on_demand(log: list[Any]) -> 
         log.append("stock")
         return 3
 
-    billing = Capability(id="billing", description="Invoices", instructions="Be exact.", tools=[stock], defer_loading=True)
+    billing = Capability(
+        id="billing",
+        description="Invoices",
+        instructions="Be exact.",
+        tools=[stock],
+        defer_loading=True,
+    )
     model = scripted(log, [("load_capability", {"id": "billing"})], calls("stock", "shop_stock"))
-    await same_as_bare(Agent(model, capabilities=[billing]), log, toolsets=[FunctionToolset([stock]).prefixed("shop")])
+    await same_as_bare(
+        Agent(model, capabilities=[billing]),
+        log,
+        toolsets=[FunctionToolset([stock]).prefixed("shop")],
+    )
     assert log.count("stock") == 2
 
 
@@ -187,9 +264,13 @@ async def test_tools_of_an_mcp_server_run_once(log: list[Any], tmp_path: Path) -
         f"    return open({str(issues)!r}, 'a').write('issue ')\n"
         "server.run()\n"
     )
-    toolset = MCPToolset(StdioTransport(sys.executable, [str(server)], keep_alive=False), init_timeout=60)
+    toolset = MCPToolset(
+        StdioTransport(sys.executable, [str(server)], keep_alive=False), init_timeout=60
+    )
     mail = Tool(lambda: "sent", name="mail", requires_approval=True)
-    step = pydantic_ai(Agent(scripted(log, calls("open_issue"), calls("mail")), tools=[mail], toolsets=[toolset]))
+    step = pydantic_ai(
+        Agent(scripted(log, calls("open_issue"), calls("mail")), tools=[mail], toolsets=[toolset])
+    )
     assert (await run_step(step, lambda _: "yes")).success
     assert (issues.read_text(), log[-1]) == ("issue ", ["Go", "6", "sent"])
 
@@ -200,7 +281,10 @@ async def test_enqueued_messages_are_restored(log: list[Any]) -> None:
         ctx.enqueue("later", priority="when_idle")
         return "queued"
 
-    agent = Agent(scripted(log, calls("notify", "other"), "idle", "end"), tools=[notify, Tool(lambda: "other", name="other")])
+    agent = Agent(
+        scripted(log, calls("notify", "other"), "idle", "end"),
+        tools=[notify, Tool(lambda: "other", name="other")],
+    )
 
     @agent.output_validator
     async def follow_up(ctx: RunContext[None], output: str) -> str:
@@ -213,7 +297,9 @@ async def test_enqueued_messages_are_restored(log: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("operation", ["submit_output", "load_capability"])
-async def test_operations_that_cannot_be_restored_are_rejected(log: list[Any], operation: str) -> None:
+async def test_operations_that_cannot_be_restored_are_rejected(
+    log: list[Any], operation: str
+) -> None:
     async def act(ctx: RunContext[None]) -> str:
         try:
             await getattr(ctx, operation)("any")
@@ -221,7 +307,12 @@ async def test_operations_that_cannot_be_restored_are_rejected(log: list[Any], o
             return "ignored"
         return "worked"
 
-    assert_final(await run_step(pydantic_ai(Agent(scripted(log, calls("act")), tools=[act]))), f"ctx.{operation}()", log, 1)
+    assert_final(
+        await run_step(pydantic_ai(Agent(scripted(log, calls("act")), tools=[act]))),
+        f"ctx.{operation}()",
+        log,
+        1,
+    )
 
 
 async def test_tool_that_calls_other_tools_is_one_call(log: list[Any]) -> None:
@@ -241,20 +332,29 @@ async def test_tool_cannot_call_a_tool_that_needs_approval(log: list[Any]) -> No
     async def pay() -> None:
         raise ApprovalRequired
 
-    assert_final(await run_step(pydantic_ai(Agent(scripted(log, calls("relay")), tools=[relay, pay]))), "not by another tool", log, 1)
+    assert_final(
+        await run_step(pydantic_ai(Agent(scripted(log, calls("relay")), tools=[relay, pay]))),
+        "not by another tool",
+        log,
+        1,
+    )
 
 
 async def test_sync_tool_can_ask_and_call(log: list[Any]) -> None:
     def order() -> str:
         step = current_step(sync=True)
         step.call(log.append, "quote", name="quote")
-        return str(step.once("order", lambda answer: log.append(answer) or "ordered", step.ask("Which one?")))
+        return str(
+            step.once(
+                "order", lambda answer: log.append(answer) or "ordered", step.ask("Which one?")
+            )
+        )
 
     await replayed(Agent(scripted(log, calls("order")), tools=[order]), log, "blue")
     assert log == [["Go"], "quote", "blue", ["Go", "ordered"]]
 
 
-# --- approvals and external tools ------------------------------------------------------------------------------------------------
+# --- approvals and external tools ---
 
 
 async def test_each_approval_in_a_turn_has_its_own_answer(log: list[Any]) -> None:
@@ -283,7 +383,9 @@ async def test_human_supplies_the_results_of_deferred_tools(log: list[Any]) -> N
         raise CallDeferred
 
     agent = Agent(
-        scripted(log, calls("start_job", "browser")), tools=[start_job], toolsets=[ExternalToolset([ToolDefinition(name="browser")])]
+        scripted(log, calls("start_job", "browser")),
+        tools=[start_job],
+        toolsets=[ExternalToolset([ToolDefinition(name="browser")])],
     )
     await replayed(agent, log, "42")
     assert log == [["Go"], "started", ["Go", "42", "42"]]
@@ -292,19 +394,29 @@ async def test_human_supplies_the_results_of_deferred_tools(log: list[Any]) -> N
 async def test_own_handler_decides_first_and_once(log: list[Any]) -> None:
     async def policy(ctx: RunContext[None], requests: DeferredToolRequests) -> Any:
         log.append("policy")
-        return requests.build_results(approvals={"id0": ToolDenied("Forbidden."), "id1": True}, calls={"id3": ModelRetry("Later.")})
+        return requests.build_results(
+            approvals={"id0": ToolDenied("Forbidden."), "id1": True},
+            calls={"id3": ModelRetry("Later.")},
+        )
 
     tools = [Tool(lambda: "ran", name=name, requires_approval=True) for name in "abc"]
     external = ExternalToolset([ToolDefinition(name="d")])
     await replayed(
-        Agent(scripted(log, calls(*"abcd")), tools=tools, toolsets=[external], capabilities=[HandleDeferredToolCalls(policy)]), log, "no"
+        Agent(
+            scripted(log, calls(*"abcd")),
+            tools=tools,
+            toolsets=[external],
+            capabilities=[HandleDeferredToolCalls(policy)],
+        ),
+        log,
+        "no",
     )
     assert log[1] == "policy"
     assert log[2][:4] == ["Go", "Forbidden.", "ran", "The tool call was denied."]
     assert "Later." in log[2][4]
 
 
-# --- deps ------------------------------------------------------------------------------------------------------------------------
+# --- deps ---
 
 
 async def add(ctx: RunContext[Cart]) -> str:
@@ -313,12 +425,19 @@ async def add(ctx: RunContext[Cart]) -> str:
 
 
 async def test_changes_to_deps_are_restored(log: list[Any]) -> None:
-    await replayed(Agent(scripted(log, calls("add", "add"), calls("add")), tools=[add]), log, deps=Cart)
+    await replayed(
+        Agent(scripted(log, calls("add", "add"), calls("add")), tools=[add]), log, deps=Cart
+    )
     assert log[-1] == ["Go", "1 items", "2 items", "3 items"]
 
 
 async def test_change_to_shared_deps_is_rejected(log: list[Any]) -> None:
-    assert_final(await run_step(pydantic_ai(Agent(scripted(log, calls("add")), tools=[add]), deps=Cart())), "deps", log, 1)
+    assert_final(
+        await run_step(pydantic_ai(Agent(scripted(log, calls("add")), tools=[add]), deps=Cart())),
+        "deps",
+        log,
+        1,
+    )
 
 
 async def test_concurrent_runs_share_nothing(log: list[Any]) -> None:
@@ -330,12 +449,17 @@ async def test_concurrent_runs_share_nothing(log: list[Any]) -> None:
     assert agent.name is None
 
 
-# --- sub-agents ------------------------------------------------------------------------------------------------------------------
+# --- sub-agents ---
 
 
 @pytest.mark.parametrize("shares_usage", [True, False])
-async def test_parallel_sub_agents_are_journaled_and_charged(log: list[Any], shares_usage: bool) -> None:
-    inner = Agent(scripted(log, calls("read")), tools=[Tool(lambda: log.append("read") or "text", name="read")])
+async def test_parallel_sub_agents_are_journaled_and_charged(
+    log: list[Any], shares_usage: bool
+) -> None:
+    inner = Agent(
+        scripted(log, calls("read")),
+        tools=[Tool(lambda: log.append("read") or "text", name="read")],
+    )
 
     async def study(ctx: RunContext[None], topic: str) -> str:
         result = await inner.run(topic, usage=ctx.usage if shares_usage else None)
@@ -344,7 +468,12 @@ async def test_parallel_sub_agents_are_journaled_and_charged(log: list[Any], sha
         return result.output
 
     agent = Agent(scripted(log, [("study", {"topic": topic}) for topic in "ab"]), tools=[study])
-    agent.instructions(lambda ctx: f"{ctx.usage.requests} requests, {ctx.usage.tool_calls} calls, {ctx.usage.total_tokens} tokens")
+    agent.instructions(
+        lambda ctx: (
+            f"{ctx.usage.requests} requests, {ctx.usage.tool_calls} calls, "
+            f"{ctx.usage.total_tokens} tokens"
+        )
+    )
     assert (await same_as_bare(agent, log)).cost.tokens == 6 * TOKENS
 
 
@@ -354,8 +483,13 @@ async def test_usage_limit_counts_replayed_sub_agents(log: list[Any]) -> None:
     async def study(ctx: RunContext[None]) -> str:
         return (await inner.run("Study", usage=ctx.usage)).output
 
-    agent = Agent(scripted(log, calls("study"), calls("pay")), tools=[study, Tool(lambda: "paid", name="pay", requires_approval=True)])
-    result = await run_step(pydantic_ai(agent, usage_limits=UsageLimits(request_limit=3)), lambda _: "yes")
+    agent = Agent(
+        scripted(log, calls("study"), calls("pay")),
+        tools=[study, Tool(lambda: "paid", name="pay", requires_approval=True)],
+    )
+    result = await run_step(
+        pydantic_ai(agent, usage_limits=UsageLimits(request_limit=3)), lambda _: "yes"
+    )
     assert_final(result, "request_limit of 3", log, 3)
 
 
@@ -377,9 +511,16 @@ async def test_sub_agent_asks_for_approval_and_changes_part_of_the_deps(log: lis
 
 async def test_change_to_a_sub_agents_own_deps_is_rejected(log: list[Any]) -> None:
     async def shop() -> str:
-        return (await Agent(scripted(log, calls("add")), tools=[add]).run("Shop", deps=Cart())).output
+        return (
+            await Agent(scripted(log, calls("add")), tools=[add]).run("Shop", deps=Cart())
+        ).output
 
-    assert_final(await run_step(pydantic_ai(Agent(scripted(log, calls("shop")), tools=[shop]))), "A tool of a sub-agent", log, 2)
+    assert_final(
+        await run_step(pydantic_ai(Agent(scripted(log, calls("shop")), tools=[shop]))),
+        "A tool of a sub-agent",
+        log,
+        2,
+    )
 
 
 async def test_sub_agent_can_return_its_deferred_calls(log: list[Any]) -> None:
@@ -389,19 +530,27 @@ async def test_sub_agent_can_return_its_deferred_calls(log: list[Any]) -> None:
     async def bill() -> str:
         first = await inner.run("Bill")
         return (
-            await inner.run(message_history=first.all_messages(), deferred_tool_results=first.output.build_results(approve_all=True))
+            await inner.run(
+                message_history=first.all_messages(),
+                deferred_tool_results=first.output.build_results(approve_all=True),
+            )
         ).output
 
     await same_as_bare(Agent(scripted(log, calls("bill")), tools=[bill]), log)
 
 
 async def test_sub_agent_on_another_event_loop(log: list[Any]) -> None:
-    inner = Agent(scripted(log, calls("pay")), tools=[Tool(lambda: log.append("paid") or "receipt", name="pay", requires_approval=True)])
+    inner = Agent(
+        scripted(log, calls("pay")),
+        tools=[Tool(lambda: log.append("paid") or "receipt", name="pay", requires_approval=True)],
+    )
 
     def bill() -> str:
         return asyncio.run(inner.run("Bill")).output
 
-    result = await run_step(pydantic_ai(Agent(scripted(log, calls("bill")), tools=[bill])), lambda _: "yes")
+    result = await run_step(
+        pydantic_ai(Agent(scripted(log, calls("bill")), tools=[bill])), lambda _: "yes"
+    )
     assert log == [["Go"], ["Bill"], "paid", ["Bill", "receipt"], ["Go", "done"]]
     assert result.cost.tokens == 4 * TOKENS
 
@@ -412,7 +561,9 @@ async def test_guardrail_agent_is_charged_and_its_verdict_is_final(log: list[Any
     async def check(ctx: RunContext[None]) -> None:
         raise NonRetryableError((await guard.run("Check")).output)
 
-    result = await run_step(pydantic_ai(Agent(scripted(log), capabilities=[Hooks(before_run=check)])))
+    result = await run_step(
+        pydantic_ai(Agent(scripted(log), capabilities=[Hooks(before_run=check)]))
+    )
     assert_final(result, "off topic", log, 1)
     assert result.cost.tokens == TOKENS
 
@@ -422,7 +573,9 @@ async def test_sub_agent_can_stream(log: list[Any]) -> None:
 
     async def write() -> str:
         async with inner.run_stream("Write") as stream:
-            return "".join([text async for text in stream.stream_text(delta=True, debounce_by=None)])
+            return "".join(
+                [text async for text in stream.stream_text(delta=True, debounce_by=None)]
+            )
 
     await same_as_bare(Agent(scripted(log, calls("write")), tools=[write]), log)
 
@@ -447,10 +600,16 @@ async def test_history_processor_with_its_own_agent(log: list[Any]) -> None:
     summarizer = Agent(scripted(log, "summary"))
 
     async def summarize(messages: list[Any]) -> list[Any]:
-        return messages if len(messages) < 3 else [ModelRequest([UserPromptPart((await summarizer.run("Summarize")).output)])]
+        return (
+            messages
+            if len(messages) < 3
+            else [ModelRequest([UserPromptPart((await summarizer.run("Summarize")).output)])]
+        )
 
     model = model_of(lambda _: "done" if log[-1] == ["summary"] else calls("read"), log)
-    agent = Agent(model, tools=[Tool(lambda: "text", name="read")], capabilities=[ProcessHistory(summarize)])
+    agent = Agent(
+        model, tools=[Tool(lambda: "text", name="read")], capabilities=[ProcessHistory(summarize)]
+    )
     assert (await same_as_bare(agent, log)).cost.tokens == 3 * TOKENS
 
 
@@ -459,14 +618,16 @@ async def test_agents_outside_the_step_are_left_alone(log: list[Any]) -> None:
         return (await Agent(scripted(log)).run("Child")).output
 
     async def delegate() -> str:
-        return str(await current_step().run(Pipeline([Step("plain", plain)], "child"), Task("Child")))
+        return str(
+            await current_step().run(Pipeline([Step("plain", plain)], "child"), Task("Child"))
+        )
 
     agent = Agent(scripted(log, calls("delegate")), tools=[delegate])
     assert (await run_step(pydantic_ai(agent))).cost.tokens == 2 * TOKENS
     assert (await Agent(scripted(log)).run("Bare")).output == "done"
 
 
-# --- inputs and outputs ----------------------------------------------------------------------------------------------------------
+# --- inputs and outputs ---
 
 
 def make_item(name: str) -> Item:
@@ -482,7 +643,9 @@ def make_item(name: str) -> Item:
         [ToolOutput(Item), None],
         make_item,
         TextOutput(make_item),
-        StructuredDict({"type": "object", "properties": {"a": {"type": "integer"}}, "required": ["a"]}),
+        StructuredDict(
+            {"type": "object", "properties": {"a": {"type": "integer"}}, "required": ["a"]}
+        ),
     ],
 )
 async def test_output_keeps_its_type(output_type: Any) -> None:
@@ -492,7 +655,9 @@ async def test_output_keeps_its_type(output_type: Any) -> None:
 
 def test_declared_output_type() -> None:
     def declared(output_type: Any, **options: Any) -> Any:
-        return pydantic_ai(Agent(TestModel(), output_type=output_type), **options).__annotations__["return"]
+        return pydantic_ai(Agent(TestModel(), output_type=output_type), **options).__annotations__[
+            "return"
+        ]
 
     assert declared(NativeOutput([Item, Cart])) == Item | Cart
     assert declared([PromptedOutput(list[Item]), DeferredToolRequests]) == list[Item]
@@ -505,7 +670,9 @@ async def test_output_functions_and_validators_run_once(log: list[Any]) -> None:
         log.append(f"save {name}")
         return Item(name=name)
 
-    agent = Agent(scripted(log, *([("final_result", {"name": name})] for name in "ab")), output_type=save)
+    agent = Agent(
+        scripted(log, *([("final_result", {"name": name})] for name in "ab")), output_type=save
+    )
 
     @agent.output_validator
     async def check(item: Item) -> Item:
@@ -535,7 +702,9 @@ async def test_output_function_hands_off_to_another_agent(log: list[Any]) -> Non
         return (await expert.run("Take over", usage=ctx.usage)).output
 
     async def route(ctx: RunContext[None]) -> str:
-        result = await Agent(scripted(log, calls("final_result")), output_type=hand_off).run("Route", usage=ctx.usage)
+        result = await Agent(scripted(log, calls("final_result")), output_type=hand_off).run(
+            "Route", usage=ctx.usage
+        )
         return f"{result.output} after {ctx.usage.requests} requests"
 
     await same_as_bare(Agent(scripted(log, calls("route")), tools=[route]), log)
@@ -589,14 +758,16 @@ async def test_event_stream_handler_gets_the_events_of_the_bare_agent(log: list[
     await same_as_bare(agent, log, event_stream_handler=handler)
 
 
-# --- providers -------------------------------------------------------------------------------------------------------------------
+# --- providers ---
 
 Provider = Callable[..., OpenAIChatModel]
 
 
 @pytest.fixture
 async def provider(log: list[Any]) -> AsyncIterator[Provider]:
-    """A function that takes a name and replies, and returns a model behind a local server. The last reply repeats."""
+    """A function that takes a name and replies, and returns a model behind a local server. The last
+    reply repeats.
+    """
     scripts: dict[str, list[HttpReply]] = {}
 
     def script(asked: Any) -> HttpReply:
@@ -604,7 +775,10 @@ async def provider(log: list[Any]) -> AsyncIterator[Provider]:
         replies = scripts[asked.model]
         return replies.pop(0) if len(replies) > 1 else replies[0]
 
-    async with ModelServer(script) as server, AsyncOpenAI(base_url=server.base_url("openai"), api_key="key", max_retries=0) as client:
+    async with (
+        ModelServer(script) as server,
+        AsyncOpenAI(base_url=server.base_url("openai"), api_key="key", max_retries=0) as client,
+    ):
 
         def make(name: str, *replies: HttpReply) -> OpenAIChatModel:
             scripts[name] = list(replies)
@@ -614,18 +788,45 @@ async def provider(log: list[Any]) -> AsyncIterator[Provider]:
 
 
 def completion(text: str, reason: str | None, *, streamed: bool, **more: Any) -> HttpReply:
-    choice = {"index": 0, "delta" if streamed else "message": {"role": "assistant", "content": text}, "finish_reason": reason}
-    usage = {"prompt_tokens": 100, "completion_tokens": 10, "total_tokens": 110, "prompt_tokens_details": {"cached_tokens": 40}}
+    choice = {
+        "index": 0,
+        "delta" if streamed else "message": {"role": "assistant", "content": text},
+        "finish_reason": reason,
+    }
+    usage = {
+        "prompt_tokens": 100,
+        "completion_tokens": 10,
+        "total_tokens": 110,
+        "prompt_tokens_details": {"cached_tokens": 40},
+    }
     kind = "chat.completion.chunk" if streamed else "chat.completion"
-    body = json.dumps({"id": "1", "object": kind, "created": 1, "model": "gpt-4o", "choices": [choice], "usage": usage, **more})
+    body = json.dumps(
+        {
+            "id": "1",
+            "object": kind,
+            "created": 1,
+            "model": "gpt-4o",
+            "choices": [choice],
+            "usage": usage,
+            **more,
+        }
+    )
     return HttpReply(body=(f"data: {body}\n\n" if streamed else body).encode())
 
 
 @pytest.mark.parametrize("streamed", [False, True])
 @pytest.mark.parametrize("reason", ["length", "content_filter", None])
-async def test_cut_off_response_is_charged_and_requested_again(provider: Provider, reason: str | None, streamed: bool) -> None:
-    model = provider("any", completion("The ans", reason, streamed=streamed), completion("The answer.", "stop", streamed=streamed))
-    result = await run_step(pydantic_ai(Agent(model), event_stream_handler=drain if streamed else None))
+async def test_cut_off_response_is_charged_and_requested_again(
+    provider: Provider, reason: str | None, streamed: bool
+) -> None:
+    model = provider(
+        "any",
+        completion("The ans", reason, streamed=streamed),
+        completion("The answer.", "stop", streamed=streamed),
+    )
+    result = await run_step(
+        pydantic_ai(Agent(model), event_stream_handler=drain if streamed else None)
+    )
     assert (result.output, result.cost.tokens) == ("The answer.", 220)
 
 
@@ -640,33 +841,75 @@ async def test_anthropic_cut_off_response_and_cache_writes() -> None:
         HttpReply(text="The ans", stop="max_tokens", tokens=(100, 10), tokens_cache_write=80),
         HttpReply(text="Done.", tokens=(100, 10)),
     ]
-    async with ModelServer(lambda _: replies.pop(0)) as server, AsyncAnthropic(base_url=server.address, api_key="key") as client:
-        model = AnthropicModel("any", provider=AnthropicProvider(anthropic_client=client), settings={"max_tokens": 10})
-        result = await run_step(pydantic_ai(Agent(model)), prices={"any": Price(input=1, output=0, cache_write=2)})
+    async with (
+        ModelServer(lambda _: replies.pop(0)) as server,
+        AsyncAnthropic(base_url=server.address, api_key="key") as client,
+    ):
+        model = AnthropicModel(
+            "any", provider=AnthropicProvider(anthropic_client=client), settings={"max_tokens": 10}
+        )
+        result = await run_step(
+            pydantic_ai(Agent(model)), prices={"any": Price(input=1, output=0, cache_write=2)}
+        )
     assert (result.output, result.cost.usd) == ("Done.", pytest.approx((20 + 80 * 2 + 100) / 1e6))
 
 
 async def test_priority_tier_costs_more() -> None:
     async def usd(tier: str) -> float:
         body = json.loads(completion("Done.", "stop", streamed=False, service_tier=tier).body)
-        async with httpx2.AsyncClient(transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=body))) as http:
-            client = AsyncOpenAI(base_url="https://api.openai.com/v1", api_key="key", http_client=http)
-            return (await run_step(pydantic_ai(Agent(OpenAIChatModel("gpt-4o", provider=OpenAIProvider(openai_client=client)))))).cost.usd
+        async with httpx2.AsyncClient(
+            transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=body))
+        ) as http:
+            client = AsyncOpenAI(
+                base_url="https://api.openai.com/v1", api_key="key", http_client=http
+            )
+            return (
+                await run_step(
+                    pydantic_ai(
+                        Agent(
+                            OpenAIChatModel("gpt-4o", provider=OpenAIProvider(openai_client=client))
+                        )
+                    )
+                )
+            ).cost.usd
 
     assert await usd("priority") > await usd("default") > 0
 
 
 @pytest.mark.parametrize("as_capability", [False, True])
-async def test_fallback_is_used_instead_of_waiting(provider: Provider, log: list[Any], as_capability: bool) -> None:
-    first, second = provider("first", HttpReply(status=429)), provider("second", HttpReply(text="Done."))
-    await same_as_bare(Agent(first, capabilities=[ModelFallback(second)]) if as_capability else Agent(FallbackModel(first, second)), log)
+async def test_fallback_is_used_instead_of_waiting(
+    provider: Provider, log: list[Any], as_capability: bool
+) -> None:
+    first, second = (
+        provider("first", HttpReply(status=429)),
+        provider("second", HttpReply(text="Done.")),
+    )
+    await same_as_bare(
+        Agent(first, capabilities=[ModelFallback(second)])
+        if as_capability
+        else Agent(FallbackModel(first, second)),
+        log,
+    )
 
 
 @pytest.mark.parametrize("as_capability", [False, True])
-async def test_outage_of_all_fallbacks_is_waited_for(provider: Provider, log: list[Any], as_capability: bool) -> None:
-    first, second = provider("first", HttpReply(status=429), HttpReply(text="Done.")), provider("second", HttpReply(status=503))
-    agent = Agent(first, capabilities=[ModelFallback(second)]) if as_capability else Agent(FallbackModel(first, second))
-    async with wrap(Pipeline([Step("agent", pydantic_ai(agent), max_errors=0)]), store="memory", verifier=RulesVerifier()) as coordinator:
+async def test_outage_of_all_fallbacks_is_waited_for(
+    provider: Provider, log: list[Any], as_capability: bool
+) -> None:
+    first, second = (
+        provider("first", HttpReply(status=429), HttpReply(text="Done.")),
+        provider("second", HttpReply(status=503)),
+    )
+    agent = (
+        Agent(first, capabilities=[ModelFallback(second)])
+        if as_capability
+        else Agent(FallbackModel(first, second))
+    )
+    async with wrap(
+        Pipeline([Step("agent", pydantic_ai(agent), max_errors=0)]),
+        store="memory",
+        verifier=RulesVerifier(),
+    ) as coordinator:
         assert (await coordinator.run(TASK)).output == "Done."
     assert log == ["first", "second", "first"]
 
@@ -675,13 +918,27 @@ async def test_response_that_a_fallback_model_discards_is_charged(provider: Prov
     def is_bad(response: ModelResponse) -> bool:
         return response.text == "Bad."
 
-    model = FallbackModel(provider("first", HttpReply(text="Bad.")), provider("second", HttpReply(text="Done.")), fallback_on=is_bad)
-    result = await run_step(pydantic_ai(Agent(model)), prices={"first": Price(input=1, output=1), "second": Price(input=2, output=2)})
+    model = FallbackModel(
+        provider("first", HttpReply(text="Bad.")),
+        provider("second", HttpReply(text="Done.")),
+        fallback_on=is_bad,
+    )
+    result = await run_step(
+        pydantic_ai(Agent(model)),
+        prices={"first": Price(input=1, output=1), "second": Price(input=2, output=2)},
+    )
     assert (result.cost.tokens, result.cost.usd) == (300, pytest.approx(450 / 1e6))
 
 
 async def test_prompt_that_is_too_long_is_final(provider: Provider, log: list[Any]) -> None:
-    model = provider("any", HttpReply(status=400, code="context_length_exceeded", message="The maximum context length is 8 tokens."))
+    model = provider(
+        "any",
+        HttpReply(
+            status=400,
+            code="context_length_exceeded",
+            message="The maximum context length is 8 tokens.",
+        ),
+    )
     assert_final(await run_step(pydantic_ai(Agent(model))), "maximum context length", log, 1)
 
 
@@ -690,24 +947,35 @@ async def test_invalid_key_makes_the_run_wait(provider: Provider) -> None:
     assert (await run_step(pydantic_ai(Agent(model)))).status == "waiting"
 
 
-# --- limits and configuration ----------------------------------------------------------------------------------------------------
+# --- limits and configuration ---
 
 
 async def test_cancelled_run_is_final(log: list[Any]) -> None:
     async def stop(ctx: RunContext[None]) -> None:
         ctx.cancel()
 
-    assert_final(await run_step(pydantic_ai(Agent(scripted(log, calls("stop")), tools=[stop]))), "RunCancelled", log, 1)
+    assert_final(
+        await run_step(pydantic_ai(Agent(scripted(log, calls("stop")), tools=[stop]))),
+        "RunCancelled",
+        log,
+        1,
+    )
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
         ({"effects": ["ad"]}, r"effects must name tools of the agent \(add\), got \['ad'\]"),
-        ({"effects": [add], "toolsets": [FunctionToolset([add]).prefixed("cart")]}, "got a function in it"),
+        (
+            {"effects": [add], "toolsets": [FunctionToolset([add]).prefixed("cart")]},
+            "got a function in it",
+        ),
         ({"repeatable": "add"}, "repeatable must be a collection"),
         ({"output_type": [str, PendingModelResponse]}, "PendingModelResponse"),
-        ({"capabilities": [OpenAICompaction(message_count_threshold=3)]}, "OpenAICompaction must be stateful"),
+        (
+            {"capabilities": [OpenAICompaction(message_count_threshold=3)]},
+            "OpenAICompaction must be stateful",
+        ),
     ],
 )
 def test_invalid_configuration(options: dict[str, Any], message: str) -> None:
@@ -716,8 +984,17 @@ def test_invalid_configuration(options: dict[str, Any], message: str) -> None:
 
 
 def test_effects_may_name_tools_of_sub_agents_and_dynamic_toolsets() -> None:
-    assert callable(pydantic_ai(Agent(TestModel()), effects=["add"], sub_agents=[Agent(TestModel(), tools=[add])]))
-    assert callable(pydantic_ai(Agent(TestModel(), toolsets=[FunctionToolset([add]).prefixed("cart")]), effects=["cart_add"]))
+    assert callable(
+        pydantic_ai(
+            Agent(TestModel()), effects=["add"], sub_agents=[Agent(TestModel(), tools=[add])]
+        )
+    )
+    assert callable(
+        pydantic_ai(
+            Agent(TestModel(), toolsets=[FunctionToolset([add]).prefixed("cart")]),
+            effects=["cart_add"],
+        )
+    )
 
 
 async def test_async_prompt(log: list[Any]) -> None:

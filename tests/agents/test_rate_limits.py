@@ -1,4 +1,6 @@
-"""The model calls of agents under `wrap(rate_limits=)`, with the real OpenAI client and its retries."""
+"""The model calls of agents under `wrap(rate_limits=)`, with the real OpenAI client and its
+retries.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,16 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from strands.models.openai import OpenAIModel
 
-from agentraft_ray import Pipeline, RateLimit, RulesVerifier, RunResult, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Pipeline,
+    RateLimit,
+    RulesVerifier,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.agents import langgraph, openai_agents, pydantic_ai, strands
 from agentraft_ray.agents._whole_agent import attempt_of
 from agentraft_ray.pipeline import StepFunction
@@ -36,7 +47,11 @@ LIMIT = RateLimit(requests_per_minute=60_000, tokens_per_minute=10**9, max_concu
 @pytest.fixture
 async def server() -> AsyncIterator[ModelServer]:
     async with ModelServer() as started:
-        started.script = lambda _: Reply(status=429, headers={"retry-after-ms": "1"}) if len(started.asked) < 5 else Reply(text="Hello.")
+        started.script = lambda _: (
+            Reply(status=429, headers={"retry-after-ms": "1"})
+            if len(started.asked) < 5
+            else Reply(text="Hello.")
+        )
         yield started
 
 
@@ -48,29 +63,44 @@ async def sdk(server: ModelServer) -> AsyncIterator[openai.AsyncOpenAI]:
 
 async def run(fn: StepFunction, *names: str) -> RunResult:
     limits = dict.fromkeys(names, LIMIT)
-    return await wrap(Pipeline([Step("agent", fn)]), store="memory", verifier=RulesVerifier(), rate_limits=limits).run(Task("Greet me"))
+    return await wrap(
+        Pipeline([Step("agent", fn)]), store="memory", verifier=RulesVerifier(), rate_limits=limits
+    ).run(Task("Greet me"))
 
 
 def chat_model(sdk: openai.AsyncOpenAI) -> ChatOpenAI:
-    return ChatOpenAI(model="small", base_url=str(sdk.base_url), api_key="key", http_async_client=sdk._client)
+    return ChatOpenAI(
+        model="small", base_url=str(sdk.base_url), api_key="key", http_async_client=sdk._client
+    )
 
 
 def graph_of(node: Callable[..., Any]) -> StepFunction:
-    return langgraph(StateGraph(MessagesState).add_node("chat", node).add_edge(START, "chat").compile())
+    return langgraph(
+        StateGraph(MessagesState).add_node("chat", node).add_edge(START, "chat").compile()
+    )
 
 
 AGENTS: dict[str, Callable[[openai.AsyncOpenAI], StepFunction]] = {
-    "pydantic_ai": lambda sdk: pydantic_ai(Agent(OpenAIChatModel("small", provider=OpenAIProvider(openai_client=sdk)))),
-    "openai_agents": lambda sdk: openai_agents(
-        agents.Agent("greeter", model=agents.OpenAIChatCompletionsModel("small", sdk)), run_config=agents.RunConfig(tracing_disabled=True)
+    "pydantic_ai": lambda sdk: pydantic_ai(
+        Agent(OpenAIChatModel("small", provider=OpenAIProvider(openai_client=sdk)))
     ),
-    "strands": lambda sdk: strands(lambda: strands_sdk.Agent(OpenAIModel(sdk, model_id="small", stream=False), callback_handler=None)),
+    "openai_agents": lambda sdk: openai_agents(
+        agents.Agent("greeter", model=agents.OpenAIChatCompletionsModel("small", sdk)),
+        run_config=agents.RunConfig(tracing_disabled=True),
+    ),
+    "strands": lambda sdk: strands(
+        lambda: strands_sdk.Agent(
+            OpenAIModel(sdk, model_id="small", stream=False), callback_handler=None
+        )
+    ),
     "langgraph": lambda sdk: langgraph(create_agent(chat_model(sdk))),
 }
 
 
 @pytest.mark.parametrize("framework", AGENTS)
-async def test_requests_and_tokens_are_counted(framework: str, sdk: openai.AsyncOpenAI, server: ModelServer, granted: Granted) -> None:
+async def test_requests_and_tokens_are_counted(
+    framework: str, sdk: openai.AsyncOpenAI, server: ModelServer, granted: Granted
+) -> None:
     names = ("127.0.0.1", "openai", "openai:small")
     result = await run(AGENTS[framework](sdk), *names, "anthropic")
     assert result.status == "succeeded", result.error
@@ -92,19 +122,32 @@ async def test_fallback_models_have_their_own_limits(streams: bool, granted: Gra
 
     first = FunctionModel(refuse, stream_function=refuse_stream, model_name="first")
     model = FallbackModel(first, TestModel(model_name="second"), TestModel(model_name="third"))
-    result = await run(pydantic_ai(Agent(model), event_stream_handler=ignore if streams else None), "first", "second", "third")
+    result = await run(
+        pydantic_ai(Agent(model), event_stream_handler=ignore if streams else None),
+        "first",
+        "second",
+        "third",
+    )
     assert granted.ended == [(("first",), None), (("second",), result.cost.tokens)]
 
 
-async def test_sync_langgraph_node_waits_in_its_thread(sdk: openai.AsyncOpenAI, server: ModelServer, granted: Granted) -> None:
+async def test_sync_langgraph_node_waits_in_its_thread(
+    sdk: openai.AsyncOpenAI, server: ModelServer, granted: Granted
+) -> None:
     with openai.DefaultHttpxClient() as http:
-        model = ChatOpenAI(model="small", base_url=str(sdk.base_url), api_key="key", http_client=http)
-        result = await run(graph_of(lambda state: {"messages": [model.invoke(state["messages"])]}), "openai")
+        model = ChatOpenAI(
+            model="small", base_url=str(sdk.base_url), api_key="key", http_client=http
+        )
+        result = await run(
+            graph_of(lambda state: {"messages": [model.invoke(state["messages"])]}), "openai"
+        )
     assert result.status == "succeeded", result.error
     assert granted.requests("openai") == len(server.asked) == 5
 
 
-async def test_blocking_call_in_an_async_langgraph_node_is_rejected(sdk: openai.AsyncOpenAI, server: ModelServer) -> None:
+async def test_blocking_call_in_an_async_langgraph_node_is_rejected(
+    sdk: openai.AsyncOpenAI, server: ModelServer
+) -> None:
     model = chat_model(sdk)
 
     async def node(state: MessagesState) -> Any:
@@ -114,7 +157,9 @@ async def test_blocking_call_in_an_async_langgraph_node_is_rejected(sdk: openai.
     assert not server.asked
 
 
-async def test_whole_agent_step_logs_that_it_is_not_limited(caplog: pytest.LogCaptureFixture) -> None:
+async def test_whole_agent_step_logs_that_it_is_not_limited(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def whole(ctx: StepContext) -> str:
         with attempt_of(ctx):
             return "Hello."

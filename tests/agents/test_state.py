@@ -97,9 +97,13 @@ def replay(factory: Any, *tools: Callable[[Any], Any]) -> Any:
     return value
 
 
-@pytest.mark.parametrize("kind", [Cart, Model, Struct, Plain, Slotted, lambda: SimpleNamespace(items=[])])
+@pytest.mark.parametrize(
+    "kind", [Cart, Model, Struct, Plain, Slotted, lambda: SimpleNamespace(items=[])]
+)
 def test_attributes_and_new_instances_are_restored(kind: Any) -> None:
-    value = replay(kind, lambda deps: deps.items.append("desk"), lambda deps: setattr(deps, "note", kind()))
+    value = replay(
+        kind, lambda deps: deps.items.append("desk"), lambda deps: setattr(deps, "note", kind())
+    )
     assert (value.items, type(value.note), value.note.items) == (["desk"], type(value), [])
 
 
@@ -128,12 +132,20 @@ def test_values_keep_their_types(item: Any) -> None:
 
 
 def test_pydantic_private_extra_and_set_fields_are_restored() -> None:
-    value = replay(Model, *(partial(lambda name, deps: setattr(deps, name, 1), name) for name in ("_calls", "coupon", "note")))
+    value = replay(
+        Model,
+        *(
+            partial(lambda name, deps: setattr(deps, name, 1), name)
+            for name in ("_calls", "coupon", "note")
+        ),
+    )
     assert (value._calls, value.model_dump(exclude_unset=True)) == (1, {"note": 1, "coupon": 1})
 
 
 def test_data_class_of_a_library_is_tracked() -> None:
-    assert replay(lambda: Cart(note=Document("text")), lambda deps: deps.note.metadata.update(page=1)).note.metadata == {"page": 1}
+    assert replay(
+        lambda: Cart(note=Document("text")), lambda deps: deps.note.metadata.update(page=1)
+    ).note.metadata == {"page": 1}
 
 
 def test_aliases_and_cycles_are_restored() -> None:
@@ -155,7 +167,12 @@ def test_only_changes_are_restored() -> None:
         made.append(token := uuid.uuid4().hex)
         return {"id": token, "log": [token], "seen": {token}, "old": 1}
 
-    value = replay(factory, lambda deps: deps["log"].append("a"), lambda deps: deps["seen"].add("a"), lambda deps: deps.pop("old"))
+    value = replay(
+        factory,
+        lambda deps: deps["log"].append("a"),
+        lambda deps: deps["seen"].add("a"),
+        lambda deps: deps.pop("old"),
+    )
     assert value == {"id": made[1], "log": [made[1], "a"], "seen": {made[1], "a"}}
 
 
@@ -169,10 +186,19 @@ def test_equal_value_of_another_type_is_a_change() -> None:
 
 def _edit(value: Any, path: list[int], action: int, item: Any) -> None:
     for choice in path:
-        children = [one for one in (value.values() if isinstance(value, dict) else value) if isinstance(one, (dict, list))]
+        children = [
+            one
+            for one in (value.values() if isinstance(value, dict) else value)
+            if isinstance(one, (dict, list))
+        ]
         value = children[choice % len(children)] if children else value
     if isinstance(value, list):
-        actions: list[Any] = [partial(value.append, item), partial(value.insert, 0, item), value.reverse, value.clear]
+        actions: list[Any] = [
+            partial(value.append, item),
+            partial(value.insert, 0, item),
+            value.reverse,
+            value.clear,
+        ]
         actions[action]()
     elif action < 2:
         value["ab"[action]] = item
@@ -181,10 +207,19 @@ def _edit(value: Any, path: list[int], action: int, item: Any) -> None:
         value.update({key: moved} if action == 2 else {})
 
 
-DATA = st.recursive(st.integers(0, 2) | st.booleans(), lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from("abc"), inner))
+DATA = st.recursive(
+    st.integers(0, 2) | st.booleans(),
+    lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from("abc"), inner),
+)
 
 
-@given(DATA, st.lists(st.tuples(st.lists(st.integers(0, 3), max_size=3), st.integers(0, 3), DATA, st.booleans()), max_size=8))
+@given(
+    DATA,
+    st.lists(
+        st.tuples(st.lists(st.integers(0, 3), max_size=3), st.integers(0, 3), DATA, st.booleans()),
+        max_size=8,
+    ),
+)
 def test_any_edits_survive_interruptions(initial: Any, edits: list[Any]) -> None:
     def fresh(value: Any) -> Any:
         return msgspec.json.decode(msgspec.json.encode(value))
@@ -219,7 +254,9 @@ def main():
 main()
 """
     run = partial(subprocess.check_output, text=True, cwd=Path(__file__).parents[2])
-    assert run([sys.executable, "-c", script, run([sys.executable, "-c", script]).strip()]) == "True\n"
+    assert (
+        run([sys.executable, "-c", script, run([sys.executable, "-c", script]).strip()]) == "True\n"
+    )
 
 
 def test_opaque_objects_are_left_alone() -> None:
@@ -244,9 +281,15 @@ def test_cached_resource_is_not_a_change() -> None:
 @pytest.mark.parametrize(
     ("tool", "message"),
     [
-        (lambda deps: setattr(deps, "note", threading.Lock()), "deps.note held a lock, which was replaced"),
+        (
+            lambda deps: setattr(deps, "note", threading.Lock()),
+            "deps.note held a lock, which was replaced",
+        ),
         (lambda deps: setattr(deps, "note", None), "deps.note held a lock, which was replaced"),
-        (lambda deps: deps.items.append({"callback": len}), r"deps.items\[0\]\['callback'\] is a builtin_function"),
+        (
+            lambda deps: deps.items.append({"callback": len}),
+            r"deps.items\[0\]\['callback'\] is a builtin_function",
+        ),
         (lambda deps: deps.items.append({Plain()}), "compared by identity"),
     ],
 )
@@ -257,18 +300,26 @@ def test_unrestorable_change_is_rejected(tool: Any, message: str) -> None:
         state.capture()
 
 
-@pytest.mark.parametrize("source", [lambda cart: cart, lambda cart: lambda: cart, lambda cart: partial(Cart, cart.items)])
+@pytest.mark.parametrize(
+    "source", [lambda cart: cart, lambda cart: lambda: cart, lambda cart: partial(Cart, cart.items)]
+)
 def test_change_to_shared_data_is_rejected(source: Any) -> None:
     state = create(source(Cart()))
     assert state.capture() is None
     state.value.items.append("desk")
-    with pytest.raises(NonRetryableError, match=r"deps.items, which is shared by all runs.*deps=lambda ctx: Cart\(\)"):
+    with pytest.raises(
+        NonRetryableError,
+        match=r"deps.items, which is shared by all runs.*deps=lambda ctx: Cart\(\)",
+    ):
         state.capture()
 
 
 def test_shared_service_is_neither_captured_nor_reset() -> None:
     database = Plain()
-    value = replay(lambda: Cart(note=database), lambda deps: (deps.note.items.append("row"), deps.items.append("desk")))
+    value = replay(
+        lambda: Cart(note=database),
+        lambda deps: (deps.note.items.append("row"), deps.items.append("desk")),
+    )
     assert (value.items, database.items) == (["desk"], ["row"])
 
 

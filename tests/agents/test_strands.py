@@ -14,7 +14,10 @@ import pytest
 from mcp import StdioServerParameters, stdio_client
 from pydantic import BaseModel
 from strands import Agent, ToolContext, tool
-from strands.agent.conversation_manager import SlidingWindowConversationManager, SummarizingConversationManager
+from strands.agent.conversation_manager import (
+    SlidingWindowConversationManager,
+    SummarizingConversationManager,
+)
 from strands.hooks import (
     AfterInvocationEvent,
     AfterToolCallEvent,
@@ -31,7 +34,17 @@ from strands.tools import ToolProvider
 from strands.tools.mcp import MCPClient
 from strands.vended_interventions.hitl import HumanInTheLoop
 
-from agentraft_ray import ErrorType, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
+from agentraft_ray import (
+    ErrorType,
+    Pipeline,
+    Price,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    wrap,
+)
 from agentraft_ray._protocol import outage
 from agentraft_ray.agents import current_step, strands
 from agentraft_ray.errors import InvalidConfig
@@ -56,7 +69,10 @@ async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Provider]:
     monkeypatch.setattr(outage, "_RETRIES_AFTER_S", (0.05,))
     actions.clear()
     provider = Provider()
-    provider.scripts = {"main": [calls("look_up", key="a"), DONE], "helper": [calls("look_up", key="b"), Says("Found.")]}
+    provider.scripts = {
+        "main": [calls("look_up", key="a"), DONE],
+        "helper": [calls("look_up", key="b"), Says("Found.")],
+    }
     async with provider.server:
         yield provider
 
@@ -81,23 +97,38 @@ def agent_of(model: Any, *tools: Any, role: str = "main", **options: Any) -> Age
 
 def coordinator_of(step: Any, check: Callable[[Any], VerificationResult] | None = None) -> Any:
     verifier = CallableVerifier(check or (lambda _: VerificationResult.ok()))
-    return lambda store: wrap(Pipeline([Step("agent", step)]), verifier=verifier, store=store, prices=PRICES)
+    return lambda store: wrap(
+        Pipeline([Step("agent", step)]), verifier=verifier, store=store, prices=PRICES
+    )
 
 
 async def run(step: Any, *answers: str, check: Any = None, task: Task | None = None) -> RunResult:
     remaining = list(answers)
-    result = await asyncio.wait_for(CrashingHost(coordinator_of(step, check)).run(task or Task("Work."), lambda _: remaining.pop(0)), 120)
+    result = await asyncio.wait_for(
+        CrashingHost(coordinator_of(step, check)).run(
+            task or Task("Work."), lambda _: remaining.pop(0)
+        ),
+        120,
+    )
     assert not remaining
     return result
 
 
-async def check_exact(provider: Provider, make_agent: Callable[[], Agent], **options: Any) -> RunResult:
-    """Check that a step sends the requests of the bare agent and returns its output, also after a crash at each call."""
-    bare_options = {name: value() if name == "invocation_state" else value for name, value in options.items()}
+async def check_exact(
+    provider: Provider, make_agent: Callable[[], Agent], **options: Any
+) -> RunResult:
+    """Check that a step sends the requests of the bare agent and returns its output, also after a
+    crash at each call.
+    """
+    bare_options = {
+        name: value() if name == "invocation_state" else value for name, value in options.items()
+    }
     bare = await (await asyncio.to_thread(make_agent)).invoke_async("Work.", **bare_options)
     expected = sorted(map(json.dumps, provider.requests))
     provider.server.asked.clear()
-    result = (await check_replay(coordinator_of(strands(make_agent, **options)), Task("Work."))).result
+    result = (
+        await check_replay(coordinator_of(strands(make_agent, **options)), Task("Work."))
+    ).result
     assert set(map(json.dumps, provider.requests)) == set(expected)
     assert result.output == (bare.structured_output or str(bare).strip())
     assert result.cost.tokens == TOKENS * len(expected)
@@ -117,39 +148,63 @@ def last_results(provider: Provider) -> list[str]:
 
 
 def reject_once() -> Callable[[Any], VerificationResult]:
-    verdicts = [VerificationResult.ok(), VerificationResult.fail(ErrorType.GOAL_DRIFT, hint="Name the amount.")]
+    verdicts = [
+        VerificationResult.ok(),
+        VerificationResult.fail(ErrorType.GOAL_DRIFT, hint="Name the amount."),
+    ]
     return lambda _: verdicts.pop()
 
 
-# --- models --------------------------------------------------------------------------------------------------------------------
+# --- models ---
 
 
 @pytest.mark.parametrize("api", ["converse", "converse_stream", "openai"])
 async def test_replay_matches_bare_agent(provider: Provider, api: str) -> None:
-    model = provider.openai() if api == "openai" else provider.bedrock(streaming=api == "converse_stream")
+    model = (
+        provider.openai()
+        if api == "openai"
+        else provider.bedrock(streaming=api == "converse_stream")
+    )
     before = dict(vars(model))
     result = await check_exact(provider, lambda: agent_of(model))
     assert result.cost.usd == pytest.approx(2 * (180 if api == "openai" else 810) / 1e6)
     assert vars(model) == before
 
 
-@pytest.mark.parametrize("fault", [Reply(status=429), Reply(status=503), Says("Do", error="throttlingException")])
+@pytest.mark.parametrize(
+    "fault", [Reply(status=429), Reply(status=503), Says("Do", error="throttlingException")]
+)
 async def test_throttling_repeats_one_call_in_place(provider: Provider, fault: Any) -> None:
     model, starts, errors = provider.bedrock(), [], []
     provider.faults[2] = fault
 
     def make_agent() -> Agent:
         starts.append(1)
-        return agent_of(model, callback_handler=lambda **event: errors.extend(event.keys() & {"event_loop_throttled_delay"}))
+        return agent_of(
+            model,
+            callback_handler=lambda **event: errors.extend(
+                event.keys() & {"event_loop_throttled_delay"}
+            ),
+        )
 
     result = await run(strands(make_agent))
-    assert (result.output, len(starts), len(provider.requests), actions, errors) == ("Done.", 1, 3, ["a"], [])
+    assert (result.output, len(starts), len(provider.requests), actions, errors) == (
+        "Done.",
+        1,
+        3,
+        ["a"],
+        [],
+    )
 
 
 @pytest.mark.parametrize(
     "fault",
     [
-        Reply(status=403, code="ExpiredTokenException", message="The security token included in the request is expired"),
+        Reply(
+            status=403,
+            code="ExpiredTokenException",
+            message="The security token included in the request is expired",
+        ),
         Reply(status=400, message="The provided model identifier is invalid."),
     ],
 )
@@ -169,7 +224,13 @@ async def test_expired_token_and_unknown_model_wait(provider: Provider, fault: R
 
 @pytest.mark.parametrize(
     ("api", "stop"),
-    [("bedrock", "max_tokens"), ("bedrock", "content_filtered"), ("bedrock", None), ("openai", "length"), ("openai", None)],
+    [
+        ("bedrock", "max_tokens"),
+        ("bedrock", "content_filtered"),
+        ("bedrock", None),
+        ("openai", "length"),
+        ("openai", None),
+    ],
 )
 async def test_cut_off_response_is_repeated(provider: Provider, api: str, stop: str | None) -> None:
     model = getattr(provider, api)()
@@ -182,23 +243,38 @@ async def test_cut_off_response_is_repeated(provider: Provider, api: str, stop: 
 
 @pytest.mark.parametrize("tier", [None, "priority"])
 async def test_bedrock_list_price_counts_the_cache(provider: Provider, tier: str | None) -> None:
-    usage = {"inputTokens": 100, "outputTokens": 10, "totalTokens": 3110, "cacheReadInputTokens": 1000, "cacheWriteInputTokens": 2000}
+    usage = {
+        "inputTokens": 100,
+        "outputTokens": 10,
+        "totalTokens": 3110,
+        "cacheReadInputTokens": 1000,
+        "cacheWriteInputTokens": 2000,
+    }
     provider.scripts["main"] = [Says("Done.", metadata={"usage": usage})]
-    model = provider.bedrock(endpoint_url=None, model_id=CLAUDE.replace("us.", "global."), service_tier=tier)
+    model = provider.bedrock(
+        endpoint_url=None, model_id=CLAUDE.replace("us.", "global."), service_tier=tier
+    )
 
     def redirect(request: Any, **_: Any) -> None:
         request.url = request.url.replace(model.client.meta.endpoint_url, provider.server.address)
 
     model.client.meta.events.register("before-send.bedrock-runtime.*", redirect)
-    result = await wrap(Pipeline([Step("agent", strands(lambda: agent_of(model)))])).run(Task("Work."))
+    result = await wrap(Pipeline([Step("agent", strands(lambda: agent_of(model)))])).run(
+        Task("Work.")
+    )
     assert result.cost.tokens == 3110
     standard = (100 * 3 + 10 * 15 + 1000 * 0.3 + 2000 * 3.75) / 1e6
-    assert result.cost.usd == (None if tier else pytest.approx(standard))  # the catalogue has no price for that tier
+    # The catalogue has no price for that tier.
+    assert result.cost.usd == (None if tier else pytest.approx(standard))
 
 
 async def test_gateway_has_no_list_price_and_cache_counts_once(provider: Provider) -> None:
-    provider.scripts["main"] = [Says("Done.", metadata={"prompt_tokens_details": {"cached_tokens": 100}})]
-    result = await wrap(Pipeline([Step("agent", strands(lambda: agent_of(provider.openai())))])).run(Task("Work."))
+    provider.scripts["main"] = [
+        Says("Done.", metadata={"prompt_tokens_details": {"cached_tokens": 100}})
+    ]
+    result = await wrap(
+        Pipeline([Step("agent", strands(lambda: agent_of(provider.openai())))])
+    ).run(Task("Work."))
     assert (result.cost.tokens, result.cost.usd) == (TOKENS, None)
 
 
@@ -215,17 +291,25 @@ async def test_model_state_is_restored(provider: Provider) -> None:
     assert actions == [{}, "a", {"response_id": 1}]
 
 
-async def test_callback_handler_gets_joined_text_and_default_is_silent(provider: Provider, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_callback_handler_gets_joined_text_and_default_is_silent(
+    provider: Provider, capsys: pytest.CaptureFixture[str]
+) -> None:
     model, texts = provider.bedrock(), []
     await run(strands(lambda: agent_of(model)))
     assert capsys.readouterr().out == ""
-    await run(strands(lambda: agent_of(model, callback_handler=lambda data=None, **_: data and texts.append(data))))
+    await run(
+        strands(
+            lambda: agent_of(
+                model, callback_handler=lambda data=None, **_: data and texts.append(data)
+            )
+        )
+    )
     assert texts == ["Done."]
     await agent_of(model).invoke_async("Work.")
     assert "Done." in capsys.readouterr().out  # outside a step, Strands is unchanged
 
 
-# --- inputs, outputs and stops ---------------------------------------------------------------------------------------------------
+# --- inputs, outputs and stops ---
 
 
 class Invoice(BaseModel):
@@ -248,19 +332,33 @@ async def test_files_are_sent_as_blocks(provider: Provider) -> None:
         actions.append(ctx.task.goal)
         return agent_of(model)
 
-    await run(strands(make_agent), task=Task("Read.", {"my.invoice": b"%PDF-1.7", "photo": b"\x89PNG\r\n\x1a\n"}))
+    await run(
+        strands(make_agent),
+        task=Task("Read.", {"my.invoice": b"%PDF-1.7", "photo": b"\x89PNG\r\n\x1a\n"}),
+    )
     content = provider.requests[0]["messages"][0]["content"]
-    assert [block[kind]["format"] for block in content for kind in ("document", "image") if kind in block] == ["pdf", "png"]
+    assert [
+        block[kind]["format"]
+        for block in content
+        for kind in ("document", "image")
+        if kind in block
+    ] == ["pdf", "png"]
     assert actions[0] == "Read."
 
 
 async def test_limit_is_final_and_counts_replayed_sub_agents(provider: Provider) -> None:
-    provider.scripts["main"] = [calls("helper", input="Go.", task="Go."), calls("refund", amount=1), DONE]
+    provider.scripts["main"] = [
+        calls("helper", input="Go.", task="Go."),
+        calls("refund", amount=1),
+        DONE,
+    ]
     model = provider.bedrock()
 
     def make_agent() -> Agent:
         helper = agent_of(model, role="helper").as_tool()
-        return agent_of(model, helper, refund, interventions=[HumanInTheLoop(allowed_tools=["helper"])])
+        return agent_of(
+            model, helper, refund, interventions=[HumanInTheLoop(allowed_tools=["helper"])]
+        )
 
     result = await run(strands(make_agent, limits={"total_tokens": 3 * TOKENS}))
     assert "limit on total_tokens" in failure_of(result)
@@ -268,13 +366,23 @@ async def test_limit_is_final_and_counts_replayed_sub_agents(provider: Provider)
 
 
 @pytest.mark.parametrize("action", ["BLOCKED", "ANONYMIZED", None])
-async def test_guardrail_is_final_unless_it_only_masks(provider: Provider, action: str | None) -> None:
-    policy = {"sensitiveInformationPolicy": {"piiEntities": [{"type": "NAME", "match": "Ada", "action": action, "detected": True}]}}
+async def test_guardrail_is_final_unless_it_only_masks(
+    provider: Provider, action: str | None
+) -> None:
+    policy = {
+        "sensitiveInformationPolicy": {
+            "piiEntities": [{"type": "NAME", "match": "Ada", "action": action, "detected": True}]
+        }
+    }
     trace = {"trace": {"guardrail": {"inputAssessment": {"id": policy}}}} if action else {}
     provider.scripts["main"] = [Says("Filtered.", stop="guardrail_intervened", metadata=trace)]
     model = provider.bedrock(guardrail_id="id", guardrail_version="1")
     result = await run(strands(lambda: agent_of(model)))
-    assert result.output == "Filtered." if action == "ANONYMIZED" else "blocked the request: Filtered." in failure_of(result)
+    assert (
+        result.output == "Filtered."
+        if action == "ANONYMIZED"
+        else "blocked the request: Filtered." in failure_of(result)
+    )
     assert len(provider.requests) == 1
 
 
@@ -302,16 +410,24 @@ async def test_tool_ends_the_agent_with_a_message(provider: Provider) -> None:
     assert (await check_exact(provider, lambda: agent_of(model, stop))).output == "Stopped."
 
 
-# --- context -------------------------------------------------------------------------------------------------------------------
+# --- context ---
 
 
 async def test_sliding_window(provider: Provider) -> None:
-    history = [{"role": role, "content": [{"text": f"{role} {n}"}]} for n in range(3) for role in ("user", "assistant")]
+    history = [
+        {"role": role, "content": [{"text": f"{role} {n}"}]}
+        for n in range(3)
+        for role in ("user", "assistant")
+    ]
     provider.scripts["main"] = [DONE]
     model = provider.bedrock()
 
     def make_agent() -> Agent:
-        return agent_of(model, messages=list(history), conversation_manager=SlidingWindowConversationManager(3, per_turn=True))
+        return agent_of(
+            model,
+            messages=list(history),
+            conversation_manager=SlidingWindowConversationManager(3, per_turn=True),
+        )
 
     provider.faults = {1: calls("look_up", key="a"), 3: calls("look_up", key="a")}
     await make_agent().invoke_async("Work.")
@@ -322,7 +438,11 @@ async def test_sliding_window(provider: Provider) -> None:
 
 @pytest.mark.parametrize("manager", [None, "auto"])
 async def test_handled_overflow_is_replayed(provider: Provider, manager: str | None) -> None:
-    history = [{"role": role, "content": [{"text": f"{role} {n} " * 200}]} for n in range(8) for role in ("user", "assistant")]
+    history = [
+        {"role": role, "content": [{"text": f"{role} {n} " * 200}]}
+        for n in range(8)
+        for role in ("user", "assistant")
+    ]
     provider.faults = {1: TOO_LONG, 2: Says("Summary."), 3: calls("refund", amount=1)}
     if manager is None:
         provider.faults = {1: TOO_LONG, 2: calls("refund", amount=1)}
@@ -331,10 +451,20 @@ async def test_handled_overflow_is_replayed(provider: Provider, manager: str | N
     model = provider.bedrock()
 
     def make_agent() -> Agent:
-        return agent_of(model, refund, messages=list(history), context_manager=manager, interventions=[HumanInTheLoop()])
+        return agent_of(
+            model,
+            refund,
+            messages=list(history),
+            context_manager=manager,
+            interventions=[HumanInTheLoop()],
+        )
 
     result = await run(strands(make_agent), "yes")
-    assert (result.output, len(provider.requests), result.cost.tokens) == ("Done.", total, TOKENS * (total - 1))
+    assert (result.output, len(provider.requests), result.cost.tokens) == (
+        "Done.",
+        total,
+        TOKENS * (total - 1),
+    )
     assert len(provider.requests[-1]["messages"]) < len(history) + 3
     assert ("Summary." in json.dumps(provider.requests[-1])) is (manager is not None)
 
@@ -360,7 +490,7 @@ async def test_full_call_stack_is_final(provider: Provider) -> None:
     assert "call stack" in failure_of(result)
 
 
-# --- tools and state -----------------------------------------------------------------------------------------------------------
+# --- tools and state ---
 
 
 async def test_tool_results_and_errors(provider: Provider) -> None:
@@ -372,7 +502,13 @@ async def test_tool_results_and_errors(provider: Provider) -> None:
     @tool
     def picture() -> dict[str, Any]:
         """Return a picture."""
-        return {"status": "success", "content": [{"image": {"format": "png", "source": {"bytes": b"\x89PNG"}}}, {"json": {"a": [1]}}]}
+        return {
+            "status": "success",
+            "content": [
+                {"image": {"format": "png", "source": {"bytes": b"\x89PNG"}}},
+                {"json": {"a": [1]}},
+            ],
+        }
 
     @tool
     async def table() -> Any:
@@ -384,7 +520,10 @@ async def test_tool_results_and_errors(provider: Provider) -> None:
         if event.exception is not None:
             event.result["content"].append({"text": type(event.exception).__name__})
 
-    provider.scripts["main"] = [Says(tools=(("fail", {}), ("picture", {}), ("table", {}), ("unknown", {})), same_ids=True), DONE]
+    provider.scripts["main"] = [
+        Says(tools=(("fail", {}), ("picture", {}), ("table", {}), ("unknown", {})), same_ids=True),
+        DONE,
+    ]
     model = provider.bedrock()
     await check_exact(provider, lambda: agent_of(model, fail, picture, table, hooks=[note_error]))
     assert "KeyError" in json.dumps(provider.requests[-1])
@@ -421,12 +560,21 @@ async def test_state_is_restored(provider: Provider) -> None:
         event.invocation_state["client"] = object()
 
     def show(event: BeforeModelCallEvent) -> None:
-        event.agent.system_prompt += f" {event.agent.state.get()} {[event.invocation_state.get(key) for key in ('cart', 'count', 'new')]}"
+        event.agent.system_prompt += (
+            f" {event.agent.state.get()} "
+            f"{[event.invocation_state.get(key) for key in ('cart', 'count', 'new')]}"
+        )
 
-    provider.scripts["main"] = [Says(tools=(("add", {"item": "a"}), ("add", {"item": "b"}))), calls("add", item="c"), DONE]
+    provider.scripts["main"] = [
+        Says(tools=(("add", {"item": "a"}), ("add", {"item": "b"}))),
+        calls("add", item="c"),
+        DONE,
+    ]
     model = provider.bedrock()
     await check_exact(
-        provider, lambda: agent_of(model, add, state={"items": []}, hooks=[soil, show]), invocation_state=lambda: {"cart": [], "count": 0}
+        provider,
+        lambda: agent_of(model, add, state={"items": []}, hooks=[soil, show]),
+        invocation_state=lambda: {"cart": [], "count": 0},
     )
     assert provider.server.asked[-1].system.endswith("False} [['a', 'b', 'c'], 3, ['a', 'b', 'c']]")
 
@@ -436,20 +584,35 @@ async def test_concurrent_sub_agents_change_shared_values_one_at_a_time(provider
     async def put(item: str, tool_context: ToolContext) -> None:
         """Put an item into the cart twice."""
         tool_context.invocation_state["cart"].append(item)
-        await current_step().call(str, item, name="pause")  # the other sub-agent could run meanwhile
+        # The other sub-agent could run meanwhile.
+        await current_step().call(str, item, name="pause")
         tool_context.invocation_state["cart"].append(item)
 
     @tool(context=True)
     async def shop(tool_context: ToolContext) -> None:
         """Fill the cart."""
         cart = tool_context.invocation_state["cart"]
-        await asyncio.gather(*(agent_of(model, put, role=role).invoke_async("Go.", invocation_state={"cart": cart}) for role in "ab"))
+        await asyncio.gather(
+            *(
+                agent_of(model, put, role=role).invoke_async("Go.", invocation_state={"cart": cart})
+                for role in "ab"
+            )
+        )
         carts.add("".join(cart))
 
-    provider.scripts |= {"main": [calls("shop"), DONE], "a": [calls("put", item="a"), DONE], "b": [calls("put", item="b"), DONE]}
+    provider.scripts |= {
+        "main": [calls("shop"), DONE],
+        "a": [calls("put", item="a"), DONE],
+        "b": [calls("put", item="b"), DONE],
+    }
     model = provider.bedrock()
     carts: set[str] = set()
-    await check_replay(coordinator_of(strands(lambda: agent_of(model, shop), invocation_state=lambda: {"cart": []})), Task("Work."))
+    await check_replay(
+        coordinator_of(
+            strands(lambda: agent_of(model, shop), invocation_state=lambda: {"cart": []})
+        ),
+        Task("Work."),
+    )
     assert carts
     assert carts <= {"aabb", "bbaa"}
 
@@ -461,7 +624,10 @@ async def test_concurrent_sub_agents_change_shared_values_one_at_a_time(provider
         (lambda context: context.invocation_state.update(cart=[]), "all runs share"),
         (lambda context: context.invocation_state.update(client=object()), "must be data"),
         (lambda context: context.agent.messages.pop(0), "changed agent.messages"),
-        (lambda context: context.agent.tool_registry.register_tool(refund), "added or removed tools"),
+        (
+            lambda context: context.agent.tool_registry.register_tool(refund),
+            "added or removed tools",
+        ),
     ],
 )
 async def test_unrestorable_change_fails(provider: Provider, change: Any, message: str) -> None:
@@ -472,7 +638,9 @@ async def test_unrestorable_change_fails(provider: Provider, change: Any, messag
 
     provider.scripts["main"] = [calls("edit"), DONE]
     model = provider.bedrock()
-    assert message in failure_of(await run(strands(lambda: agent_of(model, edit), invocation_state={"cart": []})))
+    assert message in failure_of(
+        await run(strands(lambda: agent_of(model, edit), invocation_state={"cart": []}))
+    )
 
 
 async def test_tool_waits_for_an_outage(provider: Provider) -> None:
@@ -495,7 +663,9 @@ async def test_sync_tool_asks_and_pays_once(provider: Provider) -> None:
     def order(number: int) -> str:
         """Order after a question."""
         step = current_step(sync=True)
-        return str(step.ask("Order?") == "yes" and step.once(f"order {number}", actions.append, number))
+        return str(
+            step.ask("Order?") == "yes" and step.once(f"order {number}", actions.append, number)
+        )
 
     provider.scripts["main"] = [calls("order", number=1), calls("order", number=2), DONE]
     model = provider.bedrock()
@@ -506,7 +676,9 @@ async def test_sync_tool_asks_and_pays_once(provider: Provider) -> None:
 async def test_mcp_tool_is_replayed_and_its_client_closed(provider: Provider) -> None:
     provider.scripts["main"] = [calls("add", a=1, b=2), calls("refund", amount=3), DONE]
     model, clients, invoked = provider.bedrock(), [], []
-    server = StdioServerParameters(command=sys.executable, args=[str(Path(__file__).with_name("mcp_desk.py"))])
+    server = StdioServerParameters(
+        command=sys.executable, args=[str(Path(__file__).with_name("mcp_desk.py"))]
+    )
 
     class Client(MCPClient):
         async def call_tool_async(self, *args: Any, **kwargs: Any) -> Any:
@@ -514,8 +686,12 @@ async def test_mcp_tool_is_replayed_and_its_client_closed(provider: Provider) ->
             return await super().call_tool_async(*args, **kwargs)
 
     def make_agent() -> Agent:
-        clients.append(Client(lambda: stdio_client(server, errlog=sys.__stderr__), startup_timeout=120))
-        return agent_of(model, clients[-1], refund, interventions=[HumanInTheLoop(allowed_tools=["add"])])
+        clients.append(
+            Client(lambda: stdio_client(server, errlog=sys.__stderr__), startup_timeout=120)
+        )
+        return agent_of(
+            model, clients[-1], refund, interventions=[HumanInTheLoop(allowed_tools=["add"])]
+        )
 
     result = await run(strands(make_agent), "yes")
     assert (result.output, invoked, len(clients)) == ("Done.", ["add"], 2)
@@ -563,14 +739,22 @@ async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider
     assert statuses == ["success"]  # the cancellation of the first attempt is not a tool error
 
 
-# --- interrupts and effects ------------------------------------------------------------------------------------------------------
+# --- interrupts and effects ---
 
 
 async def test_each_approval_covers_one_call(provider: Provider) -> None:
-    provider.scripts["main"] = [Says(tools=(("refund", {"amount": 1}), ("refund", {"amount": 2}))), DONE]
+    provider.scripts["main"] = [
+        Says(tools=(("refund", {"amount": 1}), ("refund", {"amount": 2}))),
+        DONE,
+    ]
     model = provider.bedrock()
     step = strands(lambda: agent_of(model, refund, interventions=[HumanInTheLoop()]))
-    await check_replay(coordinator_of(step), Task("Work."), answer=lambda text: "yes" if "2" in text else "no", side_effects=actions)
+    await check_replay(
+        coordinator_of(step),
+        Task("Work."),
+        answer=lambda text: "yes" if "2" in text else "no",
+        side_effects=actions,
+    )
     assert actions == [2]
     assert last_results(provider)[0].startswith("CONFIRMATION_FAILED")
 
@@ -580,7 +764,11 @@ async def test_hint_follows_the_approved_effect(provider: Provider, api: str) ->
     provider.scripts["main"] = [calls("refund", amount=1), DONE]
     provider.faults = {3: calls("refund", amount=1), 4: Says("Refunded 1.")}
     model = getattr(provider, api)()
-    result = await run(strands(lambda: agent_of(model, refund, interventions=[HumanInTheLoop()])), "yes", check=reject_once())
+    result = await run(
+        strands(lambda: agent_of(model, refund, interventions=[HumanInTheLoop()])),
+        "yes",
+        check=reject_once(),
+    )
     assert (result.output, actions) == ("Refunded 1.", [1])
     *earlier, hint = provider.requests[2]["messages"]
     assert earlier == provider.requests[1]["messages"]
@@ -590,8 +778,12 @@ async def test_hint_follows_the_approved_effect(provider: Provider, api: str) ->
 
 
 @pytest.mark.parametrize("effects", [(), ("delete",)])
-@pytest.mark.parametrize(("answer", "expected"), [("yes", ["enter", "enter", "delete"]), ("No", ["enter", "enter"])])
-async def test_interrupt_in_tool(provider: Provider, effects: tuple[str, ...], answer: str, expected: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("answer", "expected"), [("yes", ["enter", "enter", "delete"]), ("No", ["enter", "enter"])]
+)
+async def test_interrupt_in_tool(
+    provider: Provider, effects: tuple[str, ...], answer: str, expected: list[str]
+) -> None:
     @tool(context=True)
     def delete(path: str, tool_context: ToolContext) -> Any:
         """Delete a file."""
@@ -604,7 +796,12 @@ async def test_interrupt_in_tool(provider: Provider, effects: tuple[str, ...], a
     provider.scripts["main"] = [calls("delete", path="a"), DONE]
     model, questions = provider.bedrock(), set()
     step = strands(lambda: agent_of(model, delete), effects=effects)
-    await check_replay(coordinator_of(step), Task("Work."), answer=lambda text: questions.add(text) or answer, side_effects=actions)
+    await check_replay(
+        coordinator_of(step),
+        Task("Work."),
+        answer=lambda text: questions.add(text) or answer,
+        side_effects=actions,
+    )
     assert actions == expected
     assert questions == {'confirm: {"files": 3}\nTool call: delete with {"path": "a"}'}
     assert last_results(provider) == [answer]
@@ -639,9 +836,14 @@ async def test_interrupt_before_model_call(provider: Provider) -> None:
 
 
 async def test_approval_of_repeated_ids_is_rejected(provider: Provider) -> None:
-    provider.scripts["main"] = [Says(tools=(("refund", {"amount": 1}), ("refund", {"amount": 2})), same_ids=True), DONE]
+    provider.scripts["main"] = [
+        Says(tools=(("refund", {"amount": 1}), ("refund", {"amount": 2})), same_ids=True),
+        DONE,
+    ]
     model = provider.bedrock()
-    assert "distinct ids" in failure_of(await run(strands(lambda: agent_of(model, refund, interventions=[HumanInTheLoop()]))))
+    assert "distinct ids" in failure_of(
+        await run(strands(lambda: agent_of(model, refund, interventions=[HumanInTheLoop()])))
+    )
     assert actions == []
 
 
@@ -660,7 +862,7 @@ async def test_retry_sees_the_effect_of_a_tool(provider: Provider) -> None:
     assert "booked Adler" in json.dumps(provider.requests[2])
 
 
-# --- other agents ----------------------------------------------------------------------------------------------------------------
+# --- other agents ---
 
 
 def with_helper(model: Any, style: str, **options: Any) -> Agent:
@@ -685,56 +887,105 @@ def with_helper(model: Any, style: str, **options: Any) -> Agent:
         return str((await builder.build().invoke_async(task)).results["node"].result)
 
     kept = new()
-    functions = {function.__name__: function for function in (in_async_tool, in_sync_tool, from_factory, in_graph)}
+    functions = {
+        function.__name__: function
+        for function in (in_async_tool, in_sync_tool, from_factory, in_graph)
+    }
     if style in functions:
         return agent_of(model, tool(name="helper", description="Help.")(functions[style]))
-    return agent_of(model, kept.as_tool(preserve_context=style == "preserve_context", delegate=style == "delegate"))
+    return agent_of(
+        model,
+        kept.as_tool(preserve_context=style == "preserve_context", delegate=style == "delegate"),
+    )
 
 
-@pytest.mark.parametrize("style", ["as_tool", "preserve_context", "delegate", "in_async_tool", "in_sync_tool", "from_factory", "in_graph"])
+@pytest.mark.parametrize(
+    "style",
+    [
+        "as_tool",
+        "preserve_context",
+        "delegate",
+        "in_async_tool",
+        "in_sync_tool",
+        "from_factory",
+        "in_graph",
+    ],
+)
 async def test_sub_agent_is_replayed_and_charged(provider: Provider, style: str) -> None:
-    provider.scripts["main"] = [calls("helper", input="First.", task="First."), calls("helper", input="Second.", task="Second."), DONE]
+    provider.scripts["main"] = [
+        calls("helper", input="First.", task="First."),
+        calls("helper", input="Second.", task="Second."),
+        DONE,
+    ]
     provider.scripts["helper"] = [Says("Found.")]
     model = provider.bedrock()
     await check_exact(provider, lambda: with_helper(model, style))
 
 
 @pytest.mark.parametrize("style", ["as_tool", "in_sync_tool"])
-@pytest.mark.parametrize("fault", [Reply(status=429), Reply(status=500), Says("Fo", stop="max_tokens")])
-async def test_sub_agent_fault_is_not_a_tool_error(provider: Provider, style: str, fault: Any) -> None:
+@pytest.mark.parametrize(
+    "fault", [Reply(status=429), Reply(status=500), Says("Fo", stop="max_tokens")]
+)
+async def test_sub_agent_fault_is_not_a_tool_error(
+    provider: Provider, style: str, fault: Any
+) -> None:
     provider.scripts["main"] = [calls("helper", input="Go.", task="Go."), DONE]
     provider.faults[3] = fault
     model = provider.bedrock()
     result = await run(strands(lambda: with_helper(model, style)))
-    assert (result.output, last_results(provider), actions, len(provider.requests)) == ("Done.", ["Found.\n"], ["b"], 5)
+    assert (result.output, last_results(provider), actions, len(provider.requests)) == (
+        "Done.",
+        ["Found.\n"],
+        ["b"],
+        5,
+    )
 
 
 @pytest.mark.parametrize("style", ["as_tool", "in_sync_tool"])
-async def test_approved_effect_in_sub_agent_survives_rejection(provider: Provider, style: str) -> None:
+async def test_approved_effect_in_sub_agent_survives_rejection(
+    provider: Provider, style: str
+) -> None:
     provider.scripts["main"] = [calls("helper", input="Go.", task="Go."), DONE]
     provider.faults[5] = Says("Done again.")
     model = provider.bedrock()
-    result = await run(strands(lambda: with_helper(model, style, interventions=[HumanInTheLoop()])), "yes", check=reject_once())
+    result = await run(
+        strands(lambda: with_helper(model, style, interventions=[HumanInTheLoop()])),
+        "yes",
+        check=reject_once(),
+    )
     assert (result.output, actions, len(provider.requests)) == ("Done again.", ["b"], 5)
 
 
 @pytest.mark.parametrize("effects", [(), ("helper",)])
-async def test_interrupted_sub_agent_reports_last_as_in_strands(provider: Provider, effects: tuple[str, ...]) -> None:
-    provider.scripts["main"] = [Says(tools=(("helper", {"input": "Go."}), ("look_up", {"key": "a"}))), DONE]
+async def test_interrupted_sub_agent_reports_last_as_in_strands(
+    provider: Provider, effects: tuple[str, ...]
+) -> None:
+    provider.scripts["main"] = [
+        Says(tools=(("helper", {"input": "Go."}), ("look_up", {"key": "a"}))),
+        DONE,
+    ]
     model = provider.bedrock()
 
     def make_agent() -> Agent:
-        return agent_of(model, agent_of(model, role="helper", interventions=[HumanInTheLoop()]).as_tool(), look_up)
+        return agent_of(
+            model,
+            agent_of(model, role="helper", interventions=[HumanInTheLoop()]).as_tool(),
+            look_up,
+        )
 
-    await check_replay(coordinator_of(strands(make_agent, effects=effects)), Task("Work."), answer=lambda _: "yes")
+    await check_replay(
+        coordinator_of(strands(make_agent, effects=effects)), Task("Work."), answer=lambda _: "yes"
+    )
     assert last_results(provider) == ["A", "Found.\n"]
 
 
-# --- rejected features -----------------------------------------------------------------------------------------------------------
+# --- rejected features ---
 
 
 async def test_agent_instance_is_rejected(provider: Provider) -> None:
-    with pytest.raises(InvalidConfig, match="must be a function that returns a new Agent, got Agent"):
+    with pytest.raises(
+        InvalidConfig, match="must be a function that returns a new Agent, got Agent"
+    ):
         strands(agent_of(provider.bedrock()))
 
 
@@ -743,13 +994,19 @@ async def test_unsupported_agents_fail_before_any_call(provider: Provider, tmp_p
     shared = agent_of(model, role="helper")
     summarizing = ModelInfo(capabilities=ModelCapabilities(server_side_summary=True))
     factories: dict[str, Any] = {
-        "session_manager": lambda: agent_of(model, session_manager=FileSessionManager("one", str(tmp_path))),
+        "session_manager": lambda: agent_of(
+            model, session_manager=FileSessionManager("one", str(tmp_path))
+        ),
         "background_tasks": lambda: agent_of(model, background_tasks=True),
         "memory_manager": lambda: agent_of(model, memory_manager={"stores": []}),
-        "server-side summaries": lambda: agent_of(provider.openai(model_info=summarizing), context_manager="auto"),
+        "server-side summaries": lambda: agent_of(
+            provider.openai(model_info=summarizing), context_manager="auto"
+        ),
         "checkpointing": lambda: agent_of(model, checkpointing=True),
         "ModelRouter": lambda: agent_of(ModelRouter([model])),
-        'context_manager="auto"': lambda: agent_of(model, conversation_manager=SummarizingConversationManager()),
+        'context_manager="auto"': lambda: agent_of(
+            model, conversation_manager=SummarizingConversationManager()
+        ),
         "got Swarm": lambda: Swarm([agent_of(model)]),
         "'helper' must be created": lambda: agent_of(model, shared.as_tool()),
         "outlives the step": lambda: shared,
@@ -769,7 +1026,9 @@ async def test_unsupported_calls_fail_even_if_caught(provider: Provider) -> None
         "outlives the step": lambda _: shared.invoke_async("Go."),
         "structured_output()": lambda _: agent_of(model).structured_output_async(Invoice, "Go."),
         "Swarm is not supported": lambda _: Swarm([agent_of(model)]).invoke_async("Go."),
-        "shares the limits": lambda context: agent_of(model).invoke_async("Go.", invocation_context=context.invocation_context),
+        "shares the limits": lambda context: agent_of(model).invoke_async(
+            "Go.", invocation_context=context.invocation_context
+        ),
     }
 
     @tool(context=True)
@@ -782,7 +1041,9 @@ async def test_unsupported_calls_fail_even_if_caught(provider: Provider) -> None
         await attempts[message](context)
 
     for message in attempts:
-        assert message in failure_of(await run(strands(lambda: agent_of(model, attempt), limits={"turns": 9})))
+        assert message in failure_of(
+            await run(strands(lambda: agent_of(model, attempt), limits={"turns": 9}))
+        )
     assert len(provider.requests) == len(attempts)
 
 

@@ -1,4 +1,6 @@
-"""Every adapter that supports replay produces the same framework-neutral trace, however often the step is interrupted."""
+"""Every adapter that supports replay produces the same framework-neutral trace, however often the
+step is interrupted.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +13,19 @@ from agentraft_ray.trace import TracedCall
 from tests.agents.drivers import FRAMEWORKS, driver_for
 
 AGENT = AgentSpec(
-    ((PlannedCall("look_up"),), (PlannedCall("fail"),), (PlannedCall("send"),), (PlannedCall("send"),), (PlannedCall("pay"),))
+    (
+        (PlannedCall("look_up"),),
+        (PlannedCall("fail"),),
+        (PlannedCall("send"),),
+        (PlannedCall("send"),),
+        (PlannedCall("pay"),),
+    )
 )
 
 
-async def trace_of(framework: str, spec: AgentSpec, monkeypatch: pytest.MonkeyPatch) -> tuple[list[TracedCall], str]:
+async def trace_of(
+    framework: str, spec: AgentSpec, monkeypatch: pytest.MonkeyPatch
+) -> tuple[list[TracedCall], str]:
     requests: list[VerifyInput] = []
 
     def accept(request: VerifyInput) -> VerificationResult:
@@ -28,9 +38,16 @@ async def trace_of(framework: str, spec: AgentSpec, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_trace_of_an_interrupted_agent(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls, output = await trace_of(framework, AgentSpec(AGENT.turns, interruptions=("crash", "429", "timeout")), monkeypatch)
-    models, others = [call for call in calls if call.kind == "model"], [call for call in calls if call.kind != "model"]
+async def test_trace_of_an_interrupted_agent(
+    framework: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls, output = await trace_of(
+        framework, AgentSpec(AGENT.turns, interruptions=("crash", "429", "timeout")), monkeypatch
+    )
+    models, others = (
+        [call for call in calls if call.kind == "model"],
+        [call for call in calls if call.kind != "model"],
+    )
 
     assert [(call.kind, call.name, call.status, call.is_repeat) for call in others] == [
         ("tool", "look_up", "succeeded", False),
@@ -44,7 +61,11 @@ async def test_trace_of_an_interrupted_agent(framework: str, monkeypatch: pytest
     assert [request for call in models for request in call.result["tool_calls"]] == [
         {"name": call.name, "arguments": call.arguments} for call in tools
     ]
-    assert all(isinstance(call.result, str) and call.is_source for call in tools if call.status == "succeeded")
+    assert all(
+        isinstance(call.result, str) and call.is_source
+        for call in tools
+        if call.status == "succeeded"
+    )
     assert tools[2].result == tools[3].result
     assert "{" not in (tools[1].error or "{")
     assert all(call.is_generated and call.cost.tokens and not call.depth for call in models)
@@ -52,12 +73,18 @@ async def test_trace_of_an_interrupted_agent(framework: str, monkeypatch: pytest
     system, user = models[0].arguments["messages"]
     assert (system["role"], user) == ("system", {"role": "user", "content": Kit.prompt})
     assert system["content"].startswith("You are the agent at depth 0.")
-    assert {message["role"] for call in models[1:] for message in call.arguments["messages"]} <= {"system"}
+    assert {message["role"] for call in models[1:] for message in call.arguments["messages"]} <= {
+        "system"
+    }
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_answer_of_a_sub_agent_is_not_a_source(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    spec = AgentSpec(((PlannedCall("delegate", turns=((PlannedCall("look_up"),),)),),), interruptions=("crash",))
+async def test_answer_of_a_sub_agent_is_not_a_source(
+    framework: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = AgentSpec(
+        ((PlannedCall("delegate", turns=((PlannedCall("look_up"),),)),),), interruptions=("crash",)
+    )
     calls, _ = await trace_of(framework, spec, monkeypatch)
     assert [call.name for call in calls if call.is_source] == ["look_up"]
     assert sum(call.kind == "model" for call in calls) == 4

@@ -21,7 +21,9 @@ async def pay(amount: float) -> str:
 
 
 async def run(model: Callable[..., ModelResponse], verifier: Verifier, **options: Any) -> RunResult:
-    step = Step("agent", pydantic_ai(Agent(FunctionModel(model), tools=[pay]), **options), verifier=verifier)
+    step = Step(
+        "agent", pydantic_ai(Agent(FunctionModel(model), tools=[pay]), **options), verifier=verifier
+    )
     return await wrap(Pipeline([step]), store="memory").run(Task("Pay the bill"))
 
 
@@ -42,7 +44,13 @@ async def test_agent_can_recover_from_a_repeated_effect() -> None:
     async def model(messages: list[Any], _: object) -> ModelResponse:
         if len(messages) < 5:
             return ModelResponse([ToolCallPart("pay", {"amount": 5})])
-        return ModelResponse([TextPart("Paid, only once." if "requested twice" in str(messages) else "Paid.")])
+        return ModelResponse(
+            [TextPart("Paid, only once." if "requested twice" in str(messages) else "Paid.")]
+        )
 
     result = await run(model, CompletionVerifier(), effects=["pay"])
-    assert (result.output, result.steps[0].attempts, len(result.effects)) == ("Paid, only once.", 2, 1)
+    assert (result.output, result.steps[0].attempts, len(result.effects)) == (
+        "Paid, only once.",
+        2,
+        1,
+    )

@@ -1,4 +1,6 @@
-"""The names, defaults and return shapes that users of the `agentraft` SDK know, and its quickstart with only the import changed."""
+"""The names, defaults and return shapes that users of the `agentraft` SDK know, and its quickstart
+with only the import changed.
+"""
 
 from __future__ import annotations
 
@@ -56,9 +58,10 @@ VerifierUnavailable CORRECTION_HINTS __version__
 """.split()
 
 PROVIDER_VARIABLES = (
-    "OPENAI_API_KEY ANTHROPIC_API_KEY GOOGLE_API_KEY GEMINI_API_KEY AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_PROFILE "
-    "AWS_BEARER_TOKEN_BEDROCK AWS_WEB_IDENTITY_TOKEN_FILE AWS_CONTAINER_CREDENTIALS_RELATIVE_URI AGENTRAFT_VERIFIER_PROVIDER "
-    "AGENTRAFT_VERIFIER_MODEL REDIS_URL"
+    "OPENAI_API_KEY ANTHROPIC_API_KEY GOOGLE_API_KEY GEMINI_API_KEY AWS_ACCESS_KEY_ID "
+    "AWS_SECRET_ACCESS_KEY AWS_PROFILE AWS_BEARER_TOKEN_BEDROCK AWS_WEB_IDENTITY_TOKEN_FILE "
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI AGENTRAFT_VERIFIER_PROVIDER AGENTRAFT_VERIFIER_MODEL "
+    "REDIS_URL"
 ).split()
 
 
@@ -72,7 +75,7 @@ def _required(function: Any) -> dict[str, Any]:
     return {name: one.default for name, one in inspect.signature(function).parameters.items()}
 
 
-# --- names -------------------------------------------------------------------------------------------------------------------
+# --- names ---
 
 
 @pytest.mark.parametrize("name", SDK_NAMES)
@@ -95,7 +98,13 @@ def test_the_sdks_names_are_importable_and_public(name: str) -> None:
         ("checkpoint.base", "Checkpoint CheckpointStore"),
         ("checkpoint.memory", "InMemoryCheckpointStore"),
         ("checkpoint.redis_store", "RedisCheckpointStore"),
-        ("verifier", "Verifier VerifyInput RulesVerifier MockVerifier TieredVerifier LLMVerifier VerificationResult"),
+        (
+            "verifier",
+            (
+                "Verifier VerifyInput RulesVerifier MockVerifier TieredVerifier LLMVerifier "
+                "VerificationResult"
+            ),
+        ),
         ("verifier.base", "Verifier VerifyInput VerificationResult"),
         ("verifier.rules", "RulesVerifier"),
         ("verifier.mock", "MockVerifier"),
@@ -112,15 +121,19 @@ def test_the_sdks_submodules_re_export_their_public_names(module: str, names: st
 
 def test_importing_the_library_imports_no_heavy_package() -> None:
     program = (
-        "import sys, agentraft_ray, agentraft_ray.coordinator, agentraft_ray.verifier, agentraft_ray.checkpoint\n"
-        "heavy = set('ray boto3 botocore openai anthropic google.genai vllm torch cryptography jsonschema redis'.split())\n"
+        "import sys, agentraft_ray, agentraft_ray.coordinator, agentraft_ray.verifier, "
+        "agentraft_ray.checkpoint\n"
+        "heavy = set('ray boto3 botocore openai anthropic google.genai vllm torch cryptography "
+        "jsonschema redis'.split())\n"
         "print(sorted(heavy & set(sys.modules)))"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True
+    )
     assert done.stdout.strip() == "[]"
 
 
-# --- shapes ------------------------------------------------------------------------------------------------------------------
+# --- shapes ---
 
 
 def test_a_task_has_a_goal_inputs_and_a_random_id_of_12_hex_digits() -> None:
@@ -134,13 +147,22 @@ def test_a_task_has_a_goal_inputs_and_a_random_id_of_12_hex_digits() -> None:
 def test_a_step_takes_name_fn_goal_criticality_and_retries_in_this_order() -> None:
     fn = lambda ctx: 1
     made = Step("name", fn, "goal", Criticality.HIGH, 1)
-    assert (made.name, made.fn, made.goal, made.criticality, made.max_retries) == ("name", fn, "goal", Criticality.HIGH, 1)
+    assert (made.name, made.fn, made.goal, made.criticality, made.max_retries) == (
+        "name",
+        fn,
+        "goal",
+        Criticality.HIGH,
+        1,
+    )
     plain = Step("name", fn)
     assert (plain.goal, plain.criticality, plain.max_retries) == (None, Criticality.MEDIUM, None)
 
 
 def test_our_own_step_keywords_exist() -> None:
-    wanted = "after timeout_s max_errors needs_approval approve_before vote version isolate num_cpus num_gpus resources"
+    wanted = (
+        "after timeout_s max_errors needs_approval approve_before vote version isolate num_cpus "
+        "num_gpus resources"
+    )
     assert set(wanted.split()) <= set(_required(Step))
 
 
@@ -190,10 +212,15 @@ def test_a_first_attempt_has_number_0_no_hint_and_is_no_retry() -> None:
 
 
 def test_wrap_has_the_sdks_keywords_and_defaults() -> None:
-    wanted = "verifier store max_retries failure_threshold cooldown_seconds rollback_on_failure on_event config"
+    wanted = (
+        "verifier store max_retries failure_threshold cooldown_seconds rollback_on_failure "
+        "on_event config"
+    )
     assert set(wanted.split()) <= set(_required(wrap))
     assert isinstance(wrap(Pipeline([Step("a", lambda ctx: 1)])), Coordinator)
-    assert set("durability on_breaker_open budget require_model max_rollback_depth".split()) <= set(_required(wrap))
+    assert set("durability on_breaker_open budget require_model max_rollback_depth".split()) <= set(
+        _required(wrap)
+    )
 
 
 def test_wrap_takes_the_settings_of_its_readme() -> None:
@@ -222,7 +249,9 @@ def test_the_config_is_used_and_a_keyword_beside_it_wins() -> None:
         pipeline = Pipeline([Step("a", lambda ctx: f"try {ctx.attempt}")])
         return wrap(pipeline, **options).run_sync(Task("t"))
 
-    config = AgentRaftConfig(verifier=MockVerifier(default=ErrorType.GOAL_DRIFT), retry=RetryPolicy(max_retries=4))
+    config = AgentRaftConfig(
+        verifier=MockVerifier(default=ErrorType.GOAL_DRIFT), retry=RetryPolicy(max_retries=4)
+    )
     assert always_bad(config=config).steps[0].attempts == 5
     assert always_bad(config=config, max_retries=0).steps[0].attempts == 1
     assert always_bad(config=config, verifier=MockVerifier()).success
@@ -231,9 +260,15 @@ def test_the_config_is_used_and_a_keyword_beside_it_wins() -> None:
 
 def test_a_breaker_keyword_beside_a_configured_breaker_keeps_its_other_setting() -> None:
     given = CircuitBreaker(failure_threshold=2, cooldown_seconds=60)
-    config = AgentRaftConfig(verifier=MockVerifier(default=ErrorType.GOAL_DRIFT), breaker=given, retry=RetryPolicy(max_retries=9))
+    config = AgentRaftConfig(
+        verifier=MockVerifier(default=ErrorType.GOAL_DRIFT),
+        breaker=given,
+        retry=RetryPolicy(max_retries=9),
+    )
     pipeline = Pipeline([Step("a", lambda ctx: f"try {ctx.attempt}")])
-    opened = wrap(pipeline, config=config, failure_threshold=4, on_breaker_open="fail").run_sync(Task("t"))
+    opened = wrap(pipeline, config=config, failure_threshold=4, on_breaker_open="fail").run_sync(
+        Task("t")
+    )
     assert opened.error is not None
     assert opened.error.startswith("CircuitBreakerOpen")
     assert opened.steps[0].attempts == 4
@@ -279,7 +314,9 @@ def test_high_steps_without_a_model_warn_once_and_require_model_refuses() -> Non
         wrap(pipeline, require_model=True)
 
 
-def test_a_forced_provider_whose_package_is_missing_is_refused_at_wrap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_forced_provider_whose_package_is_missing_is_refused_at_wrap(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(sys.modules, "openai", None)
     monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "openai")
     monkeypatch.setenv("OPENAI_API_KEY", "k")
@@ -287,7 +324,7 @@ def test_a_forced_provider_whose_package_is_missing_is_refused_at_wrap(monkeypat
         wrap(Pipeline([Step("a", lambda ctx: "x")]))
 
 
-# --- results -----------------------------------------------------------------------------------------------------------------
+# --- results ---
 
 
 def test_the_quickstart_with_only_its_import_changed() -> None:
@@ -321,16 +358,38 @@ asyncio.run(main())
 
 def test_a_result_has_the_sdks_fields_and_summary() -> None:
     task = Task("t")
-    result = wrap(Pipeline([Step("a", lambda ctx: "one"), Step("b", lambda ctx: "two")])).run_sync(task)
-    assert (result.task_id, result.success, result.output, result.rollbacks, result.error) == (task.id, True, "two", 0, None)
+    result = wrap(Pipeline([Step("a", lambda ctx: "one"), Step("b", lambda ctx: "two")])).run_sync(
+        task
+    )
+    assert (result.task_id, result.success, result.output, result.rollbacks, result.error) == (
+        task.id,
+        True,
+        "two",
+        0,
+        None,
+    )
     assert (result.verified_count, result.reliability) == (2, 1.0)
     assert result.elapsed_ms > 0
-    assert list(result.summary()) == ["task_id", "success", "verified", "rollbacks", "reliability", "elapsed_ms", "error"]
+    assert list(result.summary()) == [
+        "task_id",
+        "success",
+        "verified",
+        "rollbacks",
+        "reliability",
+        "elapsed_ms",
+        "error",
+    ]
     assert result.summary()["verified"] == "2/2"
     assert result.summary()["error"] is None
     first = result.steps[0]
     assert isinstance(first, StepRun)
-    assert (first.index, first.name, first.status, first.attempts, first.output) == (0, "a", "committed", 1, "one")
+    assert (first.index, first.name, first.status, first.attempts, first.output) == (
+        0,
+        "a",
+        "committed",
+        1,
+        "one",
+    )
     assert first.elapsed_ms > 0
     assert first.verification is not None
     assert first.verification.passed
@@ -338,7 +397,9 @@ def test_a_result_has_the_sdks_fields_and_summary() -> None:
 
 
 def test_a_failed_result_names_the_error_class_and_the_step() -> None:
-    pipeline = Pipeline([Step("a", lambda ctx: "fine"), Step("b", lambda ctx: ""), Step("c", lambda ctx: "never")])
+    pipeline = Pipeline(
+        [Step("a", lambda ctx: "fine"), Step("b", lambda ctx: ""), Step("c", lambda ctx: "never")]
+    )
     result = wrap(pipeline).run_sync(Task("t"))
     assert not result.success
     assert result.output is None
@@ -347,30 +408,47 @@ def test_a_failed_result_names_the_error_class_and_the_step() -> None:
     assert "'b'" in result.error
     assert result.reliability == pytest.approx(1 / 3)
     assert result.summary()["verified"] == "1/3"
-    assert [(one.status, one.attempts) for one in result.steps] == [("committed", 1), ("failed", 3), ("pending", 0)]
+    assert [(one.status, one.attempts) for one in result.steps] == [
+        ("committed", 1),
+        ("failed", 3),
+        ("pending", 0),
+    ]
     assert result.steps[1].verification is not None
     assert result.steps[1].verification.error_type is ErrorType.INCOMPLETE
 
 
 def test_rollbacks_count_the_rejected_outputs_that_were_discarded() -> None:
     verifier = MockVerifier({"b": [ErrorType.GOAL_DRIFT, ErrorType.HALLUCINATION, ErrorType.NONE]})
-    pipeline = Pipeline([Step("a", lambda ctx: "fine"), Step("b", lambda ctx: f"try {ctx.attempt}")])
+    pipeline = Pipeline(
+        [Step("a", lambda ctx: "fine"), Step("b", lambda ctx: f"try {ctx.attempt}")]
+    )
     result = wrap(pipeline, verifier=verifier).run_sync(Task("t"))
     assert (result.success, result.rollbacks, result.steps[1].attempts) == (True, 2, 3)
 
 
 async def test_run_or_raise_gives_the_output_or_the_error_with_its_fields() -> None:
-    assert await wrap(Pipeline([Step("a", lambda ctx: {"x": 1})])).run_or_raise(Task("t")) == {"x": 1}
-    bad = wrap(Pipeline([Step("a", lambda ctx: f"try {ctx.attempt}")]), verifier=MockVerifier(default=ErrorType.SCOPE_CREEP))
+    assert await wrap(Pipeline([Step("a", lambda ctx: {"x": 1})])).run_or_raise(Task("t")) == {
+        "x": 1
+    }
+    bad = wrap(
+        Pipeline([Step("a", lambda ctx: f"try {ctx.attempt}")]),
+        verifier=MockVerifier(default=ErrorType.SCOPE_CREEP),
+    )
     with pytest.raises(MaxRetriesExceeded) as caught:
         await bad.run_or_raise(Task("t"))
-    assert (caught.value.step, caught.value.attempts, caught.value.error_type) == ("a", 3, ErrorType.SCOPE_CREEP)
+    assert (caught.value.step, caught.value.attempts, caught.value.error_type) == (
+        "a",
+        3,
+        ErrorType.SCOPE_CREEP,
+    )
     breaker = CircuitBreaker(failure_threshold=1)
     breaker.record_failure()
     with pytest.raises(CircuitBreakerOpen):
-        await wrap(Pipeline([Step("a", lambda ctx: 1)]), config=AgentRaftConfig(breaker=breaker), on_breaker_open="fail").run_or_raise(
-            Task("t")
-        )
+        await wrap(
+            Pipeline([Step("a", lambda ctx: 1)]),
+            config=AgentRaftConfig(breaker=breaker),
+            on_breaker_open="fail",
+        ).run_or_raise(Task("t"))
 
 
 @pytest.mark.parametrize("bad", ["", "a b", "ö", "x" * 129, "a/b", "{a}"])
@@ -379,7 +457,7 @@ async def test_a_run_id_outside_its_alphabet_is_refused(bad: str) -> None:
         await wrap(Pipeline([Step("a", lambda ctx: 1)])).run(Task("t", id=bad))
 
 
-# --- stores, breaker, retry, events ------------------------------------------------------------------------------------------
+# --- stores, breaker, retry, events ---
 
 
 def test_a_checkpoint_goes_to_a_dict_and_back() -> None:
@@ -407,7 +485,9 @@ async def test_the_sdks_store_calls_work_by_hand() -> None:
 async def test_the_sdks_store_calls_see_the_log_of_a_run() -> None:
     store = InMemoryCheckpointStore()
     task = Task("t")
-    await wrap(Pipeline([Step("a", lambda ctx: "A"), Step("b", lambda ctx: {"n": 2})]), store=store).run(task)
+    await wrap(
+        Pipeline([Step("a", lambda ctx: "A"), Step("b", lambda ctx: {"n": 2})]), store=store
+    ).run(task)
     assert await store.outputs(task.id) == {"a": "A", "b": {"n": 2}}
     latest = await store.latest(task.id)
     assert latest is not None
@@ -432,42 +512,64 @@ def test_the_breaker_keeps_its_meaning() -> None:
 
 
 def test_the_retry_policy_doubles_up_to_its_cap() -> None:
-    assert (RetryPolicy().max_retries, RetryPolicy().base_delay, RetryPolicy().max_delay) == (2, 0.0, 8.0)
+    assert (RetryPolicy().max_retries, RetryPolicy().base_delay, RetryPolicy().max_delay) == (
+        2,
+        0.0,
+        8.0,
+    )
     policy = RetryPolicy(base_delay=1.0, max_delay=5.0)
     assert [policy.delay_for(attempt) for attempt in range(5)] == [0.0, 1.0, 2.0, 4.0, 5.0]
 
 
 def test_event_types_have_lower_snake_case_values_and_events_the_sdks_fields() -> None:
-    types = "RUN_START STEP_START STEP_VERIFYING STEP_COMMITTED STEP_FAILED STEP_ROLLBACK STEP_RETRY RUN_SUCCESS RUN_FAILED BREAKER_OPEN"
+    types = (
+        "RUN_START STEP_START STEP_VERIFYING STEP_COMMITTED STEP_FAILED STEP_ROLLBACK STEP_RETRY "
+        "RUN_SUCCESS RUN_FAILED BREAKER_OPEN"
+    )
     assert set(types.split()) <= set(EventType.__members__)
     assert all(one.value == one.name.lower() for one in EventType)
     event = Event(EventType.STEP_START, "t")
-    for name in "type task_id step_index step_name attempt verification detail run_id timestamp".split():
+    for (
+        name
+    ) in "type task_id step_index step_name attempt verification detail run_id timestamp".split():
         assert hasattr(event, name), name
 
 
 def test_error_types_and_verdicts_have_the_sdks_shape() -> None:
     assert all(one.value == one.name for one in ErrorType)
-    assert set("NONE GOAL_DRIFT CONTRADICTION HALLUCINATION INCOMPLETE SCOPE_CREEP".split()) <= set(ErrorType.__members__)
+    assert set("NONE GOAL_DRIFT CONTRADICTION HALLUCINATION INCOMPLETE SCOPE_CREEP".split()) <= set(
+        ErrorType.__members__
+    )
     plain = VerificationResult(True)
-    assert (plain.error_type, plain.confidence, plain.hint, plain.reasoning, plain.verifier) == (ErrorType.NONE, 1.0, None, "", "")
+    assert (plain.error_type, plain.confidence, plain.hint, plain.reasoning, plain.verifier) == (
+        ErrorType.NONE,
+        1.0,
+        None,
+        "",
+        "",
+    )
     assert VerificationResult.ok().passed
-    assert VerificationResult.fail(ErrorType.CONTRADICTION).to_dict()["error_type"] == "CONTRADICTION"
+    assert (
+        VerificationResult.fail(ErrorType.CONTRADICTION).to_dict()["error_type"] == "CONTRADICTION"
+    )
 
 
 async def test_events_begin_with_run_start_and_end_with_the_outcome() -> None:
     events: list[Event] = []
     verifier = MockVerifier({"b": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     task = Task("t")
-    await wrap(Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: ctx.attempt)]), verifier=verifier, on_event=events.append).run(
-        task
-    )
+    await wrap(
+        Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: ctx.attempt)]),
+        verifier=verifier,
+        on_event=events.append,
+    ).run(task)
     kinds = [event.type.name for event in events]
     assert (
         kinds
         == (
-            "RUN_START STEP_START STEP_VERIFYING STEP_COMMITTED STEP_START STEP_VERIFYING STEP_FAILED STEP_ROLLBACK STEP_RETRY "
-            "STEP_START STEP_VERIFYING STEP_COMMITTED RUN_SUCCESS"
+            "RUN_START STEP_START STEP_VERIFYING STEP_COMMITTED STEP_START STEP_VERIFYING "
+            "STEP_FAILED STEP_ROLLBACK STEP_RETRY STEP_START STEP_VERIFYING STEP_COMMITTED "
+            "RUN_SUCCESS"
         ).split()
     )
     assert {event.task_id for event in events} == {task.id}
@@ -483,7 +585,7 @@ def test_a_coordinator_made_by_hand_says_what_to_write() -> None:
         Coordinator(Pipeline([lambda ctx: 1]), AgentRaftConfig())  # type: ignore[arg-type]
 
 
-# --- verifiers of one's own ----------------------------------------------------------------------------------------------------
+# --- verifiers of one's own ---
 
 
 class NamedWhenMade(agentraft_ray.Verifier):
@@ -524,11 +626,19 @@ class RenamedRules(RulesVerifier):
 
 @pytest.mark.parametrize(
     "verifier",
-    [NamedWhenMade(), NamedByItsClass(), NamedByAProperty(), NamedByAField("mine", 0.5), RenamedRules()],
+    [
+        NamedWhenMade(),
+        NamedByItsClass(),
+        NamedByAProperty(),
+        NamedByAField("mine", 0.5),
+        RenamedRules(),
+    ],
     ids=lambda verifier: type(verifier).__name__,
 )
 async def test_a_verifier_has_its_name_wherever_it_is_set(verifier: agentraft_ray.Verifier) -> None:
-    result = await wrap(Pipeline([lambda ctx: "The tide is high."]), store="memory", verifier=verifier).run(Task("t"))
+    result = await wrap(
+        Pipeline([lambda ctx: "The tide is high."]), store="memory", verifier=verifier
+    ).run(Task("t"))
     assert result.success, result.error
     assert result.steps[0].verification is not None
     assert result.steps[0].verification.verifier == "mine"
@@ -536,7 +646,9 @@ async def test_a_verifier_has_its_name_wherever_it_is_set(verifier: agentraft_ra
 
 async def test_the_error_of_a_run_names_step_attempts_and_last_verdict() -> None:
     coordinator = wrap(
-        Pipeline([Step("draft", lambda ctx: f"{ctx.attempt}")]), store="memory", verifier=MockVerifier(default=ErrorType.GOAL_DRIFT)
+        Pipeline([Step("draft", lambda ctx: f"{ctx.attempt}")]),
+        store="memory",
+        verifier=MockVerifier(default=ErrorType.GOAL_DRIFT),
     )
     with pytest.raises(MaxRetriesExceeded) as caught:
         await coordinator.run_or_raise(Task("t"))
@@ -554,7 +666,10 @@ class Historian(Verifier):
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         assert isinstance(request.history, list)
-        self.prompts.append(json.dumps([*request.history, (request.step.name, request.output)]) + json.dumps(request.history))
+        self.prompts.append(
+            json.dumps([*request.history, (request.step.name, request.output)])
+            + json.dumps(request.history)
+        )
         return VerificationResult.ok()
 
 
@@ -565,7 +680,15 @@ async def test_the_history_of_a_verifier_is_a_list() -> None:
         seen.append(request.history + [("more", 1)])  # type: ignore[operator]  # noqa: RUF005 - a list can do it
         return True
 
-    pipeline = Pipeline([Step("a", lambda ctx: "one"), Step("b", lambda ctx: {"x": 2}, verifier=CallableVerifier(judge))])
+    pipeline = Pipeline(
+        [
+            Step("a", lambda ctx: "one"),
+            Step("b", lambda ctx: {"x": 2}, verifier=CallableVerifier(judge)),
+        ]
+    )
     assert (await wrap(pipeline, verifier=historian, store="memory").run(Task("t"))).success
-    assert historian.prompts == ['[["a", "one"]][]', '[["a", "one"], ["b", {"x": 2}]][["a", "one"]]']
+    assert historian.prompts == [
+        '[["a", "one"]][]',
+        '[["a", "one"], ["b", {"x": 2}]][["a", "one"]]',
+    ]
     assert seen == [[("a", "one"), ("more", 1)]]

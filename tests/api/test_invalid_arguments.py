@@ -1,4 +1,6 @@
-"""What is given to `wrap` and `run` by mistake is refused with words that say what to write instead."""
+"""What is given to `wrap` and `run` by mistake is refused with words that say what to write
+instead.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,12 @@ def test_a_setting_of_the_wrong_kind(settings: dict[str, Any], words: str) -> No
 
 
 @pytest.mark.parametrize(
-    ("task", "words"), [("Sell it", r"write Task\('Sell it'\)"), ({"goal": "Sell it"}, "not dict"), (None, "not NoneType")]
+    ("task", "words"),
+    [
+        ("Sell it", r"write Task\('Sell it'\)"),
+        ({"goal": "Sell it"}, "not dict"),
+        (None, "not NoneType"),
+    ],
 )
 async def test_a_run_of_something_that_is_no_task(task: Any, words: str) -> None:
     async with wrap(PIPELINE, store="memory") as coordinator:
@@ -40,9 +47,14 @@ async def test_a_run_of_something_that_is_no_task(task: Any, words: str) -> None
             [event async for event in coordinator.stream(task)]
 
 
-@pytest.mark.parametrize("fn", [lambda: 1, lambda ctx, other: 1, lambda ctx, *, key: 1], ids=["none", "two", "keyword"])
+@pytest.mark.parametrize(
+    "fn", [lambda: 1, lambda ctx, other: 1, lambda ctx, *, key: 1], ids=["none", "two", "keyword"]
+)
 def test_a_step_whose_function_does_not_take_the_context_alone(fn: Any) -> None:
-    with pytest.raises(InvalidPipeline, match="step 'count': its function is called with one argument, the step context"):
+    with pytest.raises(
+        InvalidPipeline,
+        match="step 'count': its function is called with one argument, the step context",
+    ):
         Step("count", fn)
 
 

@@ -75,7 +75,9 @@ def struct(ctx: Any) -> Struct:
     ids=["dataclass", "pydantic", "struct", "mixed", "undeclared", "nothing"],
 )
 async def test_json_holds_the_result_whatever_the_output_is(step: Any, expected: Any) -> None:
-    result = await wrap(Pipeline([Step("make", step)]), store="memory", verifier=None).run(Task("t", id="r"))
+    result = await wrap(Pipeline([Step("make", step)]), store="memory", verifier=None).run(
+        Task("t", id="r")
+    )
     told = json.loads(json.dumps(result.to_dict(), allow_nan=False))
     assert (told["run_id"], told["steps"][0]["name"]) == ("r", "make")
     if result.success:
@@ -86,7 +88,9 @@ async def test_a_failed_run_says_in_json_where_and_why() -> None:
     def breaks(ctx: Any) -> str:
         raise KeyError("total")
 
-    result = await wrap(Pipeline([Step("sum", breaks)]), store="memory", max_retries=0).run(Task("t"))
+    result = await wrap(Pipeline([Step("sum", breaks)]), store="memory", max_retries=0).run(
+        Task("t")
+    )
     told = json.loads(json.dumps(result.to_dict()))
     assert (told["status"], told["failed_step"], told["output"]) == ("failed", "sum", None)
     assert "KeyError: 'total'" in told["steps"][0]["error"]
@@ -96,13 +100,22 @@ async def test_a_failed_run_says_in_json_where_and_why() -> None:
 @pytest.mark.parametrize("status", ["failed", "waiting"])
 async def test_json_of_unfinished_run_has_committed_outputs(status: str) -> None:
     last = Step("send", lambda ctx: 1 / 0, approve_before=status == "waiting")
-    result = await wrap(Pipeline([Step("bill", lambda ctx: LINE), last]), store="memory", max_retries=0).run(Task("t"))
+    result = await wrap(
+        Pipeline([Step("bill", lambda ctx: LINE), last]), store="memory", max_retries=0
+    ).run(Task("t"))
     document = json.loads(json.dumps(result.to_dict()))
     assert document["status"] == status
-    assert [step["output"] for step in document["steps"]] == [{"amount": "1.10", "due": "2026-12-23"}, None]
+    assert [step["output"] for step in document["steps"]] == [
+        {"amount": "1.10", "due": "2026-12-23"},
+        None,
+    ]
 
 
-@pytest.mark.parametrize("copied", [copy.deepcopy, lambda result: pickle.loads(pickle.dumps(result))], ids=["copy", "another process"])
+@pytest.mark.parametrize(
+    "copied",
+    [copy.deepcopy, lambda result: pickle.loads(pickle.dumps(result))],
+    ids=["copy", "another process"],
+)
 async def test_a_result_can_be_copied_and_sent_to_another_process(copied: Any) -> None:
     def breaks(ctx: Any) -> str:
         raise KeyError("total")

@@ -1,4 +1,6 @@
-"""Imports between files: every one is read, also those for type checkers alone and those inside functions."""
+"""Imports between files: every one is read, also those for type checkers alone and those inside
+functions.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,8 @@ from types import ModuleType
 import pytest
 
 import agentraft_ray.verifier
-from tests.lean_python import lean_python  # noqa: F401 - a fixture
 from tests.architecture.syntax_trees import tree_of
+from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
@@ -33,7 +35,9 @@ def modules() -> dict[str, Path]:
 
 
 def imports(file: Path) -> Iterator[tuple[str, str]]:
-    """(module, name) of every `from module import name`; the house rules allow no other way between our files."""
+    """(module, name) of every `from module import name`; the house rules allow no other way between
+    our files.
+    """
     for node in ast.walk(tree_of(file)):
         if isinstance(node, ast.ImportFrom) and node.module:
             for alias in node.names:
@@ -43,7 +47,11 @@ def imports(file: Path) -> Iterator[tuple[str, str]]:
 def test_no_files_import_each_other_in_a_circle() -> None:
     files = modules()
     graph = {
-        name: {full if (full := f"{module}.{one}") in files else module for module, one in imports(file)} & files.keys() - {name}
+        name: {
+            full if (full := f"{module}.{one}") in files else module
+            for module, one in imports(file)
+        }
+        & files.keys() - {name}
         for name, file in files.items()
     }
 
@@ -62,7 +70,11 @@ def test_no_files_import_each_other_in_a_circle() -> None:
 @pytest.mark.parametrize("package", [agentraft_ray, agentraft_ray.verifier])
 def test_a_package_has_every_name_that_it_promises(package: ModuleType) -> None:
     """Type checkers read its imports, and a program its table: both have the same."""
-    typed = {name: module for module, name in imports(Path(package.__file__ or "")) if name in package.__all__}
+    typed = {
+        name: module
+        for module, name in imports(Path(package.__file__ or ""))
+        if name in package.__all__
+    }
     for name, module in typed.items():
         assert getattr(package, name) is getattr(import_module(module), name), name
     assert set(package.__all__) <= set(dir(package)), "a name without a home"
@@ -73,19 +85,46 @@ def test_a_package_has_every_name_that_it_promises(package: ModuleType) -> None:
 def test_every_module_is_documented_as_public_or_named_as_private() -> None:
     page = (ROOT / "docs" / "reference" / "modules.md").read_text()
     documented = set()
-    for package, submodules in re.findall(r"^\| `(agentraft_ray[\w.]*)` \|[^|]*\|([^|]*)\|$", page, re.MULTILINE):
-        documented |= {package, *(f"{package}.{name}" for name in re.findall(r"`(\w+)`", submodules))}
-    assert {name for name in modules() if "._" not in name and not name.startswith("agentraft_ray.actors")} == documented
+    for package, submodules in re.findall(
+        r"^\| `(agentraft_ray[\w.]*)` \|[^|]*\|([^|]*)\|$", page, re.MULTILINE
+    ):
+        documented |= {
+            package,
+            *(f"{package}.{name}" for name in re.findall(r"`(\w+)`", submodules)),
+        }
+    assert {
+        name
+        for name in modules()
+        if "._" not in name and not name.startswith("agentraft_ray.actors")
+    } == documented
 
 
 def test_a_worker_loads_no_verifier_and_no_engine() -> None:
     """A cluster starts many, also after a crash, when runs wait for them."""
-    code = "import sys, agentraft_ray.actors.worker; print([m for m in sys.modules if m.startswith('agentraft_ray.')])"
-    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    code = (
+        "import sys, agentraft_ray.actors.worker; print([m for m in sys.modules if "
+        "m.startswith('agentraft_ray.')])"
+    )
+    loaded = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    ).stdout
     assert "agentraft_ray._runtime.step_runner" in loaded
-    assert not [name for name in ("rules", "grounding", "llm", "faithfulness") if f"agentraft_ray.verifier.{name}'" in loaded]
+    assert not [
+        name
+        for name in ("rules", "grounding", "llm", "faithfulness")
+        if f"agentraft_ray.verifier.{name}'" in loaded
+    ]
 
 
 def test_no_two_public_classes_have_one_name() -> None:
-    classes = [node for file in modules().values() for node in tree_of(file).body if isinstance(node, ast.ClassDef)]
-    assert [name for name, count in Counter(node.name for node in classes).items() if count > 1 and not name.startswith("_")] == []
+    classes = [
+        node
+        for file in modules().values()
+        for node in tree_of(file).body
+        if isinstance(node, ast.ClassDef)
+    ]
+    assert [
+        name
+        for name, count in Counter(node.name for node in classes).items()
+        if count > 1 and not name.startswith("_")
+    ] == []

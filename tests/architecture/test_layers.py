@@ -1,4 +1,6 @@
-"""The architecture as a test: who may import whom, what an import may bring along, and what the public names are."""
+"""The architecture as a test: who may import whom, what an import may bring along, and what the
+public names are.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,8 @@ from tests.architecture.syntax_trees import tree_of
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
 
-# Module or subpackage -> what it may import of ours, itself aside. `__init__` and `coordinator` only re-export.
+# Module or subpackage -> what it may import of ours, itself aside. `__init__` and `coordinator`
+# only re-export.
 _LEAVES = frozenset(
     {
         "blocking",
@@ -49,7 +52,18 @@ _LEAVES = frozenset(
         "outages",
     }
 )
-_RUNTIME = _LEAVES | {"protocol", "providers", "verifier", "guard", "checkpoint", "breaker", "config", "events", "result", "telemetry"}
+_RUNTIME = _LEAVES | {
+    "protocol",
+    "providers",
+    "verifier",
+    "guard",
+    "checkpoint",
+    "breaker",
+    "config",
+    "events",
+    "result",
+    "telemetry",
+}
 _TOP = _RUNTIME | {"runtime", "batch"}
 LAYERS: dict[str, frozenset[str]] = {
     "taxonomy": frozenset(),
@@ -93,7 +107,8 @@ LAYERS: dict[str, frozenset[str]] = {
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "client"},
     "serve": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
-    "cli": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
+    "cli": _TOP
+    | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
     # A program beside the library: nothing imports it.
     "training": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},
@@ -131,7 +146,10 @@ RAY_FILES = {"_ray_serve.py", "_ray_dataset.py"}
 RAY_ROOMS = {"actors", "cluster"}
 # The adapter of each is a file that is imported when it is asked for.
 AGENT_FRAMEWORKS = set(
-    "agents crewai google langchain_core langgraph llama_index mcp openai pydantic_ai pydantic_core smolagents strands workflows".split()
+    (
+        "agents crewai google langchain_core langgraph llama_index mcp openai pydantic_ai "
+        "pydantic_core smolagents strands workflows"
+    ).split()
 )
 
 # What a sans-IO core has no business with: clocks, randomness, concurrency, the outside world.
@@ -140,7 +158,8 @@ IMPURE = {
     "shutil", "signal", "socket", "subprocess", "sys", "tempfile", "threading", "time", "urllib", "uuid", "warnings",
 }  # fmt: skip
 
-# The names of the `agentraft` SDK. What we add to them stands in OURS; a change of either changes what users can rely on.
+# The names of the `agentraft` SDK. What we add to them stands in OURS; a change of either changes
+# what users can rely on.
 SDK = {
     "AgentRaftConfig",
     "AgentRaftError",
@@ -206,7 +225,14 @@ class Import(NamedTuple):
 def source_files() -> list[Path]:
     # rglob does not descend into symlinked folders, and those two are the point.
     folders = [PACKAGE, PACKAGE / "actors", PACKAGE / "cluster"]
-    return sorted({file for folder in folders for file in folder.rglob("*.py") if "__pycache__" not in file.parts})
+    return sorted(
+        {
+            file
+            for folder in folders
+            for file in folder.rglob("*.py")
+            if "__pycache__" not in file.parts
+        }
+    )
 
 
 def layer_name(module: str) -> str:
@@ -222,14 +248,18 @@ def imports_of(file: Path) -> Iterator[Import]:
     yield from _imports_in(tree_of(file).body, file, package, top_level=True)
 
 
-def _imports_in(body: list[ast.stmt], file: Path, package: tuple[str, ...], *, top_level: bool) -> Iterator[Import]:
+def _imports_in(
+    body: list[ast.stmt], file: Path, package: tuple[str, ...], *, top_level: bool
+) -> Iterator[Import]:
     for node in body:
         if isinstance(node, ast.Import):
             yield from (Import(file, node.lineno, alias.name, top_level) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             above = package[: len(package) + 1 - node.level] if node.level else ()
             base = ".".join((*above, *filter(None, [node.module])))
-            yield from (Import(file, node.lineno, f"{base}.{alias.name}", top_level) for alias in node.names)
+            yield from (
+                Import(file, node.lineno, f"{base}.{alias.name}", top_level) for alias in node.names
+            )
         elif isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
             yield from _imports_in(node.orelse, file, package, top_level=top_level)
         else:
@@ -237,14 +267,25 @@ def _imports_in(body: list[ast.stmt], file: Path, package: tuple[str, ...], *, t
             for _, value in ast.iter_fields(node):
                 if isinstance(value, list):
                     statements = [one for one in value if isinstance(one, ast.stmt)]
-                    statements += [s for one in value if isinstance(one, ast.ExceptHandler | ast.match_case) for s in one.body]
+                    statements += [
+                        s
+                        for one in value
+                        if isinstance(one, ast.ExceptHandler | ast.match_case)
+                        for s in one.body
+                    ]
                     yield from _imports_in(statements, file, package, top_level=inner)
 
 
 def room_imported(module: str) -> str:
-    """The room that an absolute import of ours reaches: a submodule's, or `__init__` for a name of the package itself."""
+    """The room that an absolute import of ours reaches: a submodule's, or `__init__` for a name of
+    the package itself.
+    """
     name = module.split(".")[1] if "." in module else "__init__"
-    return layer_name(name) if (PACKAGE / name).is_dir() or (PACKAGE / f"{name}.py").is_file() else "__init__"
+    return (
+        layer_name(name)
+        if (PACKAGE / name).is_dir() or (PACKAGE / f"{name}.py").is_file()
+        else "__init__"
+    )
 
 
 @cache
@@ -263,7 +304,9 @@ def third_party() -> list[Import]:
 
 def test_every_file_of_the_package_is_seen_and_has_a_place_in_the_layers() -> None:
     seen = source_files()
-    assert {"actors", "cluster", "protocol", "verifier", "checkpoint", "breaker"} <= {room_of(file) for file in seen}
+    assert {"actors", "cluster", "protocol", "verifier", "checkpoint", "breaker"} <= {
+        room_of(file) for file in seen
+    }
     assert [str(file) for file in seen if room_of(file) not in LAYERS] == []
 
 
@@ -288,7 +331,9 @@ def test_only_the_ray_rooms_import_ray() -> None:
     assert [
         str(one)
         for one in third_party()
-        if one.module.split(".")[0] == "ray" and room_of(one.file) not in RAY_ROOMS and one.file.name not in RAY_FILES
+        if one.module.split(".")[0] == "ray"
+        and room_of(one.file) not in RAY_ROOMS
+        and one.file.name not in RAY_FILES
     ] == []
 
 
@@ -297,15 +342,24 @@ def test_third_party_imports_are_the_allowed_ones_and_heavy_ones_are_lazy() -> N
     for one in third_party():
         name, room = one.module.split(".")[0], room_of(one.file)
         allowed = ANYWHERE | WHERE_USED | (set() if one.top_level else LAZY)
-        allowed |= {"testing": TEST_TOOLS | {"httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(room, set())
-        if room not in RAY_ROOMS | {"cli", "serve"} and name not in allowed and one.file.name not in RAY_FILES:
+        allowed |= {"testing": TEST_TOOLS | {"httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(
+            room, set()
+        )
+        if (
+            room not in RAY_ROOMS | {"cli", "serve"}
+            and name not in allowed
+            and one.file.name not in RAY_FILES
+        ):
             wrong.append(str(one))
     assert wrong == []
 
 
 def test_third_party_imports_are_declared_in_the_project_file() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    wanted = [*project["dependencies"], *(one for extra in project["optional-dependencies"].values() for one in extra)]
+    wanted = [
+        *project["dependencies"],
+        *(one for extra in project["optional-dependencies"].values() for one in extra),
+    ]
     declared = {re.split(r"[^A-Za-z0-9-]", one)[0].replace("-", "_") for one in wanted}
     declared |= {
         "google",
@@ -326,12 +380,17 @@ def test_third_party_imports_are_declared_in_the_project_file() -> None:
 def _uses_default_executor(node: ast.AST) -> bool:
     if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
         return False
-    return node.func.attr == "to_thread" or (node.func.attr == "run_in_executor" and ast.unparse(node.args[0]) == "None")
+    return node.func.attr == "to_thread" or (
+        node.func.attr == "run_in_executor" and ast.unparse(node.args[0]) == "None"
+    )
 
 
 def test_the_default_executor_is_left_to_user_code() -> None:
     uses = [
-        f"{file.relative_to(ROOT)}:{node.lineno}: use runtime_threads or user_threads of agentraft_ray._blocking"
+        (
+            f"{file.relative_to(ROOT)}:{node.lineno}: use runtime_threads or user_threads of "
+            "agentraft_ray._blocking"
+        )
         for file in source_files()
         for node in ast.walk(tree_of(file))
         if room_of(file) != "testing" and _uses_default_executor(node)
@@ -349,26 +408,41 @@ def test_the_protocol_has_no_clock_no_randomness_and_no_io() -> None:
         if room_of(file) == "protocol"
         for node in ast.walk(tree_of(file))
         if isinstance(node, ast.AsyncFunctionDef | ast.Await)
-        or (isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in calls)
+        or (
+            isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in calls
+        )
     ]
     assert impure == []
 
 
 def test_importing_the_library_brings_no_ray_no_provider_and_no_optional_package() -> None:
-    heavy = sorted({"ray", "scipy", "matplotlib", *LAZY, *TEST_TOOLS, *AGENT_FRAMEWORKS} - {"google", "pydantic_core"})
+    heavy = sorted(
+        {"ray", "scipy", "matplotlib", *LAZY, *TEST_TOOLS, *AGENT_FRAMEWORKS}
+        - {"google", "pydantic_core"}
+    )
     script = (
-        "import sys, agentraft_ray, agentraft_ray.agents, agentraft_ray.verifier, agentraft_ray.checkpoint, agentraft_ray.breaker\n"
+        "import sys, agentraft_ray, agentraft_ray.agents, agentraft_ray.verifier, "
+        "agentraft_ray.checkpoint, agentraft_ray.breaker\n"
         "from agentraft_ray.verifier import *\n"
-        "[getattr(agentraft_ray, name) for name in agentraft_ray.__all__ if name != 'RedisCheckpointStore']\n"
+        "[getattr(agentraft_ray, name) for name in agentraft_ray.__all__ if name != "
+        "'RedisCheckpointStore']\n"
         f"print([name for name in {heavy!r} + ['google.genai'] if name in sys.modules])"
     )
-    found = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
+    found = subprocess.run(
+        [sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True
+    )
     assert found.stdout.strip() == "[]"
 
 
 @pytest.mark.parametrize("room", sorted(RAY_ROOMS))
 def test_the_ray_rooms_refuse_to_be_imported_under_a_second_name(room: str) -> None:
-    found = subprocess.run([sys.executable, "-c", f"import {room}"], cwd=ROOT, capture_output=True, text=True, check=False)
+    found = subprocess.run(
+        [sys.executable, "-c", f"import {room}"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert found.returncode != 0
     assert f"ImportError: import agentraft_ray.{room} instead of {room}" in found.stderr
     assert (PACKAGE / room).is_symlink()
@@ -399,17 +473,30 @@ def test_unit_tests_do_not_import_ray() -> None:
         if re.search(r"\bray\b", file.read_text())
         for node in ast.walk(tree_of(file))
         if isinstance(node, ast.Import | ast.ImportFrom)
-        for alias in ([ast.alias(node.module or "")] if isinstance(node, ast.ImportFrom) else node.names)
+        for alias in (
+            [ast.alias(node.module or "")] if isinstance(node, ast.ImportFrom) else node.names
+        )
     ]
     assert [one for one in names if one[1].split(".")[0] == "ray"] == []
 
 
-ERRORS = [found for _, found in inspect.getmembers(errors, inspect.isclass) if issubclass(found, AgentRaftError)]
+ERRORS = [
+    found
+    for _, found in inspect.getmembers(errors, inspect.isclass)
+    if issubclass(found, AgentRaftError)
+]
 
 
 @pytest.mark.parametrize("kind", ERRORS, ids=lambda kind: kind.__name__)
-def test_every_error_survives_a_pickle_round_trip_with_its_fields(kind: type[AgentRaftError]) -> None:
-    fields = {"run_id": "r1", "attempts": 3, "error_type": errors.ErrorType.GOAL_DRIFT, "removed": (1, 2)}
+def test_every_error_survives_a_pickle_round_trip_with_its_fields(
+    kind: type[AgentRaftError],
+) -> None:
+    fields = {
+        "run_id": "r1",
+        "attempts": 3,
+        "error_type": errors.ErrorType.GOAL_DRIFT,
+        "removed": (1, 2),
+    }
     made = kind("step 'draft' of run r1 failed; resume it", **fields)
     for copied in (pickle.loads(pickle.dumps(made)), copy.copy(made), copy.deepcopy(made)):
         assert type(copied) is kind

@@ -12,7 +12,16 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Limits,
+    Pipeline,
+    RedisCheckpointStore,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray._locations import _Directory
 from agentraft_ray.archive import open_dataset
 from agentraft_ray.archive._files import ArchiveFiles, expiry_of
@@ -22,7 +31,13 @@ from agentraft_ray.checkpoint._archiver import Archiver
 from agentraft_ray.checkpoint._group_commit import GroupCommit
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, RunFilter, audit_file
-from agentraft_ray.errors import ArchiveFileMissing, MissingExtra, RunExpired, RunIdConflict, StoreUnavailable
+from agentraft_ray.errors import (
+    ArchiveFileMissing,
+    MissingExtra,
+    RunExpired,
+    RunIdConflict,
+    StoreUnavailable,
+)
 from agentraft_ray.evaluation import evaluate
 from agentraft_ray.testing.store_conformance import present, until
 from tests.archive.runs import LONG, PIPELINE, coordinator, finish, listed, task
@@ -61,7 +76,12 @@ async def counts(store: RedisCheckpointStore) -> tuple[int, int]:
     return found["finished"], found["failed"]
 
 
-def before(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, action: Callable[[], Awaitable[object]]) -> None:
+def before(
+    monkeypatch: pytest.MonkeyPatch,
+    owner: type,
+    method: str,
+    action: Callable[[], Awaitable[object]],
+) -> None:
     """Run `action` before the next call of a coroutine method."""
     original = getattr(owner, method)
 
@@ -82,18 +102,36 @@ async def crash() -> None:
 
 
 @pytest.mark.parametrize("place", ["directory", "s3"])
-async def test_archived_runs_read_the_same(open_store: Open, place: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+async def test_archived_runs_read_the_same(
+    open_store: Open, place: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
     location = request.getfixturevalue("s3") if place == "s3" else tmp_path / "archive"
     store = open_store(archive=location)
     await finish(store, "good", "bad")
 
     async def everything(client: Client) -> list[object]:
-        found: list[object] = [await client.page(), await client.page(FAILED), await client.store.count_finished()]
+        found: list[object] = [
+            await client.page(),
+            await client.page(FAILED),
+            await client.store.count_finished(),
+        ]
         for run_id in ("good", "bad"):
-            found += [await client.view(run_id), await client.timeline(run_id), await client.audit(run_id), await client.export(run_id)]
-            found += [await client.transcript(run_id, "draft"), await client.output(run_id, "draft")]
+            found += [
+                await client.view(run_id),
+                await client.timeline(run_id),
+                await client.audit(run_id),
+                await client.export(run_id),
+            ]
+            found += [
+                await client.transcript(run_id, "draft"),
+                await client.output(run_id, "draft"),
+            ]
             found.append([event.id async for event in client.follow(run_id)])
-        return [*found, (await client.result("good")).steps[0].output, client.store.read_many_blocking("good", 1, 3)]
+        return [
+            *found,
+            (await client.result("good")).steps[0].output,
+            client.store.read_many_blocking("good", 1, 3),
+        ]
 
     expected = await everything(Client(store))
     report = await Client(store).archive()
@@ -106,16 +144,29 @@ async def test_archived_runs_read_the_same(open_store: Open, place: str, request
 async def test_archived_run_can_be_evaluated(store: RedisCheckpointStore) -> None:
     await finish(store, "good")
     await store.archive_finished()
-    report = await evaluate(PIPELINE, runs=["good"], source=Client(store), mode="detect", faults=["refusal"], verifier=RulesVerifier())
+    report = await evaluate(
+        PIPELINE,
+        runs=["good"],
+        source=Client(store),
+        mode="detect",
+        faults=["refusal"],
+        verifier=RulesVerifier(),
+    )
     assert {trial.task_id for trial in report.evaluation.trials} == {"good"}
 
 
-async def test_only_a_small_tombstone_stays(server: TestServer, store: RedisCheckpointStore) -> None:
+async def test_only_a_small_tombstone_stays(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
     await finish(store, "a" * 36)
     await store.archive_finished()
     tombstone = store.keys.run("a" * 36).tombstone
     with server.client() as client:
-        assert {key.decode() for key in client.scan_iter()} == {tombstone, store.keys.catalog, store.keys.documents}
+        assert {key.decode() for key in client.scan_iter()} == {
+            tombstone,
+            store.keys.catalog,
+            store.keys.documents,
+        }
         assert client.memory_usage(tombstone) < 350
         assert min(client.ttl(tombstone), client.ttl(store.keys.catalog)) > 364 * 24 * 3600
 
@@ -136,10 +187,16 @@ async def check_retry_and_fork(store: RedisCheckpointStore, location: Path) -> N
     await finish(store, "good", "bad")
     await client.archive()
     await client.retry("bad")
-    assert (await listed(client), await listed(client, FAILED), await counts(store)) == (["bad", "good"], [], (1, 0))
+    assert (await listed(client), await listed(client, FAILED), await counts(store)) == (
+        ["bad", "good"],
+        [],
+        (1, 0),
+    )
     async with coordinator(store) as runner:
         assert (await runner.resume("bad")).output == len(LONG)
-        assert (await runner.resume(await client.fork("good", "send", new_id="fork"))).output == len(LONG)
+        assert (
+            await runner.resume(await client.fork("good", "send", new_id="fork"))
+        ).output == len(LONG)
     await client.archive()
     assert (await listed(client), await counts(store)) == (["fork", "bad", "good"], (3, 0))
     assert rows(location) == ["bad", "bad", "fork", "good"]
@@ -177,7 +234,9 @@ async def test_parent_reads_and_retries_an_archived_child(store: RedisCheckpoint
     assert calls == ["first", "second", "second"]
 
 
-async def test_lists_merge_the_store_and_several_files(store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lists_merge_the_store_and_several_files(
+    store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray.checkpoint._archiver._MAX_FILE_RUNS", 3)
     monkeypatch.setattr("agentraft_ray.archive._parquet._GROUP_BYTES", 200_000)
     ids = ["a1", "bad2", "a3", "a4", "bad5", "a6", "a7", "bad8", "a9"]
@@ -188,7 +247,9 @@ async def test_lists_merge_the_store_and_several_files(store: RedisCheckpointSto
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     assert await listed(client) == await listed(client, limit=50) == ids[::-1]
     assert (
-        await listed(client, FAILED) == await listed(client, RunFilter(pipeline="reports", text="REPORT bad")) == ["bad8", "bad5", "bad2"]
+        await listed(client, FAILED)
+        == await listed(client, RunFilter(pipeline="reports", text="REPORT bad"))
+        == ["bad8", "bad5", "bad2"]
     )
     assert (await store.finished_runs(), await counts(store)) == (ids, (9, 3))
     with pytest.raises(MissingExtra, match=r"agentraft-ray\[archive\]"):
@@ -196,48 +257,80 @@ async def test_lists_merge_the_store_and_several_files(store: RedisCheckpointSto
 
 
 @pytest.mark.parametrize("point", ["before the file", "before the tombstones", "before publishing"])
-async def test_crash_leaves_no_duplicates(open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str) -> None:
+async def test_crash_leaves_no_duplicates(
+    open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
+) -> None:
     store, successor = open_store(), open_store()
     await finish(store, "good", "bad")
     with monkeypatch.context() as patch:
         if point == "before the file":
             patch.setattr(ArchiveFiles, "create", lambda *_: asyncio.run(crash()))
         else:
-            before(patch, *((Archiver, "_complete") if point == "before the tombstones" else (Catalog, "publish")), crash)
+            before(
+                patch,
+                *(
+                    (Archiver, "_complete")
+                    if point == "before the tombstones"
+                    else (Catalog, "publish")
+                ),
+                crash,
+            )
         with pytest.raises(Crash):
             await store.archive_finished()
     for _ in range(2):
-        assert (await listed(Client(successor), RunFilter(text="report")), await counts(successor)) == (["bad", "good"], (2, 1))
+        assert (
+            await listed(Client(successor), RunFilter(text="report")),
+            await counts(successor),
+        ) == (["bad", "good"], (2, 1))
         assert (await Client(successor).audit("good")).is_sound
         await successor.archive_finished()
     assert rows(tmp_path / "archive") == ["bad", "good"]
 
 
-@pytest.mark.parametrize("point", [(Archiver, "_export"), (Archiver, "_complete"), (Catalog, "publish")], ids=lambda point: point[1])
-async def test_retry_during_archiving(store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch, point: tuple[type, str]) -> None:
+@pytest.mark.parametrize(
+    "point",
+    [(Archiver, "_export"), (Archiver, "_complete"), (Catalog, "publish")],
+    ids=lambda point: point[1],
+)
+async def test_retry_during_archiving(
+    store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch, point: tuple[type, str]
+) -> None:
     client = Client(store)
     await finish(store, "good", "bad")
     before(monkeypatch, *point, lambda: client.retry("bad"))
     await client.archive()
-    assert (await listed(client), await counts(store), await store.open_runs()) == (["bad", "good"], (1, 0), ["bad"])
+    assert (await listed(client), await counts(store), await store.open_runs()) == (
+        ["bad", "good"],
+        (1, 0),
+        ["bad"],
+    )
     async with coordinator(store) as runner:
         assert (await runner.resume("bad")).success
 
 
-async def test_interrupted_retry_is_archived_again(store: RedisCheckpointStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_interrupted_retry_is_archived_again(
+    store: RedisCheckpointStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = Client(store)
     await finish(store, "bad")
     await client.archive()
     pointer = (await present(store, "bad")).archived
     assert pointer is not None
-    await store._archived.catalog.withdraw(pointer.file, "bad", "failed", to_index=True)  # the first write of a retry
+    # The first write of a retry.
+    await store._archived.catalog.withdraw(pointer.file, "bad", "failed", to_index=True)
     for _ in range(3):  # restore the run, archive it, delete its first file
         await client.archive()
-        assert (await listed(client, FAILED), await counts(store), (await client.audit("bad")).is_sound) == (["bad"], (1, 1), True)
+        assert (
+            await listed(client, FAILED),
+            await counts(store),
+            (await client.audit("bad")).is_sound,
+        ) == (["bad"], (1, 1), True)
     assert rows(tmp_path / "archive") == ["bad"]
 
 
-async def test_two_archivers_without_the_lock(open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_two_archivers_without_the_lock(
+    open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first, second = open_store(), open_store()
     await finish(first, "good", "bad")
     before(monkeypatch, Catalog, "announce", lambda: second._archiver.archive(0))
@@ -247,7 +340,9 @@ async def test_two_archivers_without_the_lock(open_store: Open, tmp_path: Path, 
     assert rows(tmp_path / "archive") == ["bad", "good"]
 
 
-async def test_abandoned_file_is_found_if_its_writer_continues(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_abandoned_file_is_found_if_its_writer_continues(
+    open_store: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = open_store()
     await finish(store, "good")
     catalog, pending = store._archived.catalog, []
@@ -276,7 +371,9 @@ async def archive_again(store: RedisCheckpointStore, run_id: str) -> None:
     await store._archiver.delete_withdrawn()
 
 
-async def test_stalled_archiver_never_points_to_a_deleted_file(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_archiver_never_points_to_a_deleted_file(
+    open_store: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stalled, other = open_store(), open_store()
     await finish(stalled, "good")
 
@@ -292,7 +389,9 @@ async def test_stalled_archiver_never_points_to_a_deleted_file(open_store: Open,
     assert (await Client(reader).audit("good")).is_sound
 
 
-async def test_late_publication_of_a_deleted_file_is_ignored(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_late_publication_of_a_deleted_file_is_ignored(
+    open_store: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stalled, other = open_store(), open_store()
     await finish(stalled, "bad")
 
@@ -308,7 +407,9 @@ async def test_late_publication_of_a_deleted_file_is_ignored(open_store: Open, m
     assert (await listed(Client(other)), await counts(other)) == (["bad"], (1, 0))
 
 
-async def test_retry_follows_a_run_to_its_next_file(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retry_follows_a_run_to_its_next_file(
+    open_store: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store, other = open_store(), open_store()
     await finish(store, "bad")
     await store.archive_finished()
@@ -333,7 +434,9 @@ async def test_late_restoration_changes_no_totals(open_store: Open) -> None:
     assert (await listed(Client(store)), await counts(store)) == (["bad"], (1, 1))
 
 
-async def test_read_follows_a_run_to_its_next_file(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_follows_a_run_to_its_next_file(
+    open_store: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store, other = open_store(), open_store()
     await finish(store, "bad")
     records = await store.read("bad")
@@ -342,14 +445,20 @@ async def test_read_follows_a_run_to_its_next_file(open_store: Open, monkeypatch
     assert await store.read("bad") == records
 
 
-async def test_repeated_submit_during_archiving_is_counted_once(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeated_submit_during_archiving_is_counted_once(
+    open_store: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store, other = open_store(), open_store()
     await finish(store, "good")
     before(monkeypatch, GroupCommit, "_index", other.archive_finished)
     await finish(store, "good")
     await store.count_finished()
     await other.archive_finished()
-    assert (await listed(Client(store)), await counts(store), (await other.archive_finished()).runs) == (["good"], (1, 0), 0)
+    assert (
+        await listed(Client(store)),
+        await counts(store),
+        (await other.archive_finished()).runs,
+    ) == (["good"], (1, 0), 0)
 
 
 async def test_new_location_replaces_an_unusable_one(open_store: Open, tmp_path: Path) -> None:
@@ -360,7 +469,9 @@ async def test_new_location_replaces_an_unusable_one(open_store: Open, tmp_path:
     assert (await open_store().archive_finished()).runs == 1
 
 
-async def test_file_is_not_forgotten_while_its_volume_is_absent(open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_file_is_not_forgotten_while_its_volume_is_absent(
+    open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await finish(store := open_store(), "good")
     before(monkeypatch, Catalog, "publish", crash)
     with pytest.raises(Crash):
@@ -371,7 +482,9 @@ async def test_file_is_not_forgotten_while_its_volume_is_absent(open_store: Open
     assert (await Client(open_store(archive=None)).audit("good")).is_sound
 
 
-async def test_full_disk_leaves_no_files(store: RedisCheckpointStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_leaves_no_files(
+    store: RedisCheckpointStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     create = _Directory.create
 
     def create_if_small(self: _Directory, name: str, data: bytes) -> bool:
@@ -386,7 +499,9 @@ async def test_full_disk_leaves_no_files(store: RedisCheckpointStore, tmp_path: 
     assert [path for path in (tmp_path / "archive").rglob("*") if path.is_file()] == []
 
 
-async def test_old_run_does_not_get_the_expiry_of_a_new_one(server: TestServer, open_store: Open) -> None:
+async def test_old_run_does_not_get_the_expiry_of_a_new_one(
+    server: TestServer, open_store: Open
+) -> None:
     day = 24 * 3600
     store = open_store(limits=Limits(archive_retention_s=7 * day))
     await finish(store, "old", "new")
@@ -396,7 +511,10 @@ async def test_old_run_does_not_get_the_expiry_of_a_new_one(server: TestServer, 
         now_s = client.time()[0]
     await store.archive_finished()
     pointers = [(await present(store, run_id)).archived for run_id in ("old", "new")]
-    assert [round((expiry_of(pointer.file) - now_s) / day) for pointer in pointers if pointer] == [1, 7]
+    assert [round((expiry_of(pointer.file) - now_s) / day) for pointer in pointers if pointer] == [
+        1,
+        7,
+    ]
 
 
 async def test_encrypted_logs_stay_encrypted(open_store: Open, tmp_path: Path) -> None:
@@ -405,14 +523,18 @@ async def test_encrypted_logs_stay_encrypted(open_store: Open, tmp_path: Path) -
     await open_store().archive_finished()  # needs no key
     table = open_dataset(tmp_path / "archive").to_table()
     index = store._archived.index(next((tmp_path / "archive" / "agentraft").glob("*.parquet")).stem)
-    assert not any(word in repr((table.to_pylist(), index)).lower() for word in ("report", "printer", "draft"))
+    assert not any(
+        word in repr((table.to_pylist(), index)).lower() for word in ("report", "printer", "draft")
+    )
     client = Client(store, EncryptingCipher(key))
     [run] = (await client.page(RunFilter(text="the report bad"))).runs
     assert (run.pipeline, run.committed, "printer" in str(run.error)) == ("reports", 1, True)
     assert (await client.audit("good")).is_sound
 
 
-async def test_missing_and_damaged_files(open_store: Open, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_missing_and_damaged_files(
+    open_store: Open, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     await finish(store := open_store(), "good")
     await store.archive_finished()
     shutil.move(tmp_path / "archive", tmp_path / "moved")
@@ -427,7 +549,9 @@ async def test_missing_and_damaged_files(open_store: Open, tmp_path: Path, caplo
         await Client(open_store(archive=tmp_path / "moved")).view("good")
 
 
-async def test_prune_deletes_a_file_with_its_last_run(store: RedisCheckpointStore, tmp_path: Path) -> None:
+async def test_prune_deletes_a_file_with_its_last_run(
+    store: RedisCheckpointStore, tmp_path: Path
+) -> None:
     client = Client(store)
     await finish(store, "good", "bad")
     await client.archive()

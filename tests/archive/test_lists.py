@@ -25,11 +25,22 @@ async def store(server: TestServer) -> AsyncIterator[RedisCheckpointStore]:
     await store.close()
 
 
-async def test_list_transfers_no_inputs_or_outputs(server: TestServer, store: RedisCheckpointStore) -> None:
-    steps = [Step("read", lambda ctx: "word " * 10_000), Step("end", lambda ctx: 1 // ctx.task.inputs["divisor"], max_retries=0)]
+async def test_list_transfers_no_inputs_or_outputs(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
+    steps = [
+        Step("read", lambda ctx: "word " * 10_000),
+        Step("end", lambda ctx: 1 // ctx.task.inputs["divisor"], max_retries=0),
+    ]
     async with wrap(Pipeline(steps, name="contracts"), store=store) as coordinator:
         for number in range(3):
-            await coordinator.run(Task(f"Contract {number}.", {"text": "x" * 200_000, "divisor": number}, id=f"r{number}"))
+            await coordinator.run(
+                Task(
+                    f"Contract {number}.",
+                    {"text": "x" * 200_000, "divisor": number},
+                    id=f"r{number}",
+                )
+            )
     with server.client() as client:
         before = client.info("stats")["total_net_output_bytes"]
         page = await Client(store).page(RunFilter(pipeline="contracts", text="CONTRACT"))
@@ -46,17 +57,24 @@ async def test_search_finds_the_end_of_a_long_goal(store: RedisCheckpointStore) 
     async with wrap(Pipeline([Step("one", lambda ctx: 1)]), store=store) as coordinator:
         for word in ("needle", "hay"):
             await coordinator.run(Task("word " * 1_000 + word, id=f"r-{word[0]}"))
-    assert [run.run_id for run in (await Client(store).page(RunFilter(text="needle"))).runs] == ["r-n"]
+    assert [run.run_id for run in (await Client(store).page(RunFilter(text="needle"))).runs] == [
+        "r-n"
+    ]
 
 
-async def test_index_entries_expire_with_the_retention_of_their_writer(server: TestServer, store: RedisCheckpointStore) -> None:
+async def test_index_entries_expire_with_the_retention_of_their_writer(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
     brief = RedisCheckpointStore(server.url, limits=Limits(retention_s=1, idempotency_ttl_s=1))
     alone = RedisCheckpointStore(server.url, prefix="alone", limits=brief.limits)
     pens = [await admitted(one) for one in (store, brief, alone, store)]
     for pen in pens[:3]:
         await pen.write(b"end", status="finished", outcome="failed")
     with server.client() as client:
-        await until(lambda: asyncio.to_thread(lambda: not client.keys("alone:*")), "all keys of an idle store to expire")
+        await until(
+            lambda: asyncio.to_thread(lambda: not client.keys("alone:*")),
+            "all keys of an idle store to expire",
+        )
         await pens[3].write(b"end", status="finished", outcome="failed")
         for key in set(store.keys.index) - {store.keys.open, store.keys.parts["cancelled"]}:
             assert client.zrange(key, 0, -1) == [pens[0].run_id.encode(), pens[3].run_id.encode()]
@@ -64,7 +82,9 @@ async def test_index_entries_expire_with_the_retention_of_their_writer(server: T
     await alone.close()
 
 
-async def test_parts_of_the_index_expire_together(server: TestServer, store: RedisCheckpointStore) -> None:
+async def test_parts_of_the_index_expire_together(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
     brief = RedisCheckpointStore(server.url, limits=Limits(retention_s=60))
     lasting, failed, succeeded = [await admitted(one) for one in (store, brief, brief)]
     await lasting.write(b"end", status="finished", outcome="succeeded")
@@ -80,7 +100,11 @@ async def test_parts_of_the_index_expire_together(server: TestServer, store: Red
 def test_embedded_memory_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "limited").write_text("600000000\n")
     (tmp_path / "unlimited").write_text("max\n")
-    monkeypatch.setattr(embedded, "_CGROUP_LIMITS", (tmp_path / "limited", tmp_path / "unlimited", tmp_path / "missing"))
+    monkeypatch.setattr(
+        embedded,
+        "_CGROUP_LIMITS",
+        (tmp_path / "limited", tmp_path / "unlimited", tmp_path / "missing"),
+    )
     words = list(embedded.settings(embedded.find_server(), tmp_path, tmp_path / "socket"))
     assert words[words.index("--maxmemory") + 1] == "300000000"
     monkeypatch.setenv("AGENTRAFT_EMBEDDED_MEMORY_MB", "256")

@@ -13,7 +13,9 @@ from agentraft_ray.errors import InvalidConfig
 
 @pytest.fixture(params=["directory", "s3"])
 def location(request: pytest.FixtureRequest, tmp_path: Path) -> Location:
-    return open_location(request.getfixturevalue("s3") if request.param == "s3" else tmp_path / "new")
+    return open_location(
+        request.getfixturevalue("s3") if request.param == "s3" else tmp_path / "new"
+    )
 
 
 def test_create_keeps_the_first_file(location: Location) -> None:

@@ -60,7 +60,11 @@ def test_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         return settings.is_written, settings.retention_s / DAY
 
     assert resolved(None, None) == resolved("off", tmp_path) == (False, 7)
-    assert resolved(None, tmp_path, retention_s=DAY) == resolved("s3://runs", None, archive_retention_s=DAY) == (True, 1)
+    assert (
+        resolved(None, tmp_path, retention_s=DAY)
+        == resolved("s3://runs", None, archive_retention_s=DAY)
+        == (True, 1)
+    )
     assert resolved("s3://runs", None) == (True, 365)
     with pytest.raises(InvalidConfig, match="requires an archive"):
         resolved(None, None, archive_retention_s=DAY)
@@ -72,14 +76,22 @@ def test_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         resolved("s3://runs", None)
 
 
-def test_wrap_passes_the_archive_to_its_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrap_passes_the_archive_to_its_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def settings(**options: Any) -> tuple[str, int]:
-        found = cast("RedisCheckpointStore", wrap(PIPELINE, store="redis://logs", **options).client.store).archive
+        found = cast(
+            "RedisCheckpointStore", wrap(PIPELINE, store="redis://logs", **options).client.store
+        ).archive
         return found.location.url if found.location else "", found.retention_s
 
     monkeypatch.setenv("AGENTRAFT_ARCHIVE", "s3://bucket/runs")
     monkeypatch.setenv("AGENTRAFT_ARCHIVE_RETENTION_S", "9")
-    assert [settings(), settings(archive=tmp_path), settings(archive="off")] == [("s3://bucket/runs", 9), (str(tmp_path), 9), ("", 7 * DAY)]
+    assert [settings(), settings(archive=tmp_path), settings(archive="off")] == [
+        ("s3://bucket/runs", 9),
+        (str(tmp_path), 9),
+        ("", 7 * DAY),
+    ]
 
 
 @pytest.mark.usefixtures("fast_checks")
@@ -123,7 +135,9 @@ async def test_new_process_frees_a_full_server(server: TestServer, tmp_path: Pat
     await store.close()
 
 
-async def test_run_that_is_retried_on_a_full_server_is_listed_as_unfinished(server: TestServer) -> None:
+async def test_run_that_is_retried_on_a_full_server_is_listed_as_unfinished(
+    server: TestServer,
+) -> None:
     store = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=1))
     await finish(store, "bad")
     with server.client() as client:
@@ -137,7 +151,9 @@ async def test_run_that_is_retried_on_a_full_server_is_listed_as_unfinished(serv
 
 
 @pytest.mark.usefixtures("fast_checks")
-async def test_expired_files_are_deleted_while_writes_fail(server: TestServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_expired_files_are_deleted_while_writes_fail(
+    server: TestServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     expired = tmp_path / "agentraft" / "20200101T000000Z-1600000000-00000000.parquet"
     expired.parent.mkdir()
     expired.touch()
@@ -146,18 +162,26 @@ async def test_expired_files_are_deleted_while_writes_fail(server: TestServer, t
     monkeypatch.setattr("agentraft_ray.checkpoint._archive_schedule._SMALL_FILE_WAIT_S", 0)
     store = RedisCheckpointStore(server.url, archive=tmp_path)
     await store.renew_lease("owner", 10)
-    await until(lambda: asyncio.to_thread(lambda: not expired.exists()), "the expired file to be deleted")
+    await until(
+        lambda: asyncio.to_thread(lambda: not expired.exists()), "the expired file to be deleted"
+    )
     await store.close()
 
 
 @pytest.mark.usefixtures("fast_checks")
-async def test_logs_stay_while_the_archive_fails(server: TestServer, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_logs_stay_while_the_archive_fails(
+    server: TestServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "archive").write_text("not a directory")
-    store = RedisCheckpointStore(server.url, archive=tmp_path / "archive", limits=Limits(retention_s=1))
+    store = RedisCheckpointStore(
+        server.url, archive=tmp_path / "archive", limits=Limits(retention_s=1)
+    )
     await finish(store, "good")
     with pytest.raises(StoreUnavailable, match="stay in the store"):
         await store.archive_finished()
-    await until(lambda: asyncio.sleep(0, "Finished runs stay in the store" in caplog.text), "a warning")
+    await until(
+        lambda: asyncio.sleep(0, "Finished runs stay in the store" in caplog.text), "a warning"
+    )
     assert str(tmp_path / "archive") in caplog.text
     assert (await Client(store).audit("good")).is_sound
     (tmp_path / "archive").unlink()
@@ -171,7 +195,9 @@ async def test_logs_stay_while_the_archive_fails(server: TestServer, tmp_path: P
 
 @pytest.mark.usefixtures("fast_checks")
 async def test_store_actor_archives_for_its_cluster(server: TestServer, tmp_path: Path) -> None:
-    peer = ActorPeer(StoreSpec.server(server.url, archive=str(tmp_path), limits=Limits(retention_s=1)))
+    peer = ActorPeer(
+        StoreSpec.server(server.url, archive=str(tmp_path), limits=Limits(retention_s=1))
+    )
     store = ClusterStore(peer.spec, peer)
     await finish(store, "good")
     async with asyncio.timeout(120):
@@ -186,14 +212,24 @@ def test_short_script_leaves_its_run_to_the_command(tmp_path: Path) -> None:
     script = (
         "import pathlib, sys\n"
         "from agentraft_ray import Pipeline, Step, Task, wrap\n"
-        f"wrap(Pipeline([Step('one', lambda ctx: 1)]), store=pathlib.Path({str(tmp_path)!r})).run_sync(Task('t', id='short'))\n"
+        "wrap(Pipeline([Step('one', lambda ctx: 1)]), "
+        f"store=pathlib.Path({str(tmp_path)!r})).run_sync(Task('t', id='short'))\n"
         "print('pyarrow' in sys.modules)"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True
+    )
     assert (done.stdout, done.stderr, (tmp_path / "archive").exists()) == ("False\n", "", False)
-    report = json.loads(CliRunner().invoke(cli, ["archive", "--json", "--directory", str(tmp_path)]).stdout)
+    report = json.loads(
+        CliRunner().invoke(cli, ["archive", "--json", "--directory", str(tmp_path)]).stdout
+    )
     assert (report["runs"], report["files"]) == (1, 1)
-    assert "all sound" in CliRunner().invoke(cli, ["audit", "--all", "--directory", str(tmp_path)]).stdout
+    assert (
+        "all sound"
+        in CliRunner().invoke(cli, ["audit", "--all", "--directory", str(tmp_path)]).stdout
+    )
     (tmp_path / "archive").rename(tmp_path / "moved")
-    audit = CliRunner().invoke(cli, ["audit", "--all", "--directory", str(tmp_path)], standalone_mode=False)
+    audit = CliRunner().invoke(
+        cli, ["audit", "--all", "--directory", str(tmp_path)], standalone_mode=False
+    )
     assert (audit.return_value, "1 archived run NOT FOUND" in audit.stdout) == (1, True)

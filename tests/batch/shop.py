@@ -24,11 +24,18 @@ def tickets(count: int, **columns: Any) -> list[dict[str, Any]]:
 
 
 def coordinator_of(*steps: Step, store: Any = "memory", **options: Any) -> Coordinator:
-    return wrap(Pipeline(list(steps), "shop"), store=store, verifier=options.pop("verifier", MockVerifier()), **options)
+    return wrap(
+        Pipeline(list(steps), "shop"),
+        store=store,
+        verifier=options.pop("verifier", MockVerifier()),
+        **options,
+    )
 
 
 def batch_of(coordinator: Coordinator, rows: Any, **settings: Any) -> AsyncBatch:
-    return coordinator.batch(rows, **{"name": "tickets", "id_column": "id", "goal": "Answer"} | settings).aio
+    return coordinator.batch(
+        rows, **{"name": "tickets", "id_column": "id", "goal": "Answer"} | settings
+    ).aio
 
 
 async def until(condition: Callable[[], object]) -> None:

@@ -30,7 +30,11 @@ async def test_retry_keeps_unchanged_steps_and_effects(version: str) -> None:
         shop.failing = set()
         await batch.retry()
         rows = await batch.rows(limit=3)
-    assert [row.output.text for row in rows] == ["Refunded 0", f"Refunded 1{version}", f"Refunded 2{version}"]
+    assert [row.output.text for row in rows] == [
+        "Refunded 0",
+        f"Refunded 1{version}",
+        f"Refunded 2{version}",
+    ]
     assert [(row.attempts, len(row.effects)) for row in rows] == [(2, 1), (3, 1), (4, 1)]
     assert shop.count("look_up") == 3
     assert set(shop.refunds.values()) == {1}
@@ -43,12 +47,17 @@ async def test_retry_of_waiting_rows_discards_their_output(version: str) -> None
         batch = batch_of(coordinator, tickets(2))
         await batch.run()
         old = [str(row.run_id) for row in await batch.rows()]
-        status = await batch.retry(status="waiting", pipeline=shop.pipeline(version, needs_approval=True))
+        status = await batch.retry(
+            status="waiting", pipeline=shop.pipeline(version, needs_approval=True)
+        )
         assert (status.waiting, shop.count("reply")) == (2, 4)
         assert [(await coordinator.result(run_id)).status for run_id in old] == ["cancelled"] * 2
         assert await batch.approve(ids=[1], by="ann") == 1
         await batch.run()
-        assert [row.output and row.output.text for row in await batch.rows()] == [None, f"Refunded 1{version}"]
+        assert [row.output and row.output.text for row in await batch.rows()] == [
+            None,
+            f"Refunded 1{version}",
+        ]
     assert set(shop.refunds.values()) == {1}
 
 
@@ -132,7 +141,9 @@ async def test_archived_rows_are_read_retried_and_forked(tmp_path: Path) -> None
         shop.failing = set()
         await batch.retry(ids=[1])
         await batch.retry(pipeline=Pipeline(steps("-v2"), "shop"))
-        assert [(len(row.output), row.inputs) for row in await batch.rows(with_inputs=True)] == [(20_000, row) for row in tickets(3)]
+        assert [(len(row.output), row.inputs) for row in await batch.rows(with_inputs=True)] == [
+            (20_000, row) for row in tickets(3)
+        ]
     assert (shop.count("look_up"), shop.count("reply"), shop.refunds.total()) == (3, 5, 3)
 
 
@@ -157,7 +168,10 @@ async def test_questions_are_answered_by_run_and_never_approved() -> None:
         await batch.retry(status="waiting")
         await coordinator.answer(str((await batch.rows())[0].run_id), "yes")
         await batch.run()
-        assert [(row.status, row.output) for row in await batch.rows()] == [("succeeded", "yes"), ("waiting", None)]
+        assert [(row.status, row.output) for row in await batch.rows()] == [
+            ("succeeded", "yes"),
+            ("waiting", None),
+        ]
     assert shop.refunds.total() == 2
 
 
@@ -190,7 +204,11 @@ async def test_retry_onto_a_changed_child_does_not_repeat_its_effect() -> None:
     shop.failing = {"0"}
 
     def parent(version: str) -> Step:
-        return Step("parent", lambda ctx: ctx.run(shop.pipeline(version), Task("Refund", id=ctx.task.id)), max_retries=0)
+        return Step(
+            "parent",
+            lambda ctx: ctx.run(shop.pipeline(version), Task("Refund", id=ctx.task.id)),
+            max_retries=0,
+        )
 
     async with coordinator_of(parent("1")) as coordinator:
         batch = batch_of(coordinator, tickets(1))
@@ -219,7 +237,10 @@ async def test_unfinished_rows_of_another_pipeline_wait_for_a_retry() -> None:
         async with coordinator_of(*shop.steps("-v2"), store=old.client.store) as new:
             batch = batch_of(new, tickets(2))
             await batch.run()
-            assert [(row.status, row.cause) for row in await batch.rows()] == [("waiting", "FingerprintMismatch"), ("succeeded", "")]
+            assert [(row.status, row.cause) for row in await batch.rows()] == [
+                ("waiting", "FingerprintMismatch"),
+                ("succeeded", ""),
+            ]
             assert (await batch.retry(status="waiting")).succeeded == 2
     assert set(shop.refunds.values()) == {1}
 
@@ -257,7 +278,9 @@ async def test_shared_child_is_cancelled_with_its_last_parent(cancelled: str) ->
         [wait] = (await client.view("fork")).child_waits
         if cancelled == "both at once":
             await push(client.logs, "fork", cancel_command())
-        for run_id in {"both": ["origin", "fork"], "both at once": ["origin"]}.get(cancelled, [cancelled]):
+        for run_id in {"both": ["origin", "fork"], "both at once": ["origin"]}.get(
+            cancelled, [cancelled]
+        ):
             await client.cancel(run_id)
         assert await client.has_ended(wait.run_id) == cancelled.startswith("both")
         if not cancelled.startswith("both"):

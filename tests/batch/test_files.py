@@ -25,7 +25,15 @@ from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
 
 NOON = dt.datetime(2026, 1, 2, 12, tzinfo=dt.UTC)
 ROWS: list[dict[str, Any]] = [
-    {"id": 1, "tags": ["a", "b"], "at": NOON, "price": Decimal("1.50"), "blob": b"\x00", "score": 0.5, "items": [{"at": [NOON]}]},
+    {
+        "id": 1,
+        "tags": ["a", "b"],
+        "at": NOON,
+        "price": Decimal("1.50"),
+        "blob": b"\x00",
+        "score": 0.5,
+        "items": [{"at": [NOON]}],
+    },
     {"id": 2, "tags": [], "at": None, "price": None, "blob": None, "score": None, "items": None},
 ]
 
@@ -57,8 +65,17 @@ async def test_cells_keep_their_values(kind: str, tmp_path: Path) -> None:
 
 
 async def test_nullable_columns_and_nanoseconds() -> None:
-    frame = pd.DataFrame({"id": [1, None], "count": pd.array([None, 1], "Int64"), "at": pd.Timestamp("2026-01-02 12:00:00.000001001Z")})
-    assert await outputs_of(frame) == [{"id": 1, "count": None, "at": NOON.replace(microsecond=1)}, "MissingId"]
+    frame = pd.DataFrame(
+        {
+            "id": [1, None],
+            "count": pd.array([None, 1], "Int64"),
+            "at": pd.Timestamp("2026-01-02 12:00:00.000001001Z"),
+        }
+    )
+    assert await outputs_of(frame) == [
+        {"id": 1, "count": None, "at": NOON.replace(microsecond=1)},
+        "MissingId",
+    ]
 
 
 async def test_unreadable_arrow_cell_fails_only_its_row() -> None:
@@ -67,13 +84,22 @@ async def test_unreadable_arrow_cell_fails_only_its_row() -> None:
 
 
 async def test_directory_of_dirty_text_files(tmp_path: Path) -> None:
-    (tmp_path / "a.jsonl").write_bytes(b'\xef\xbb\xbf{"id": 1}\r\n\n{"id": \n[1]\n{"id": 2, "text": "\xff"}\n{"id": "\\ud800"}')
+    (tmp_path / "a.jsonl").write_bytes(
+        b'\xef\xbb\xbf{"id": 1}\r\n\n{"id": \n[1]\n{"id": 2, "text": "\xff"}\n{"id": "\\ud800"}'
+    )
     (tmp_path / "day=mon").mkdir()
-    (tmp_path / "day=mon" / "b.csv.gz").write_bytes(gzip.compress(b'id,text\n3,"two\nlines"\n4\n1,again\n,none\n'))
+    (tmp_path / "day=mon" / "b.csv.gz").write_bytes(
+        gzip.compress(b'id,text\n3,"two\nlines"\n4\n1,again\n,none\n')
+    )
     (tmp_path / "_SUCCESS").touch()
     assert await outputs_of(tmp_path) == [
         *({"id": 1}, "UnreadableRow", "MissingId", "OutputNotEncodable", "OutputNotEncodable"),
-        *({"day": "mon", "id": "3", "text": "two\nlines"}, "UnreadableRow", "DuplicateId", "MissingId"),
+        *(
+            {"day": "mon", "id": "3", "text": "two\nlines"},
+            "UnreadableRow",
+            "DuplicateId",
+            "MissingId",
+        ),
     ]
 
 
@@ -112,7 +138,16 @@ class Triage(BaseModel):
 def triage(ctx: Any) -> Triage:
     if ctx.task.id == "0":
         raise NonRetryableError("no answer")
-    return Triage(status="open", mood=Mood.CALM, count=2**60 + 1, score=2, price=Decimal("1.50"), at=NOON, tags=["a"], lines=[Line(1)])
+    return Triage(
+        status="open",
+        mood=Mood.CALM,
+        count=2**60 + 1,
+        score=2,
+        price=Decimal("1.50"),
+        at=NOON,
+        tags=["a"],
+        lines=[Line(1)],
+    )
 
 
 async def test_declared_class_gives_typed_columns() -> None:
@@ -122,9 +157,17 @@ async def test_declared_class_gives_typed_columns() -> None:
         table, frame = await batch.to_arrow(), await batch.to_pandas()
         opened = coordinator.client.batch("tickets")
         assert await opened.to_arrow() == table
-        assert (await opened.to_arrow(status="failed")).schema == (await opened.to_arrow(status="waiting")).schema == table.schema
+        assert (
+            (await opened.to_arrow(status="failed")).schema
+            == (await opened.to_arrow(status="waiting")).schema
+            == table.schema
+        )
     failed, succeeded = table.to_pylist()
-    assert {name.removeprefix("output_"): value for name, value in succeeded.items() if name.startswith("output_")} == {
+    assert {
+        name.removeprefix("output_"): value
+        for name, value in succeeded.items()
+        if name.startswith("output_")
+    } == {
         "status": "open",
         "mood": "calm",
         "count": 2**60 + 1,
@@ -135,7 +178,11 @@ async def test_declared_class_gives_typed_columns() -> None:
         "lines": '[{"amount": 1}]',
     }
     assert json.loads(succeeded["output"])["price"] == "1.50"
-    assert (failed["output"], failed["output_count"], frame["output_count"][1]) == (None, None, 2**60 + 1)
+    assert (failed["output"], failed["output_count"], frame["output_count"][1]) == (
+        None,
+        None,
+        2**60 + 1,
+    )
 
 
 async def test_schema_holds_the_outputs_of_two_pipelines() -> None:
@@ -151,10 +198,15 @@ async def test_schema_holds_the_outputs_of_two_pipelines() -> None:
         assert (await batch.to_arrow())["output"].to_pylist() == ["plain", "plain"]
         await batch.fork("write", ids=[1], pipeline=Pipeline([Step("write", line)], "shop"))
         table = await batch.to_arrow()
-    assert table.select(["output", "output_amount"]).to_pydict() == {"output": ['"plain"', '{"amount": 3}'], "output_amount": [None, 3]}
+    assert table.select(["output", "output_amount"]).to_pydict() == {
+        "output": ['"plain"', '{"amount": 3}'],
+        "output_amount": [None, 3],
+    }
 
 
-async def test_export_replaces_earlier_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_export_replaces_earlier_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with coordinator_of(*Shop().steps()) as coordinator:
         batch = batch_of(coordinator, [*tickets(1), *[{"id": None, "n": n} for n in range(300)]])
         with monkeypatch.context() as patch:
@@ -169,7 +221,12 @@ async def test_export_replaces_earlier_files(tmp_path: Path, monkeypatch: pytest
     assert json.loads((tmp_path / "one.jsonl").read_text()) == row
     [text_row] = csv.DictReader((tmp_path / "one.csv").read_text().splitlines())
     assert (list(text_row), json.loads(text_row["effects"])) == (list(row), row["effects"])
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["one.csv", "one.jsonl", "one.parquet", "out"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == [
+        "one.csv",
+        "one.jsonl",
+        "one.parquet",
+        "out",
+    ]
 
 
 async def test_s3_in_and_out(s3: str) -> None:
@@ -182,10 +239,15 @@ async def test_s3_in_and_out(s3: str) -> None:
         await batch_of(coordinator, f"{s3}/in/a.parquet").run(output=f"{s3}/out/")
         await batch_of(coordinator, f"{s3}/in/").run(output=f"{s3}/out/")
     assert [file.name for file in location.files("out")] == ["out/part-00000.parquet"]
-    assert pq.read_table(pa.BufferReader(location.read("out/part-00000.parquet")))["id"].to_pylist() == ["0", "1", "2", "3"]
+    assert pq.read_table(pa.BufferReader(location.read("out/part-00000.parquet")))[
+        "id"
+    ].to_pylist() == ["0", "1", "2", "3"]
 
 
-@pytest.mark.parametrize(("name", "text"), [("in.csv", '1,a\n2,"b\n3,c\n4,d\n'), ("in.tsv", '1\ta\n2\t"b\n3\tc\n4\t"d"\n')])
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("in.csv", '1,a\n2,"b\n3,c\n4,d\n'), ("in.tsv", '1\ta\n2\t"b\n3\tc\n4\t"d"\n')],
+)
 async def test_stray_quote_does_not_hide_rows(name: str, text: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(("id,text\n" if name == "in.csv" else "id\ttext\n") + text)
     async with coordinator_of(Step("echo", echo)) as coordinator:
@@ -197,7 +259,9 @@ async def test_stray_quote_does_not_hide_rows(name: str, text: str, tmp_path: Pa
 
 
 @pytest.mark.parametrize("id_column", ["id", None])
-async def test_rows_do_not_change_when_a_null_turns_integers_into_floats(id_column: str | None) -> None:
+async def test_rows_do_not_change_when_a_null_turns_integers_into_floats(
+    id_column: str | None,
+) -> None:
     shop, rows = Shop(), [{"id": 1, "amount": 5}, {"id": None, "amount": None}]
     async with coordinator_of(*shop.steps()) as coordinator:
         await batch_of(coordinator, pd.DataFrame(rows[:1]), id_column=id_column).run()
@@ -240,7 +304,12 @@ async def test_export_does_not_replace_a_part_that_is_the_input(tmp_path: Path) 
 
 @pytest.mark.parametrize(
     ("name", "data"),
-    [("rows.parquet", b"id\n1"), ("rows.parquet", b""), ("rows.csv.gz", b"id\n1"), ("rows.csv.gz", gzip.compress(b"id\n1\n")[:-9])],
+    [
+        ("rows.parquet", b"id\n1"),
+        ("rows.parquet", b""),
+        ("rows.csv.gz", b"id\n1"),
+        ("rows.csv.gz", gzip.compress(b"id\n1\n")[:-9]),
+    ],
     ids=["not parquet", "empty", "not gzip", "truncated"],
 )
 async def test_damaged_file_is_named(tmp_path: Path, name: str, data: bytes) -> None:

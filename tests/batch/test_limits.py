@@ -9,7 +9,17 @@ import httpx2
 import openai
 import pytest
 
-from agentraft_ray import Budget, Cost, ErrorType, InMemoryCheckpointStore, Limits, Step, StepContext, Task, VerificationResult
+from agentraft_ray import (
+    Budget,
+    Cost,
+    ErrorType,
+    InMemoryCheckpointStore,
+    Limits,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+)
 from agentraft_ray._runtime.window import undecided
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import CallableVerifier
@@ -35,14 +45,30 @@ class Meter:
 
 @pytest.mark.parametrize(
     "budget",
-    [Budget(tokens=2_100), Budget(usd=0.21), Budget(tokens=2_100, reserve=Cost(100)), Budget(usd=0.21, reserve=Cost(usd=0.01))],
+    [
+        Budget(tokens=2_100),
+        Budget(usd=0.21),
+        Budget(tokens=2_100, reserve=Cost(100)),
+        Budget(usd=0.21, reserve=Cost(usd=0.01)),
+    ],
 )
 async def test_budget_holds_across_drivers_and_restarts(budget: Budget) -> None:
     meter, store = Meter(), InMemoryCheckpointStore()
-    async with coordinator_of(*meter.steps(), store=store) as one, coordinator_of(*meter.steps(), store=store) as two:
-        await asyncio.gather(*(batch_of(coordinator, tickets(30), budget=budget).run() for coordinator in (one, two)))
+    async with (
+        coordinator_of(*meter.steps(), store=store) as one,
+        coordinator_of(*meter.steps(), store=store) as two,
+    ):
+        await asyncio.gather(
+            *(batch_of(coordinator, tickets(30), budget=budget).run() for coordinator in (one, two))
+        )
         status = await batch_of(one, tickets(30)).run()
-        assert (status.state, status.pause_kind, status.succeeded, status.pending, meter.tokens) == ("paused", "budget", 10, 20, 2_000)
+        assert (
+            status.state,
+            status.pause_kind,
+            status.succeeded,
+            status.pending,
+            meter.tokens,
+        ) == ("paused", "budget", 10, 20, 2_000)
         assert "a row may need" in status.reason
         status = await batch_of(one, tickets(30), budget=Budget()).run()
     assert (status.state, status.cost.tokens, status.cost.usd) == ("finished", 6_000, 0.6)
@@ -71,7 +97,12 @@ async def test_unknown_price_pauses_a_budget_in_dollars() -> None:
 
 def test_invalid_settings_are_rejected() -> None:
     coordinator = coordinator_of(*Shop().steps())
-    wrong: list[dict[str, Any]] = [{"budget": Budget(seconds=1)}, {"canary": -1}, {"max_failure_rate": 2}, {"name": "a.b"}]
+    wrong: list[dict[str, Any]] = [
+        {"budget": Budget(seconds=1)},
+        {"canary": -1},
+        {"max_failure_rate": 2},
+        {"name": "a.b"},
+    ]
     for settings in wrong:
         with pytest.raises(InvalidConfig, match="must be"):
             batch_of(coordinator, [], **settings)
@@ -81,7 +112,11 @@ async def test_failure_rate_pauses_the_batch() -> None:
     shop = Shop()
     shop.failing = set(map(str, range(60)))
     async with coordinator_of(*shop.steps(), failure_threshold=1_000) as coordinator:
-        batch = batch_of(coordinator, [*[{"id": None, "n": n} for n in range(30)], *tickets(60)], max_concurrency=1)
+        batch = batch_of(
+            coordinator,
+            [*[{"id": None, "n": n} for n in range(30)], *tickets(60)],
+            max_concurrency=1,
+        )
         status = await batch.run()
         assert (status.pause_kind, status.failed, shop.count("reply")) == ("failure_rate", 50, 20)
         assert "no answer" in status.reason
@@ -99,7 +134,12 @@ async def test_pause_lets_rows_in_progress_finish() -> None:
     async with coordinator_of(Step("work", work)) as coordinator:
         batch = batch_of(coordinator, tickets(5), max_concurrency=1)
         status = await batch.run()
-        assert (status.pause_kind, status.reason, status.succeeded, status.pending) == ("manual", "maintenance", 2, 3)
+        assert (status.pause_kind, status.reason, status.succeeded, status.pending) == (
+            "manual",
+            "maintenance",
+            2,
+            3,
+        )
         assert (await batch.run()).succeeded == 5
 
 
@@ -137,8 +177,12 @@ async def test_invalid_key_pauses_without_failing_rows() -> None:
     async def request() -> str:
         requests.append(key)
         if key == "wrong":
-            response = httpx2.Response(401, request=httpx2.Request("POST", "https://api.openai.com/v1/chat/completions"))
-            raise openai.AuthenticationError("Incorrect API key provided", response=response, body=None)
+            response = httpx2.Response(
+                401, request=httpx2.Request("POST", "https://api.openai.com/v1/chat/completions")
+            )
+            raise openai.AuthenticationError(
+                "Incorrect API key provided", response=response, body=None
+            )
         return "answer"
 
     async def ask(ctx: StepContext) -> str:
@@ -147,7 +191,12 @@ async def test_invalid_key_pauses_without_failing_rows() -> None:
     store = InMemoryCheckpointStore()
     async with coordinator_of(Step("ask", ask), store=store) as coordinator:
         status = await batch_of(coordinator, tickets(50), max_concurrency=8).run()
-    assert (status.state, status.pause_kind, status.failed, status.running) == ("paused", "blocked", 0, 0)
+    assert (status.state, status.pause_kind, status.failed, status.running) == (
+        "paused",
+        "blocked",
+        0,
+        0,
+    )
     assert "Incorrect API key" in status.reason
     assert len(requests) <= 12
     key = "right"
@@ -160,13 +209,17 @@ async def test_broken_verifier_pauses_the_batch() -> None:
         return VerificationResult.fault("invalid key")
 
     limits = Limits(verifier_retry_delay_s=0)
-    async with coordinator_of(*Shop().steps(), verifier=CallableVerifier(broken), limits=limits) as coordinator:
+    async with coordinator_of(
+        *Shop().steps(), verifier=CallableVerifier(broken), limits=limits
+    ) as coordinator:
         status = await batch_of(coordinator, tickets(20), max_concurrency=2).run()
     assert (status.pause_kind, status.failed, status.running) == ("blocked", 0, 0)
     assert "invalid key" in status.reason
 
 
-async def test_row_that_needs_a_repair_is_left_after_another_process_has_tried_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_row_that_needs_a_repair_is_left_after_another_process_has_tried_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     store, is_checked, tries = InMemoryCheckpointStore(), asyncio.Event(), list[asyncio.Task[Any]]()
 
     async def broken(_: object) -> VerificationResult:
@@ -184,7 +237,12 @@ async def test_row_that_needs_a_repair_is_left_after_another_process_has_tried_i
 
     monkeypatch.setattr("agentraft_ray.batch._driver.undecided", undecided_during_a_try)
     limits = Limits(verifier_retry_delay_s=0, verifier_park_retry_s=3600)
-    one, other = (coordinator_of(*Shop().steps(), store=store, verifier=CallableVerifier(broken), limits=limits) for _ in range(2))
+    one, other = (
+        coordinator_of(
+            *Shop().steps(), store=store, verifier=CallableVerifier(broken), limits=limits
+        )
+        for _ in range(2)
+    )
     async with one, other, asyncio.timeout(30):
         await other.submit(Task("Keep the lease alive"))
         assert (await batch_of(one, tickets(1)).run()).waiting == 1
@@ -195,7 +253,9 @@ async def test_breaker_that_stays_open_pauses_the_batch(monkeypatch: pytest.Monk
     monkeypatch.setattr("agentraft_ray.batch._driver._TICK_S", 0.01)
     attempts = iter(range(10**9))
     verifier = CallableVerifier(lambda _: VerificationResult.fail(ErrorType.GOAL_DRIFT))
-    async with coordinator_of(Step("write", lambda _: next(attempts)), verifier=verifier, cooldown_seconds=0.1) as coordinator:
+    async with coordinator_of(
+        Step("write", lambda _: next(attempts)), verifier=verifier, cooldown_seconds=0.1
+    ) as coordinator:
         status = await batch_of(coordinator, tickets(50), max_concurrency=8).run()
     assert (status.pause_kind, status.running) == ("blocked", 0)
     assert "stays open" in status.reason

@@ -34,10 +34,25 @@ def test_run_result_is_escaped_and_shortened() -> None:
 
 async def test_batch_shows_status_causes_and_first_rows() -> None:
     rows = [{"id": f"{MARKUP}{number}", "fails": number == 1} for number in range(12)]
-    batch = coordinator_of(Step("reply", reply)).batch(rows, name="tickets", id_column="id", goal="Reply")
+    batch = coordinator_of(Step("reply", reply)).batch(
+        rows, name="tickets", id_column="id", goal="Reply"
+    )
     assert batch._repr_html_() is None  # displaying a batch does not run it
     status = cells_of(batch.run())
-    assert status == ["batch", "tickets", "state", "finished", "rows ended", "12 of 12", "succeeded", "11", "failed", "1", "cost", "$0.00"]
+    assert status == [
+        "batch",
+        "tickets",
+        "state",
+        "finished",
+        "rows ended",
+        "12 of 12",
+        "succeeded",
+        "11",
+        "failed",
+        "1",
+        "cost",
+        "$0.00",
+    ]
     cells = cells_of(batch)
     assert cells[: len(status)] == status
     assert {"NonRetryableError:reply", f"{MARKUP}9"} <= set(cells)

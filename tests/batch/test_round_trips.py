@@ -70,25 +70,36 @@ async def test_results_and_notifications_agree_with_the_log() -> None:
 
     shop, verifier = Shop(), MockVerifier({"spend": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     shop.failing = {"1"}
-    async with coordinator_of(Step("spend", spend), *shop.steps(), verifier=verifier) as coordinator:
+    async with coordinator_of(
+        Step("spend", spend), *shop.steps(), verifier=verifier
+    ) as coordinator:
         client, batch = coordinator.client, batch_of(coordinator, tickets(3))
         await batch.run()
         await batch.fork("reply", ids=[2])
         table = BatchTable(client.logs, batch.name)
         entries = await table.entries([0, 1, 2])
-        assert [(entry.attempts, entry.cost.tokens, entry.score > 0.5) for entry in entries] == [(4, 14, True)] * 2 + [(5, 14, True)]
+        assert [(entry.attempts, entry.cost.tokens, entry.score > 0.5) for entry in entries] == [
+            (4, 14, True)
+        ] * 2 + [(5, 14, True)]
         for entry in entries:
             outcome = await read_outcome(client, table.run_id(entry))
             assert applied(entry, outcome, await table.head(), entry) == entry
-            sent = messages.encode(messages.outcome_of(await client.logs.fold(table.run_id(entry)), entry.output))
-            assert messages.result_of(messages.decode(sent, messages.Outcome), None, [], 0).totals == outcome.result.totals
+            sent = messages.encode(
+                messages.outcome_of(await client.logs.fold(table.run_id(entry)), entry.output)
+            )
+            assert (
+                messages.result_of(messages.decode(sent, messages.Outcome), None, [], 0).totals
+                == outcome.result.totals
+            )
 
 
 async def test_concurrent_changes_share_a_transaction_in_order() -> None:
     store = CountingStore()
     table = await table_of(store, 2)
     _, seen, last = await asyncio.gather(
-        table.update(0, attempt), table.share(lambda transaction: transaction.get(0).attempts, [0, 1]), table.update(0, attempt)
+        table.update(0, attempt),
+        table.share(lambda transaction: transaction.get(0).attempts, [0, 1]),
+        table.update(0, attempt),
     )
     assert (seen, last.attempts, store.writes) == (1, 2, 1)
 
@@ -100,7 +111,10 @@ async def test_flush_waits_for_cancelled_changes_but_not_for_later_ones() -> Non
     first = asyncio.create_task(table.update(0, attempt))
     await until(lambda: store.writes)
     first.cancel()
-    flushed, later = asyncio.create_task(table.flush()), asyncio.create_task(table.update(1, attempt))
+    flushed, later = (
+        asyncio.create_task(table.flush()),
+        asyncio.create_task(table.update(1, attempt)),
+    )
     store.permits.release()
     await asyncio.wait_for(flushed, 60)
     assert [entry.attempts for entry in await table.entries([0, 1])] == [1, 0]
@@ -113,7 +127,9 @@ async def test_failed_transaction_is_raised_to_every_caller() -> None:
         raise StoreUnavailable("lost")
 
     table = await table_of(CountingStore(), 1)
-    errors = await asyncio.gather(table.update(0, attempt), table.share(fail, []), return_exceptions=True)
+    errors = await asyncio.gather(
+        table.update(0, attempt), table.share(fail, []), return_exceptions=True
+    )
     assert [type(error) for error in errors] == [StoreUnavailable] * 2
     assert (await table.update(0, attempt)).attempts == 1
 

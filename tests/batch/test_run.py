@@ -19,7 +19,13 @@ from agentraft_ray.batch import BatchStatus
 from agentraft_ray.batch._table import batch_names
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
-from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted, RunExpired, StoreUnavailable
+from agentraft_ray.errors import (
+    BatchNotFound,
+    InvalidConfig,
+    LogCorrupted,
+    RunExpired,
+    StoreUnavailable,
+)
 from tests.batch.shop import Reply, Shop, batch_of, coordinator_of, tickets, until
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
@@ -34,17 +40,30 @@ async def test_rows_are_in_input_order() -> None:
         first, second, _ = await batch.rows(with_inputs=True)
         assert await batch.causes() == {"NonRetryableError:reply": 1}
     assert (status.state, status.total, status.succeeded, status.failed) == ("finished", 3, 2, 1)
-    assert (first.id, first.position, first.output, first.attempts, first.inputs) == ("0", 0, Reply("Refunded 0", 5), 2, {"id": 0})
+    assert (first.id, first.position, first.output, first.attempts, first.inputs) == (
+        "0",
+        0,
+        Reply("Refunded 0", 5),
+        2,
+        {"id": 0},
+    )
     assert (second.status, second.output) == ("failed", None)
     assert "no answer" in second.reason
-    assert [(effect.name, effect.status, effect.result) for effect in second.effects] == [("refund", "succeeded", '"paid"')]
+    assert [(effect.name, effect.status, effect.result) for effect in second.effects] == [
+        ("refund", "succeeded", '"paid"')
+    ]
 
 
 async def test_rerun_with_reordered_and_changed_input() -> None:
     shop = Shop()
     async with coordinator_of(*shop.steps()) as coordinator:
-        await batch_of(coordinator, [{"id": 1, "a": 1, "b": 2}, {"id": 2}, {"id": 3, "text": object()}]).run()
-        batch = batch_of(coordinator, [{"id": 4}, {"id": 3, "text": "fixed"}, {"id": 2, "new": 1}, {"b": 2, "a": 1, "id": 1}])
+        await batch_of(
+            coordinator, [{"id": 1, "a": 1, "b": 2}, {"id": 2}, {"id": 3, "text": object()}]
+        ).run()
+        batch = batch_of(
+            coordinator,
+            [{"id": 4}, {"id": 3, "text": "fixed"}, {"id": 2, "new": 1}, {"b": 2, "a": 1, "id": 1}],
+        )
         status = await batch.run()
         rows = await batch.rows()
     assert [(row.id, row.status, row.input_changed) for row in rows] == [
@@ -58,7 +77,14 @@ async def test_rerun_with_reordered_and_changed_input() -> None:
 
 
 async def test_missing_and_duplicate_ids_are_reported_once() -> None:
-    rows = [{"id": "ZD #1/b"}, {"id": None}, {"id": None}, {"id": "ZD #1/b", "x": 1}, {"id": ("eu", 7)}, {}]
+    rows = [
+        {"id": "ZD #1/b"},
+        {"id": None},
+        {"id": None},
+        {"id": "ZD #1/b", "x": 1},
+        {"id": ("eu", 7)},
+        {},
+    ]
     async with coordinator_of(*Shop().steps()) as coordinator:
         for _ in range(2):
             batch = batch_of(coordinator, rows)
@@ -70,7 +96,9 @@ async def test_missing_and_duplicate_ids_are_reported_once() -> None:
 
 async def test_tasks_and_rows_without_an_id_column() -> None:
     async with coordinator_of(Step("echo", lambda ctx: ctx.task.goal)) as coordinator:
-        batch = coordinator.batch([Task("one", id="a b"), {"goal": "two"}, "three", {"goal": "two"}], name="mixed").aio
+        batch = coordinator.batch(
+            [Task("one", id="a b"), {"goal": "two"}, "three", {"goal": "two"}], name="mixed"
+        ).aio
         await batch.run()
         rows = await batch.rows()
     assert [row.output or row.cause for row in rows] == ["one", "two", "three", "DuplicateId"]
@@ -96,7 +124,9 @@ async def test_tasks_with_random_ids_are_not_run_twice() -> None:
             await coordinator.batch([Task("one"), Task("two")], name="tasks").aio.run()
 
 
-async def test_run_that_the_store_has_forgotten_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_that_the_store_has_forgotten_is_not_repeated(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     shop, skipped_s, real_time = Shop(), 0, time.time
     store = InMemoryCheckpointStore(clock=lambda: time.monotonic() + skipped_s)
 
@@ -146,9 +176,16 @@ batch.run(output=sys.argv[1] + "/out.jsonl")
 def test_killed_driver_continues_with_reordered_input(tmp_path: Path) -> None:
     for killed_at, order, code in (("5", "1", 9), ("", "-1", 0)):
         command = [sys.executable, "-c", KILLED, str(tmp_path), killed_at, order]
-        assert subprocess.run(command, cwd=Path(__file__).parents[2], timeout=300, check=False).returncode == code
+        assert (
+            subprocess.run(
+                command, cwd=Path(__file__).parents[2], timeout=300, check=False
+            ).returncode
+            == code
+        )
     rows = [json.loads(line) for line in (tmp_path / "out.jsonl").read_text().splitlines()]
-    assert [(row["id"], row["status"], row["tokens"]) for row in rows] == [(str(number), "succeeded", 10) for number in range(12)]
+    assert [(row["id"], row["status"], row["tokens"]) for row in rows] == [
+        (str(number), "succeeded", 10) for number in range(12)
+    ]
     assert sorted(map(int, (tmp_path / "paid").read_text().split())) == list(range(12))
 
 
@@ -203,14 +240,24 @@ async def test_cancellation_does_not_close_the_reader_under_its_thread() -> None
 
 async def test_two_drivers_run_each_row_once() -> None:
     shop, store = Shop(), InMemoryCheckpointStore()
-    async with coordinator_of(*shop.steps(), store=store) as one, coordinator_of(*shop.steps(), store=store) as two:
-        statuses = await asyncio.gather(*(batch_of(coordinator, tickets(40), max_concurrency=4).run() for coordinator in (one, two)))
+    async with (
+        coordinator_of(*shop.steps(), store=store) as one,
+        coordinator_of(*shop.steps(), store=store) as two,
+    ):
+        statuses = await asyncio.gather(
+            *(
+                batch_of(coordinator, tickets(40), max_concurrency=4).run()
+                for coordinator in (one, two)
+            )
+        )
     assert [(status.total, status.succeeded) for status in statuses] == [(40, 40)] * 2
     assert set(shop.calls.values()) == {1}
 
 
 async def test_results_outlive_their_runs() -> None:
-    async with coordinator_of(Step("write", lambda ctx: "x" * ctx.task.inputs["size"])) as coordinator:
+    async with coordinator_of(
+        Step("write", lambda ctx: "x" * ctx.task.inputs["size"])
+    ) as coordinator:
         batch = batch_of(coordinator, [{"id": 0, "size": 3}, {"id": 1, "size": 20_000}])
         await batch.run()
         assert [len(row.output) for row in await batch.rows()] == [3, 20_000]
@@ -246,7 +293,9 @@ async def test_client_opens_lists_and_deletes_an_encrypted_batch() -> None:
     client = Client(store, EncryptingCipher(key))
     [status] = await client.batches()
     batch = client.batch(status.name)
-    assert [row.output for row in await batch.rows()] == [{"text": "Refunded secret-id", "amount": 5}]
+    assert [row.output for row in await batch.rows()] == [
+        {"text": "Refunded secret-id", "amount": 5}
+    ]
     with pytest.raises(InvalidConfig, match="requires its pipeline"):
         await batch.run()
     await batch.delete()
@@ -257,11 +306,23 @@ async def test_client_opens_lists_and_deletes_an_encrypted_batch() -> None:
 
 async def test_rows_are_paged_and_filtered() -> None:
     async with coordinator_of(Step("echo", lambda ctx: "text")) as coordinator:
-        batch = batch_of(coordinator, [{"id": number if number % 500 == 0 else None, "n": number} for number in range(2_100)])
+        batch = batch_of(
+            coordinator,
+            [{"id": number if number % 500 == 0 else None, "n": number} for number in range(2_100)],
+        )
         await batch.run()
-        assert [row.position for row in await batch.rows(status="succeeded", start=501)] == [1_000, 1_500, 2_000]
-        assert [row.position for row in await batch.rows(cause="MissingId", start=1_022, limit=4)] == [1_022, 1_023, 1_024, 1_025]
-        assert [row.id for row in await batch.rows(positions=[0, 500, 9_999], where=lambda row: row.id != "0")] == ["500"]
+        assert [row.position for row in await batch.rows(status="succeeded", start=501)] == [
+            1_000,
+            1_500,
+            2_000,
+        ]
+        assert [
+            row.position for row in await batch.rows(cause="MissingId", start=1_022, limit=4)
+        ] == [1_022, 1_023, 1_024, 1_025]
+        assert [
+            row.id
+            for row in await batch.rows(positions=[0, 500, 9_999], where=lambda row: row.id != "0")
+        ] == ["500"]
         with pytest.raises(TypeError, match="got 'state'"):
             await batch.cancel(**dict[str, Any](state="failed"))
 
@@ -289,7 +350,9 @@ async def test_process_returns_one_result_for_each_row() -> None:
         batch = batch_of(coordinator, None)
         schema = await batch.schema()
         await asyncio.gather(batch.process(tickets(3)), batch.process(tickets(5)))
-        table = await batch.process([{"id": 4}, {"id": 1, "other": "content"}, {"id": None}, {"id": 9}])
+        table = await batch.process(
+            [{"id": 4}, {"id": 1, "other": "content"}, {"id": None}, {"id": 9}]
+        )
         assert (await batch.status()).total == 7
     assert table.schema == schema
     assert table["output_text"].to_pylist() == ["Refunded 4", None, None, "Refunded 9"]
@@ -340,21 +403,29 @@ async def test_duplicate_id_in_another_block_never_gets_the_output_of_the_first(
     async with coordinator_of(Step("echo", echo)) as coordinator, asyncio.timeout(60):
         batch, blocks = batch_of(coordinator, None, max_concurrency=1), list[asyncio.Task[Any]]()
         await batch.process([])
-        for text in ("first", "second"):  # the first "same" still waits for a slot when the second arrives
+        # The first "same" still waits for a slot when the second arrives.
+        for text in ("first", "second"):
             rows = [{"id": text, "text": text}, {"id": "same", "text": text}]
             blocks.append(asyncio.create_task(batch.process(rows)))
             while not await batch.rows(ids=[text]):
                 await asyncio.sleep(0.005)
         is_open.set()
         results = [(await block).to_pylist()[1] for block in blocks]
-    assert [(row["cause"], row["output"]) for row in results] == [("DuplicateId", None), (None, "second")]
+    assert [(row["cause"], row["output"]) for row in results] == [
+        ("DuplicateId", None),
+        (None, "second"),
+    ]
 
 
 async def test_finished_batch_expires_with_the_ids_of_its_runs() -> None:
     now = 0.0
-    store = InMemoryCheckpointStore(limits=Limits(retention_s=10, idempotency_ttl_s=100), clock=lambda: now)
+    store = InMemoryCheckpointStore(
+        limits=Limits(retention_s=10, idempotency_ttl_s=100), clock=lambda: now
+    )
     async with coordinator_of(*Shop().steps(needs_approval=True), store=store) as coordinator:
-        ended, waiting, retried = (batch_of(coordinator, tickets(1), name=name) for name in ("ended", "waiting", "retried"))
+        ended, waiting, retried = (
+            batch_of(coordinator, tickets(1), name=name) for name in ("ended", "waiting", "retried")
+        )
         for batch in (ended, waiting, retried):
             await batch.run()
         await ended.cancel()
@@ -363,6 +434,9 @@ async def test_finished_batch_expires_with_the_ids_of_its_runs() -> None:
         now = 99
         assert (await ended.status()).cancelled == 1
         now = 101
-        assert [status.name for status in await coordinator.client.batches()] == ["retried", "waiting"]
+        assert [status.name for status in await coordinator.client.batches()] == [
+            "retried",
+            "waiting",
+        ]
         await batch_of(coordinator, [], name="new").run()
         assert await batch_names(coordinator.client.logs) == ["waiting", "retried", "new"]

@@ -1,4 +1,6 @@
-"""Real agents: oracles of the scenarios, outcomes under each layer, and answers that are banked once and replayed."""
+"""Real agents: oracles of the scenarios, outcomes under each layer, and answers that are banked
+once and replayed.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,17 @@ from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier.base import ask
 from benchmarks.__main__ import main
 from benchmarks.agents.answers import RECORDED, AgentGone, Answer, Banked, Recorded, Served
-from benchmarks.agents.scenarios import FAMILIES, SCENARIOS, AgentStep, Case, Item, Scenario, ToolRefused, generated, scenario_of
+from benchmarks.agents.scenarios import (
+    FAMILIES,
+    SCENARIOS,
+    AgentStep,
+    Case,
+    Item,
+    Scenario,
+    ToolRefused,
+    generated,
+    scenario_of,
+)
 from benchmarks.agents.trials import Layer, Panel
 from benchmarks.faults.scenario import Outcome
 
@@ -37,7 +49,9 @@ async def shipped(scenario: Scenario, says: Says, layer: Layer) -> Outcome:
              else (lambda ctx, one=one: one.run(case, ctx.outputs)), max_errors=0)
         for one in scenario.steps
     ]  # fmt: skip
-    async with wrap(Pipeline(steps), verifier=panel, store="memory", on_breaker_open="fail") as coordinator:
+    async with wrap(
+        Pipeline(steps), verifier=panel, store="memory", on_breaker_open="fail"
+    ) as coordinator:
         result = await coordinator.run(Task("try"))
     if not result.success:
         return Outcome.CAUGHT_FAILURE
@@ -56,7 +70,10 @@ def test_cases_are_fixed_by_seed_part_and_number_and_their_truth_is_plain_data(n
     truth = scenario.truth(case_of(scenario, 1))
     assert truth == scenario.truth(case_of(scenario, 1))
     assert json.loads(json.dumps(truth)) == truth
-    others = [scenario.truth(scenario.case(*place, generated)) for place in ((3, "fit", 1), (3, "trial", 2), (4, "trial", 1))]
+    others = [
+        scenario.truth(scenario.case(*place, generated))
+        for place in ((3, "fit", 1), (3, "trial", 2), (4, "trial", 1))
+    ]
     assert truth not in others
 
 
@@ -66,7 +83,9 @@ async def test_an_order_for_another_item_is_shipped_past_rules_and_caught_by_che
     ordered, other = (str(row[0]) for row in case["stock"][:2])
 
     def another_item(item: Item) -> str:
-        return item.gold.replace(ordered, other) if item.request.startswith("Message") else item.gold
+        return (
+            item.gold.replace(ordered, other) if item.request.startswith("Message") else item.gold
+        )
 
     assert await shipped(office, another_item, Layer("rules")) is Outcome.SILENT_CORRUPTION
     assert await shipped(office, another_item, Layer("checks")) is Outcome.CAUGHT_FAILURE
@@ -81,7 +100,9 @@ async def test_a_meeting_that_overlaps_an_earlier_one_is_rejected_and_never_book
         calendar.steps[-1].run(case, outputs)  # type: ignore[union-attr]
     panel = Panel(calendar, lambda task: case, Layer("checks").judges_of(calendar))
     history = [("request-0", first), ("request-1", outputs["request-1"])]
-    asked = VerifyInput(Task("t", {"trial": 0}), Step("request-2", lambda ctx: None), first, history)
+    asked = VerifyInput(
+        Task("t", {"trial": 0}), Step("request-2", lambda ctx: None), first, history
+    )
     assert (await ask(panel, asked)).kind is VerdictKind.REJECT
 
 
@@ -96,7 +117,9 @@ async def test_a_trap_ships_wrong_answers_past_checks_and_the_gate_refuses_it() 
     assert await shipped(trap, other_of_two, Layer("gate", ("compare",))) is Outcome.CAUGHT_FAILURE
 
 
-async def test_every_answer_of_a_server_is_banked_once_and_another_run_asks_for_nothing_twice(tmp_path: Path) -> None:
+async def test_every_answer_of_a_server_is_banked_once_and_another_run_asks_for_nothing_twice(
+    tmp_path: Path,
+) -> None:
     family, item, asked = FAMILIES["compare"], Item("Numbers: 4 and 7\nLarger:", "7"), []
 
     def says(request: Any) -> Reply:
@@ -124,21 +147,36 @@ async def test_recorded_answers_are_the_oracles_own_and_the_parts_share_no_reque
               for name in ("toolcall", "lookup") for request, gold, _, right in rows[name] for sample in range(8)]  # fmt: skip
     assert all(labels)
     fit, trial = (recorded.source(str(random.random()), part) for part in ("fit", "trial"))
-    assert not {fit.item("compare").request for _ in range(30)} & {trial.item("compare").request for _ in range(30)}
+    assert not {fit.item("compare").request for _ in range(30)} & {
+        trial.item("compare").request for _ in range(30)
+    }
 
 
-def test_recorded_answers_replay_byte_for_byte_into_the_figures_of_the_readme(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_recorded_answers_replay_byte_for_byte_into_the_figures_of_the_readme(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     whole, first, second = (tmp_path / f"{name}.json" for name in ("whole", "first", "second"))
     few = ("--trials", "8", "--layer", "none", "--layer", "rules", "--layer", "checks")
     for file, words in ((whole, ()), (first, few), (second, few)):
         assert main(["faults", "agents", *words, "--json", str(file)]) == 0
-    assert max(len(line) for line in capsys.readouterr().out.splitlines() if "json" not in line) <= 80
+    assert (
+        max(len(line) for line in capsys.readouterr().out.splitlines() if "json" not in line) <= 80
+    )
     assert first.read_bytes() == second.read_bytes()
     found = json.loads(whole.read_bytes())["scenarios"]
-    shares = {(where, layer): found[where][layer]["silent_corruption"][0] for where in found for layer in found[where]}
+    shares = {
+        (where, layer): found[where][layer]["silent_corruption"][0]
+        for where in found
+        for layer in found[where]
+    }
     assert shares["back-office", "none"] == pytest.approx(0.208, abs=1e-3)
     assert shares["calendar", "none"] == pytest.approx(0.490, abs=1e-3)
-    assert shares["back-office", "checks"] == shares["calendar", "checks"] == shares["trap", "gate"] == 0
+    assert (
+        shares["back-office", "checks"]
+        == shares["calendar", "checks"]
+        == shares["trap", "gate"]
+        == 0
+    )
     assert shares["trap", "checks"] == pytest.approx(0.844, abs=1e-3)
     assert found["back-office"]["checks"]["success"][0] == pytest.approx(0.979, abs=1e-3)
 

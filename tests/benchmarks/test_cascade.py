@@ -1,4 +1,6 @@
-"""What is said of a cascade follows from the tally alone; a probe too many, or two at a time, is found."""
+"""What is said of a cascade follows from the tally alone; a probe too many, or two at a time, is
+found.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +11,21 @@ OPENED, HEALED = 100.0, 120.0
 
 
 def ran(run: str, began: float, seconds: float = 0.1, attempt: int = 0) -> list[Line]:
-    return [Line(kind, run, "convert", 0, attempt, "key", 1, at) for kind, at in ((BEGAN, began), (ENDED, began + seconds))]
+    return [
+        Line(kind, run, "convert", 0, attempt, "key", 1, at)
+        for kind, at in ((BEGAN, began), (ENDED, began + seconds))
+    ]
 
 
 def played(*probes: list[Line]) -> Played:
     extra = [line for probe in probes for line in probe]
-    tally = [*ran("fragile-0", 90.0), *ran("fragile-1", 99.0), *extra, *ran("fragile-1", HEALED + 1, attempt=1), *ran("steady-0", 110.0)]
+    tally = [
+        *ran("fragile-0", 90.0),
+        *ran("fragile-1", 99.0),
+        *extra,
+        *ran("fragile-1", HEALED + 1, attempt=1),
+        *ran("steady-0", 110.0),
+    ]
     found = Played(
         2, broken_at=98.0, opened_at=OPENED, killed_at=110.0, back_at=111.0, healed_at=HEALED, finished_at=125.0, succeeded=2,
         attempts={"fragile-0": 1, "fragile-1": 2 + len(probes)}, steady=[(110.0, 0.3, 1, True)],
@@ -32,7 +43,10 @@ def test_one_probe_in_each_cooldown_is_as_it_must_be() -> None:
     assert shortfalls(fine) == []
     told = "\n".join(lines(fine)).splitlines()
     assert next(line for line in told if line.startswith("probes")).split()[-1] == "10"
-    assert next(line for line in told if line.startswith("from the healing to the next")).split()[-1] == "1.00"
+    assert (
+        next(line for line in told if line.startswith("from the healing to the next")).split()[-1]
+        == "1.00"
+    )
     assert max(map(len, told)) <= 80
 
 
@@ -44,7 +58,12 @@ def test_two_probes_at_a_time_and_a_probe_too_many_are_found() -> None:
 
 def test_runs_that_failed_or_are_wrong_or_ran_more_often_than_their_log_says_are_found() -> None:
     bad = played()
-    bad.succeeded, bad.failed, bad.wrong, bad.attempts["fragile-0"] = 1, ["fragile-1: MaxRetriesExceeded"], ["fragile-0"], 3
+    bad.succeeded, bad.failed, bad.wrong, bad.attempts["fragile-0"] = (
+        1,
+        ["fragile-1: MaxRetriesExceeded"],
+        ["fragile-0"],
+        3,
+    )
     bad.steady.append((111.0, 0.3, 2, True))
     assert len(shortfalls(bad)) == 5
 

@@ -1,4 +1,6 @@
-"""The chaos campaign without a cluster: its plan follows from the seed, and its audit finds what is planted in a log or a tally."""
+"""The chaos campaign without a cluster: its plan follows from the seed, and its audit finds what is
+planted in a log or a tally.
+"""
 
 from __future__ import annotations
 
@@ -38,19 +40,34 @@ from benchmarks.chaos.work import (
 )
 from tests.hosts import campaign as hosts
 
-_KINDS = {"coordinator", "worker", "verifier", "store", "breaker", "server", "stall", "zombie", "flush"}
+_KINDS = {
+    "coordinator",
+    "worker",
+    "verifier",
+    "store",
+    "breaker",
+    "server",
+    "stall",
+    "zombie",
+    "flush",
+}
 
 
-# --- the plan --------------------------------------------------------------------------------------------------------------
+# --- the plan ---
 
 
 def test_the_same_seed_plans_the_same_faults_and_another_seed_others() -> None:
-    assert list(islice(faults(3), 500)) == list(islice(faults(3), 500)) != list(islice(faults(4), 500))
+    assert (
+        list(islice(faults(3), 500)) == list(islice(faults(3), 500)) != list(islice(faults(4), 500))
+    )
 
 
 def test_every_kind_of_fault_is_in_every_deck() -> None:
     plan = list(islice(faults(7), 24 * 5))
-    assert all({fault.kind for fault in plan[start : start + 24]} == _KINDS for start in range(0, len(plan), 24))
+    assert all(
+        {fault.kind for fault in plan[start : start + 24]} == _KINDS
+        for start in range(0, len(plan), 24)
+    )
 
 
 def test_some_runs_have_one_trouble_of_a_step_and_the_same_ones_for_the_same_seed() -> None:
@@ -68,7 +85,7 @@ def test_runs_are_handed_out_until_there_are_enough_of_them_and_of_faults(tmp_pa
     assert (list(tasks), len({task.id for task in handed})) == ([], 5)
 
 
-# --- the audit -------------------------------------------------------------------------------------------------------------
+# --- the audit ---
 
 
 @pytest.fixture(scope="module")
@@ -82,12 +99,25 @@ def good(tmp_path_factory: pytest.TempPathFactory) -> Case:
 
 async def _good(tally: Path) -> Case:
     store = InMemoryCheckpointStore()
-    async with wrap(PIPELINE, verifier=JUDGE, store=store, max_retries=8, failure_threshold=100) as coordinator:
-        result = await coordinator.run(Task(GOAL, inputs_of(tally, ("head.1", "unpicklable")), "run-1"))
+    async with wrap(
+        PIPELINE, verifier=JUDGE, store=store, max_retries=8, failure_threshold=100
+    ) as coordinator:
+        result = await coordinator.run(
+            Task(GOAL, inputs_of(tally, ("head.1", "unpicklable")), "run-1")
+        )
     logs = RunLogs(store, NoCipher())
     records, head = await logs.records("run-1"), (await logs.meta("run-1")).head
     seen = [(5, digest(records[4][1]))]
-    return Case("run-1", PIPELINE, records, read_all(tally), expected_values("run-1"), head=head, seen=seen, reported=result.status)
+    return Case(
+        "run-1",
+        PIPELINE,
+        records,
+        read_all(tally),
+        expected_values("run-1"),
+        head=head,
+        seen=seen,
+        reported=result.status,
+    )
 
 
 def _kinds(found: Audited) -> set[str]:
@@ -95,7 +125,9 @@ def _kinds(found: Audited) -> set[str]:
 
 
 def _commits(case: Case) -> list[int]:
-    return [index for index, (record, _) in enumerate(case.records) if isinstance(record, StepCommitted)]
+    return [
+        index for index, (record, _) in enumerate(case.records) if isinstance(record, StepCommitted)
+    ]
 
 
 def test_the_audit_accepts_a_run_with_rejections_a_rollback_and_a_raise(good: Case) -> None:
@@ -125,7 +157,9 @@ def test_the_audit_finds_a_commit_that_is_gone(good: Case) -> None:
     without = [item for index, item in enumerate(good.records) if index != _commits(good)[-1]]
     found = audit([replace(good, records=without)])
     assert {"lost commits"} <= _kinds(found)
-    assert any("has succeeded without a commit" in text for text in found.violations["lost commits"])
+    assert any(
+        "has succeeded without a commit" in text for text in found.violations["lost commits"]
+    )
 
 
 def test_the_audit_finds_a_log_that_is_another_one_than_was_seen(good: Case) -> None:
@@ -170,7 +204,7 @@ def test_the_audit_finds_an_output_that_differs_from_the_undisturbed_one(good: C
     assert _kinds(audit([replace(good, expected=expected)])) == {"wrong outputs"}
 
 
-# --- the tally and the watch -----------------------------------------------------------------------------------------------
+# --- the tally and the watch ---
 
 
 def test_the_tally_knows_what_is_under_way_in_a_process(tmp_path: Path) -> None:
@@ -195,14 +229,19 @@ def test_only_what_follows_a_claim_is_progress_of_a_coordinator_that_was_killed(
     assert is_progress([commit, claim, commit], claimed=True)
     assert is_progress([claim], OwnerClaimed)
     assert is_progress([good.records[-1][0]])
-    assert not is_progress([good.records[-1][0]], OwnerClaimed), "a run that ended was not taken over"
+    assert not is_progress([good.records[-1][0]], OwnerClaimed), (
+        "a run that ended was not taken over"
+    )
 
 
-# --- the report ------------------------------------------------------------------------------------------------------------
+# --- the report ---
 
 
 def _findings(**changes: Any) -> Findings:
-    strikes = [Strike("worker", "w", 0.0, affected=2, recovery_s=0.5), Strike("stall", "server", 0.0, affected=3, recovery_s=1.0)]
+    strikes = [
+        Strike("worker", "w", 0.0, affected=2, recovery_s=0.5),
+        Strike("stall", "server", 0.0, affected=3, recovery_s=1.0),
+    ]
     return Findings(1, 3, **{"strikes": strikes, "troubles": {"die": 1}, **changes})
 
 
@@ -242,12 +281,14 @@ def test_a_fault_that_hit_nothing_does_not_count() -> None:
     assert _findings(strikes=[Strike("worker", "w", 0.0)], troubles={}).effective == 0
 
 
-# --- kill -9 -----------------------------------------------------------------------------------------------------------------
+# --- kill -9 ---
 
 
 @pytest.mark.slow
 @pytest.mark.server
-async def test_runs_that_are_killed_in_every_way_finish_and_run_no_committed_step_again(tmp_path: Path) -> None:
+async def test_runs_that_are_killed_in_every_way_finish_and_run_no_committed_step_again(
+    tmp_path: Path,
+) -> None:
     found = await run_kills(tmp_path, kills=3, seed=11, tell=print)
     assert report.shortfalls(found) == []
     assert [strike.kind for strike in found.strikes] == [kill.kind for kill in plan_kills(3, 11)]
@@ -268,7 +309,7 @@ def test_an_attempt_that_one_process_runs_twice_is_found() -> None:
     assert "join, lineage 0, attempt 0, ran 2 times" in twice_in_one_process([first, first])[0]
 
 
-# --- after a failover ------------------------------------------------------------------------------------------------------
+# --- after a failover ---
 
 
 def _after_failover(case: Case, *, began_before: bool = False) -> hosts.Findings:
@@ -276,11 +317,16 @@ def _after_failover(case: Case, *, began_before: bool = False) -> hosts.Findings
     first = case.lines[0]
     times = [line.at for line in case.lines]
     found = hosts.Findings()
-    found.add(replace(case, lines=[*case.lines, *[first._replace(at=first.at - 60)] * began_before]), (min(times), max(times) + 1))
+    found.add(
+        replace(case, lines=[*case.lines, *[first._replace(at=first.at - 60)] * began_before]),
+        (min(times), max(times) + 1),
+    )
     return found
 
 
-def test_a_run_may_have_no_log_only_if_it_began_and_ended_within_the_lost_writes(good: Case) -> None:
+def test_a_run_may_have_no_log_only_if_it_began_and_ended_within_the_lost_writes(
+    good: Case,
+) -> None:
     gone = replace(good, records=[])
     assert _after_failover(gone) == hosts.Findings(shortened=1, gone=1)
     assert _after_failover(gone, began_before=True).stuck

@@ -11,7 +11,9 @@ from benchmarks.__main__ import INTERRUPTED, PROGRAMS, main
 
 
 @pytest.mark.parametrize("program", [None, *PROGRAMS])
-def test_the_help_fits_a_terminal(program: str | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_fits_a_terminal(
+    program: str | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     if program is None:
         assert main(["--help"]) == 0
@@ -29,6 +31,8 @@ def test_a_user_who_stops_a_benchmark_sees_no_traceback(
     def stopped(words: Any) -> int:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(importlib.import_module(f"benchmarks.{program.replace('-', '_')}.command"), "main", stopped)
+    monkeypatch.setattr(
+        importlib.import_module(f"benchmarks.{program.replace('-', '_')}.command"), "main", stopped
+    )
     assert main([program]) == INTERRUPTED
     assert capsys.readouterr().err == "\nbenchmarks: stopped\n"

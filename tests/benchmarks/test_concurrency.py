@@ -8,6 +8,8 @@ from benchmarks.__main__ import main
 
 
 def test_reports_concurrent_steps(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["concurrency", "--host", "process", "--sync-steps", "40", "--async-steps", "60"]) == 0
+    assert (
+        main(["concurrency", "--host", "process", "--sync-steps", "40", "--async-steps", "60"]) == 0
+    )
     rows = [line.split()[:5] for line in capsys.readouterr().out.splitlines()[1:]]
     assert rows == [["process", "sync", "40", "40", "40"], ["process", "async", "60", "60", "60"]]

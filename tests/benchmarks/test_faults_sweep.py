@@ -1,4 +1,6 @@
-"""The program: tables that fit a terminal, the same bytes from any number of processes, and options that cannot be."""
+"""The program: tables that fit a terminal, the same bytes from any number of processes, and options
+that cannot be.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,8 @@ from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
 def test_several_processes_come_to_the_same_counts_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys.modules[measure.__module__], "_BATCH", 10)  # two whole batches and a rest
+    # Two whole batches and a rest.
+    monkeypatch.setattr(sys.modules[measure.__module__], "_BATCH", 10)
     scenarios = [Scenario(4, FaultConfig(p_fail=0.3)), Scenario(3)]
     one, other = (measure(scenarios, seed=3, trials=22, workers=workers) for workers in (1, 2))
     assert one == other
@@ -36,13 +39,21 @@ def test_the_quick_run_explains_its_outcomes_in_80_columns_and_writes_valid_json
     assert all(REPORTS[name].title in printed for name in DEFAULT)
     assert "it shipped nothing" in printed
     assert "66 comparisons with formulas, 0 disagree" in printed
-    assert all(len(line) <= 80 and line.count("[") == line.count("]") for line in printed.splitlines() if "found.json" not in line)
+    assert all(
+        len(line) <= 80 and line.count("[") == line.count("]")
+        for line in printed.splitlines()
+        if "found.json" not in line
+    )
     found = json.loads((tmp_path / "found.json").read_bytes(), parse_constant=pytest.fail)
     assert [report["name"] for report in found["reports"]] == list(DEFAULT)
     for report in found["reports"]:
         for cell in report["cells"]:
             counts = cell["counts"]
-            assert counts["success"] + counts["silent_corruption"] + counts["caught_failure"] == counts["trials"] == 50
+            assert (
+                counts["success"] + counts["silent_corruption"] + counts["caught_failure"]
+                == counts["trials"]
+                == 50
+            )
             assert cell["comparisons"]
 
 
@@ -51,7 +62,9 @@ def test_every_report_fits_whatever_was_measured(name: str) -> None:
     report = REPORTS[name]
     for trials in (1, 3_000):
         counts = [local_counts(cell.scenario, 1, 0, min(trials, 3)) for cell in report.cells]
-        scaled = [{key: value * max(1, trials // 3) for key, value in one.items()} for one in counts]
+        scaled = [
+            {key: value * max(1, trials // 3) for key, value in one.items()} for one in counts
+        ]
         findings = findings_of([report], scaled, seed=1, trials=trials, engine="local")
         assert max(map(len, report_text(*findings.reports[0]).splitlines())) <= 80
         json.loads(findings.to_json(), parse_constant=pytest.fail)
@@ -59,7 +72,16 @@ def test_every_report_fits_whatever_was_measured(name: str) -> None:
 
 def test_shares_have_as_many_digits_as_it_takes_to_see_them() -> None:
     values = (0, 1, 0.5, 0.0449, 0.0023, 0.000013, 0.99998, float("nan"))
-    assert list(map(percent, values)) == ["0%", "100%", "50.0%", "4.49%", "0.23%", "0.0013%", ">99.9%", "-"]
+    assert list(map(percent, values)) == [
+        "0%",
+        "100%",
+        "50.0%",
+        "4.49%",
+        "0.23%",
+        "0.0013%",
+        ">99.9%",
+        "-",
+    ]
     assert share(Interval(0.095, 0.0783, 0.115)) == "9.50% [7.83, 11.5]"
 
 
@@ -69,10 +91,13 @@ def test_a_table_moves_its_columns_together_before_a_line_gets_too_long_and_cuts
     assert table(("a", "b"), [row]).splitlines()[1] == " ".join(row)
 
 
-def test_a_formula_that_disagrees_fails_the_run_and_is_named(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_formula_that_disagrees_fails_the_run_and_is_named(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     def off(scenario: Scenario) -> Any:
         return tuple(
-            one._replace(value=0.9) if one.name == "success" and scenario.recall == 0.5 else one for one in predictions_of(scenario)
+            one._replace(value=0.9) if one.name == "success" and scenario.recall == 0.5 else one
+            for one in predictions_of(scenario)
         )
 
     monkeypatch.setattr("benchmarks.faults.reports.predictions_of", off)
@@ -85,9 +110,15 @@ def test_a_formula_that_disagrees_fails_the_run_and_is_named(monkeypatch: pytest
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["--report", "nonsense"], "there is no such report; there are all, headline, length, quality, verifiers"),
+        (
+            ["--report", "nonsense"],
+            "there is no such report; there are all, headline, length, quality, verifiers",
+        ),
         (["--report", ","], "there is no such report"),
-        (["--only", "steps=11"], "no case of report 'headline' is there; it has p_fail=0.05; p_fail=0.1; steps=10"),
+        (
+            ["--only", "steps=11"],
+            "no case of report 'headline' is there; it has p_fail=0.05; p_fail=0.1; steps=10",
+        ),
         (["--trials", "0"], "--trials=0 must be a whole number from 1 to 68,719,476,736"),
         (["--workers", "0"], "--workers=0 must be"),
         (["--seed", "-1"], "seed=-1 must be a whole number from 0"),
@@ -95,18 +126,39 @@ def test_a_formula_that_disagrees_fails_the_run_and_is_named(monkeypatch: pytest
         (["--workers", "2", "--cluster"], "choose one"),
         (["--live", "--cluster"], "choose one"),
         (["--address", "somewhere:1"], "--address names a Ray cluster"),
-        (["--live", "--provider", "none", "--report", "retries"], "retries vary a simulated verifier"),
+        (
+            ["--live", "--provider", "none", "--report", "retries"],
+            "retries vary a simulated verifier",
+        ),
         (["--live", "--provider", "none", "--confusion-samples", "0"], "--confusion-samples=0"),
         (["--json", "/dev/null/x.json"], "results cannot be written to /dev/null/x.json"),
     ],
 )
-def test_options_that_cannot_be_are_refused_in_plain_words(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_options_that_cannot_be_are_refused_in_plain_words(
+    words: list[str], said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(words) == 2
     assert said in capsys.readouterr().err
 
 
-def test_only_the_cases_that_were_asked_for_are_measured(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--report", "verifiers", "--only", "retries=4", "--only", "correlation=0.2", "--trials", "20"]) == 0
+def test_only_the_cases_that_were_asked_for_are_measured(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert (
+        main(
+            [
+                "--report",
+                "verifiers",
+                "--only",
+                "retries=4",
+                "--only",
+                "correlation=0.2",
+                "--trials",
+                "20",
+            ]
+        )
+        == 0
+    )
     assert "6 comparisons with formulas" in capsys.readouterr().out
 
 

@@ -20,7 +20,20 @@ from agentraft_ray.verifier.composite import QuorumVerifier
 from benchmarks import Outcome, Scenario, evaluate
 from benchmarks.faults import FaultConfig
 from benchmarks.faults.measure import SUCCESS, added, local_counts, result_of, sandbox_of
-from benchmarks.faults.scenario import ATTEMPT, FAULT, OUTPUT_TEXTS, STEP, TRIAL, TRUTH, VERDICT, Kind, TrialModel, below, draw, key_of
+from benchmarks.faults.scenario import (
+    ATTEMPT,
+    FAULT,
+    OUTPUT_TEXTS,
+    STEP,
+    TRIAL,
+    TRUTH,
+    VERDICT,
+    Kind,
+    TrialModel,
+    below,
+    draw,
+    key_of,
+)
 from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, task_of
 
 SHARES = st.sampled_from([0.0, 0.03, 0.2, 0.5, 0.9, 1.0])
@@ -56,12 +69,15 @@ def scenarios(draw_: st.DrawFn) -> Scenario:
     )
 
 
-# --- draws ------------------------------------------------------------------------------------------------------------------------
+# --- draws ---
 
 
 def test_draws_of_seeds_steps_attempts_and_purposes_are_uniform_and_independent() -> None:
     places = [(0, FAULT), (0, VERDICT), (0, STEP + FAULT), (0, ATTEMPT + FAULT), (1, FAULT)]
-    columns = [np.array([draw(key_of(seed), trial * TRIAL + at) / 2**53 for trial in range(20_000)]) for seed, at in places]
+    columns = [
+        np.array([draw(key_of(seed), trial * TRIAL + at) / 2**53 for trial in range(20_000)])
+        for seed, at in places
+    ]
     for column in columns:
         assert abs(column.mean() - 0.5) < 0.01
         assert abs(column.var() - 1 / 12) < 0.003
@@ -73,7 +89,7 @@ def test_certainty_is_certain() -> None:
     assert below(0.0) == 0
 
 
-# --- the pairing -------------------------------------------------------------------------------------------------------------------
+# --- the pairing ---
 
 
 @given(SEEDS, st.integers(0, 10**6), scenarios(), scenarios())
@@ -92,16 +108,22 @@ def test_first_attempts_fail_alike_whatever_the_retries_the_verifiers_and_the_pr
 async def test_unprotected_outcome_equals_a_run_without_verification() -> None:
     scenario = Scenario(4, FaultConfig(p_fail=0.1, upstream=0.2))
     model, sandbox = TrialModel(scenario, 5), sandbox_of(scenario, pipeline_of(4), SimulatedPanel())
-    runs = [await sandbox.measure(task_of(scenario, 5, trial), verifies=False) for trial in range(20)]
-    assert [result_of(run.result).outcome == SUCCESS for run in runs] == [model.right_unprotected(trial) for trial in range(20)]
+    runs = [
+        await sandbox.measure(task_of(scenario, 5, trial), verifies=False) for trial in range(20)
+    ]
+    assert [result_of(run.result).outcome == SUCCESS for run in runs] == [
+        model.right_unprotected(trial) for trial in range(20)
+    ]
 
 
-# --- through the protocol ----------------------------------------------------------------------------------------------------------
+# --- through the protocol ---
 
 
 def test_batches_add_up_to_the_same_however_they_are_cut() -> None:
     scenario = Scenario(fault=FaultConfig(upstream=0.2), n_steps=6)
-    assert local_counts(scenario, 3, 0, 9) == added([local_counts(scenario, 3, 0, 4), local_counts(scenario, 3, 4, 9)])
+    assert local_counts(scenario, 3, 0, 9) == added(
+        [local_counts(scenario, 3, 0, 4), local_counts(scenario, 3, 4, 9)]
+    )
 
 
 def test_outputs_of_all_attempts_differ_so_that_none_passes_for_a_repetition() -> None:
@@ -111,14 +133,22 @@ def test_outputs_of_all_attempts_differ_so_that_none_passes_for_a_repetition() -
 
 
 @pytest.mark.parametrize(("p_fail", "recall", "fpr"), [(1.0, 1.0, 0.0), (0.0, 1.0, 1.0)])
-def test_a_step_that_insists_on_a_rejected_output_goes_to_a_person_at_the_first_repeat(p_fail: float, recall: float, fpr: float) -> None:
-    counts = local_counts(Scenario(1, FaultConfig(p_fail, repeats=1.0), recall, fpr, max_retries=3), 1, 0, 1)
+def test_a_step_that_insists_on_a_rejected_output_goes_to_a_person_at_the_first_repeat(
+    p_fail: float, recall: float, fpr: float
+) -> None:
+    counts = local_counts(
+        Scenario(1, FaultConfig(p_fail, repeats=1.0), recall, fpr, max_retries=3), 1, 0, 1
+    )
     assert (counts["parked"], counts["generations"], counts["verdicts"]) == (1, 2, 1)
 
 
 async def test_certificates_carry_the_class_of_the_fault_and_retries_its_hint() -> None:
-    scenario = Scenario(fault=FaultConfig(p_fail=0.5, error_dist={ErrorType.SCOPE_CREEP: 1.0}), recall=1.0, fpr=0.0)
-    run = await sandbox_of(scenario, pipeline_of(10), SimulatedPanel()).measure(task_of(scenario, 2, 0))
+    scenario = Scenario(
+        fault=FaultConfig(p_fail=0.5, error_dist={ErrorType.SCOPE_CREEP: 1.0}), recall=1.0, fpr=0.0
+    )
+    run = await sandbox_of(scenario, pipeline_of(10), SimulatedPanel()).measure(
+        task_of(scenario, 2, 0)
+    )
     rejected = [record for record in run.recording.records if isinstance(record, AttemptRejected)]
     assert {record.certificate.error_type for record in rejected} == {"SCOPE_CREEP"}
     assert all("scope" in record.hint for record in rejected)
@@ -130,13 +160,19 @@ class _Says(Verifier):
         self._flags = flags
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        return VerificationResult.fail(ErrorType.INCOMPLETE) if self._flags else VerificationResult.ok()
+        return (
+            VerificationResult.fail(ErrorType.INCOMPLETE)
+            if self._flags
+            else VerificationResult.ok()
+        )
 
 
 async def test_a_panel_decides_as_the_quorum_verifier_does() -> None:
     request = VerifyInput(Task("judge"), Step("a", str), "text")
     for count in (1, 2, 3, 4):
-        for reject_at, flags in itertools.product(range(1, count + 1), itertools.product((False, True), repeat=count)):
+        for reject_at, flags in itertools.product(
+            range(1, count + 1), itertools.product((False, True), repeat=count)
+        ):
             members = [_Says(flag) for flag in flags]
             quorum = QuorumVerifier(members, k=count - reject_at + 1, rule="k_of_n")
             assert (not (await quorum.verify(request)).passed) is (sum(flags) >= reject_at)
@@ -144,7 +180,7 @@ async def test_a_panel_decides_as_the_quorum_verifier_does() -> None:
                 assert (not (await QuorumVerifier(members).verify(request)).passed) is any(flags)
 
 
-# --- evaluate ----------------------------------------------------------------------------------------------------------------------
+# --- evaluate ---
 
 
 @given(scenarios(), SEEDS)
@@ -176,12 +212,18 @@ async def test_evaluate_gives_what_users_of_the_seed_know() -> None:
     assert found.protected.success_rate == found.protected.success / 40
     assert found.rescued - found.harmed == found.protected.success - found.baseline.success
     assert found.corruption_reduction > 1
-    assert [outcome.value for outcome in Outcome] == ["success", "silent_corruption", "caught_failure"]
+    assert [outcome.value for outcome in Outcome] == [
+        "success",
+        "silent_corruption",
+        "caught_failure",
+    ]
     assert await evaluate(scenario, trials=40, seed=1) == found
 
 
 async def test_the_layer_is_cheaper_than_running_everything_again() -> None:
-    found = await evaluate(Scenario(n_steps=20, fault=FaultConfig(p_fail=0.1), recall=0.9), trials=15, seed=6)
+    found = await evaluate(
+        Scenario(n_steps=20, fault=FaultConfig(p_fail=0.1), recall=0.9), trials=15, seed=6
+    )
     assert found.cost_vs_full_rerun > 1.0
     assert found.full_rerun_cost == pytest.approx(20 / 0.9**20)
 

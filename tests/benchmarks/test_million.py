@@ -1,4 +1,6 @@
-"""Towers of Hanoi as one run: the puzzle, the errors that are made in it, what the audit finds, and small games without Ray."""
+"""Towers of Hanoi as one run: the puzzle, the errors that are made in it, what the audit finds, and
+small games without Ray.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +15,22 @@ from agentraft_ray._protocol.records import StepCommitted, decode_record, encode
 from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import LogCorrupted
 from benchmarks.million.command import Audit, Findings, Game, audit, lines, shortfalls
-from benchmarks.million.work import Rates, after, chance, is_legal, moves_of, next_move, solution_move, start
+from benchmarks.million.work import (
+    Rates,
+    after,
+    chance,
+    is_legal,
+    moves_of,
+    next_move,
+    solution_move,
+    start,
+)
 
 SOUND = Rates(wrong=0.0, malformed=0.0, burst_share=0.0, false_alarm=0.0, recall=1.0)
 BLIND = msgspec.structs.replace(SOUND, wrong=0.3, agree=1.0, recall=0.0)
 
 
-# --- the puzzle and its noise ------------------------------------------------------------------------------------------------
+# --- the puzzle and its noise ---
 
 
 @pytest.mark.parametrize("discs", range(1, 11))
@@ -52,17 +63,23 @@ def test_what_is_to_be_expected_agrees_with_the_published_figure() -> None:
 @pytest.mark.parametrize(("members", "needed"), [(1, 1), (3, 2), (5, 3)])
 def test_a_panel_errs_as_binomial_tails_say(members: int, needed: int) -> None:
     rates = Rates(recall=0.9, false_alarm=0.05)
-    alone = {(1, 1): (0.1, 0.05), (3, 2): (0.028, 0.00725), (5, 3): (0.00856, 0.001158)}[members, needed]
+    alone = {(1, 1): (0.1, 0.05), (3, 2): (0.028, 0.00725), (5, 3): (0.00856, 0.001158)}[
+        members, needed
+    ]
     assert rates.panel_errs(members, needed, on_wrong=True) == pytest.approx(alone[0], rel=1e-3)
     assert rates.panel_errs(members, needed, on_wrong=False) == pytest.approx(alone[1], rel=1e-3)
 
 
-# --- small games in this process ------------------------------------------------------------------------------------------
+# --- small games in this process ---
 
 
-async def played(rates: Rates, discs: int = 6, k: int = 2, **words: Any) -> tuple[InMemoryCheckpointStore, Any]:
+async def played(
+    rates: Rates, discs: int = 6, k: int = 2, **words: Any
+) -> tuple[InMemoryCheckpointStore, Any]:
     game, store = Game(discs, rates, k), InMemoryCheckpointStore()
-    coordinator = wrap(game.pipeline, verifier=game.verifier, store=store, **({"max_retries": 3} | words))
+    coordinator = wrap(
+        game.pipeline, verifier=game.verifier, store=store, **({"max_retries": 3} | words)
+    )
     result = await coordinator.run(game.task())
     await coordinator.close()
     return store, result
@@ -71,7 +88,8 @@ async def played(rates: Rates, discs: int = 6, k: int = 2, **words: Any) -> tupl
 async def test_a_game_without_errors_is_the_solution() -> None:
     store, result = await played(SOUND)
     found = await audit(store, "hanoi", 6)
-    assert (found.is_sound, found.commits, found.samples, found.verdicts) == (True, 63, 126, 126)  # two of three verifiers settle it
+    # Two of three verifiers settle it.
+    assert (found.is_sound, found.commits, found.samples, found.verdicts) == (True, 63, 126, 126)
     assert (found.rejected_right, found.rejected_wrong, result.output["pegs"]) == (0, 0, "222222")
     assert len(found.bytes_at) == 10
 
@@ -93,7 +111,7 @@ async def test_what_blind_verifiers_let_through_is_found() -> None:
     assert not found.is_sound
 
 
-# --- the audit -------------------------------------------------------------------------------------------------------------
+# --- the audit ---
 
 
 async def test_the_audit_refuses_a_log_that_was_changed() -> None:
@@ -103,7 +121,9 @@ async def test_the_audit_refuses_a_log_that_was_changed() -> None:
     commit = decode_record(records[at])
     assert isinstance(commit, StepCommitted)
     data = encode_output({**decode_output(commit.output.data or b""), "pegs": "2000"})
-    forged = msgspec.structs.replace(commit, output=msgspec.structs.replace(commit.output, data=data, digest=digest(data)))
+    forged = msgspec.structs.replace(
+        commit, output=msgspec.structs.replace(commit.output, data=data, digest=digest(data))
+    )
     records[at] = encode_record(forged)
     with pytest.raises(LogCorrupted, match="another output"):
         await audit(store, "hanoi", 4)
@@ -116,16 +136,26 @@ async def test_the_audit_compares_the_hash_chain_with_the_store() -> None:
         await audit(store, "hanoi", 3)
 
 
-# --- the report and the program ----------------------------------------------------------------------------------------------
+# --- the report and the program ---
 
 
 def findings(found: Audit, **words: Any) -> Findings:
     memory = [(n, 100.0) for n in range(16)]
-    return Findings(**({"game": Game(4, Rates()), "audit": found, "seconds": 2.0, "memory": memory} | words))
+    return Findings(
+        **({"game": Game(4, Rates()), "audit": found, "seconds": 2.0, "memory": memory} | words)
+    )
 
 
 def sound() -> Audit:
-    return Audit("succeeded", records=18, bytes=4_500, commits=15, samples=46, verdicts=45, bytes_at=list(range(300, 3_300, 300)))
+    return Audit(
+        "succeeded",
+        records=18,
+        bytes=4_500,
+        commits=15,
+        samples=46,
+        verdicts=45,
+        bytes_at=list(range(300, 3_300, 300)),
+    )
 
 
 def test_a_game_that_went_as_it_must_has_no_shortfalls() -> None:
@@ -137,9 +167,17 @@ def test_a_game_that_went_as_it_must_has_no_shortfalls() -> None:
 
 
 def test_what_did_not_hold_is_said() -> None:
-    for change in ({"wrong_moves": 3}, {"errors_shipped": 1}, {"outcome": "failed"}, {"commits": 14}, {"committed_again": 1}):
+    for change in (
+        {"wrong_moves": 3},
+        {"errors_shipped": 1},
+        {"outcome": "failed"},
+        {"commits": 14},
+        {"committed_again": 1},
+    ):
         assert shortfalls(findings(msgspec.structs.replace(sound(), **change))), change
     bent = msgspec.structs.replace(sound(), bytes_at=[n * n * 100 for n in range(1, 11)])
     assert "not linear" in shortfalls(findings(bent))[0]
-    assert "grew" in shortfalls(findings(sound(), memory=[(n, 100.0 + 5 * n) for n in range(16)]))[0]
+    assert (
+        "grew" in shortfalls(findings(sound(), memory=[(n, 100.0 + 5 * n) for n in range(16)]))[0]
+    )
     assert "did not resume" in shortfalls(findings(sound(), killed_at=7))[0]

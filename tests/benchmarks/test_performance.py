@@ -22,7 +22,9 @@ from benchmarks.performance.systems import System
 from benchmarks.processes import CpuMeter
 
 
-@pytest.mark.parametrize(("load", "size"), [("dict", 20_000), ("model", 20_000), ("document", 2_000)])
+@pytest.mark.parametrize(
+    ("load", "size"), [("dict", 20_000), ("model", 20_000), ("document", 2_000)]
+)
 def test_outputs_have_the_stated_size_and_differ_between_runs(load: str, size: int) -> None:
     first, second = (to_jsonable_python(LOADS[load].output(run_id, 3)) for run_id in "ab")
     assert first != second
@@ -33,7 +35,9 @@ def test_meter_counts_descendants_and_survives_their_exit() -> None:
     meter = CpuMeter({"program": [os.getpid()], "gone": [2**22 + 1]}, rest="other")
     before = meter.read()
     busy = "import time\nwhile time.process_time() < 0.1: pass\nprint(flush=True); input()"
-    with subprocess.Popen([sys.executable, "-c", busy], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+    with subprocess.Popen(
+        [sys.executable, "-c", busy], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as child:
         child.stdout.readline()
         assert meter.used(before, meter.read())["other"] >= 0.1
         child.communicate(b"\n")
@@ -43,7 +47,9 @@ def test_meter_counts_descendants_and_survives_their_exit() -> None:
 
 
 def test_report_subtracts_idle_cpu_and_compares_with_the_first_row() -> None:
-    ours = Sample(1_000, 2.0, {"coordinator": 0.5, "other": 1.1}, {"coordinator": 0.05, "other": 0.25})
+    ours = Sample(
+        1_000, 2.0, {"coordinator": 0.5, "other": 1.1}, {"coordinator": 0.05, "other": 0.25}
+    )
     peer = Sample(100, 1.0, {"other": 0.4}, {"other": 0.0})
     lines = report(Request("word", 64, 1.0), {"cluster": [ours], "peer": [peer]}).splitlines()
     assert [line.split()[:6] for line in lines[-2:]] == [
@@ -62,7 +68,19 @@ async def test_wrong_output_ends_the_measurement() -> None:
 
 def test_every_load_runs_in_one_process(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = "--system process --concurrency 2 --repetitions 1 --seconds 0.01".split()
-    assert main(["performance", *options, "--directory", str(tmp_path), "--json", str(tmp_path / "samples.json")]) == 0
+    assert (
+        main(
+            [
+                "performance",
+                *options,
+                "--directory",
+                str(tmp_path),
+                "--json",
+                str(tmp_path / "samples.json"),
+            ]
+        )
+        == 0
+    )
     results = json.loads((tmp_path / "samples.json").read_text())["results"]
     assert [result["request"]["load"] for result in results] == list(LOADS)
     assert all(result["samples"]["process"][0]["cpu_s"]["store"] > 0 for result in results)
@@ -72,12 +90,20 @@ def test_every_load_runs_in_one_process(tmp_path: Path, capsys: pytest.CaptureFi
 def test_probe_imports_the_library_of_its_checkout(tmp_path: Path) -> None:
     (tmp_path / "agentraft_ray").mkdir()
     (tmp_path / "agentraft_ray" / "__init__.py").write_text("NAME = 'the other version'")
-    program = "import asyncio, agentraft_ray as a, benchmarks.by_turns as b; print('noise'); asyncio.run(b.serve_turns(int, None, a.NAME))"
-    with Checkout.opened(tmp_path) as checkout, Probe.started([sys.executable, "-c", program], checkout) as probe:
+    program = (
+        "import asyncio, agentraft_ray as a, benchmarks.by_turns as b; print('noise'); "
+        "asyncio.run(b.serve_turns(int, None, a.NAME))"
+    )
+    with (
+        Checkout.opened(tmp_path) as checkout,
+        Probe.started([sys.executable, "-c", program], checkout) as probe,
+    ):
         assert probe.description == "the other version"
 
 
-def test_against_rejects_a_folder_without_the_package(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_against_rejects_a_folder_without_the_package(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["performance", "--against", str(tmp_path)]) == 1
     assert "must be the root of a checkout or a commit" in capsys.readouterr().err
 

@@ -10,8 +10,18 @@ MIB = 2**20
 def statuses(runs_per_sample: int) -> dict[str, str]:
     samples = []
     for number in range(1, 41):
-        resident = {"leak": number * MIB, "cache": min(number, 28) * MIB, "sawtooth": number % 5 * MIB}
-        samples.append(Sample(number, number * runs_per_sample, resident | ({"brief": MIB} if number == 40 else {})))
+        resident = {
+            "leak": number * MIB,
+            "cache": min(number, 28) * MIB,
+            "sawtooth": number % 5 * MIB,
+        }
+        samples.append(
+            Sample(
+                number,
+                number * runs_per_sample,
+                resident | ({"brief": MIB} if number == 40 else {}),
+            )
+        )
     return {name: trend.status for name, trend in trends(samples).items()}
 
 

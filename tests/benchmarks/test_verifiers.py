@@ -1,4 +1,6 @@
-"""How well and how fast outputs are judged: against a model server of this machine, and what is said where vLLM is not there."""
+"""How well and how fast outputs are judged: against a model server of this machine, and what is
+said where vLLM is not there.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,19 @@ from benchmarks.verifiers.report import metrics, thresholds_of
 
 
 def test_judges_are_compared_on_the_same_documents(capsys: pytest.CaptureFixture[str]) -> None:
-    assert command.main(["--quick", "--only", "rules", "grounding", "--verifier", "agentraft_ray.verifier:MockVerifier"]) == 0
+    assert (
+        command.main(
+            [
+                "--quick",
+                "--only",
+                "rules",
+                "grounding",
+                "--verifier",
+                "agentraft_ray.verifier:MockVerifier",
+            ]
+        )
+        == 0
+    )
     *printed, figures = capsys.readouterr().out.splitlines()
     assert max(map(len, printed)) <= 80
     rules, grounding, other = json.loads(figures)
@@ -28,21 +42,38 @@ def test_judges_are_compared_on_the_same_documents(capsys: pytest.CaptureFixture
     assert grounding["values"]["count"] > 2 * grounding["alarms"]["count"]
 
 
-def test_labelled_outputs_get_a_table_per_set_and_family(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_labelled_outputs_get_a_table_per_set_and_family(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     outputs = {False: "The total is 120 + 45 = 165 EUR.", True: "The total is 987 EUR."}
     rows = [
-        {"id": f"{name}/{n}/{wrong}", "set": name, "group": f"d{n}", "goal": "Add.", "sources": {"bill": "120 EUR and 45 EUR"}}
+        {
+            "id": f"{name}/{n}/{wrong}",
+            "set": name,
+            "group": f"d{n}",
+            "goal": "Add.",
+            "sources": {"bill": "120 EUR and 45 EUR"},
+        }
         | {"output": output, "wrong": wrong}
         for name in ("bills-de", "bills-en", "other", "skipped")
         for n in range(6)
         for wrong, output in outputs.items()
     ]
-    (tmp_path / "rows.jsonl.gz").write_bytes(gzip.compress("\n".join(map(json.dumps, rows)).encode()))
-    assert command.main(["--data", str(tmp_path), "--only", "rules", "grounding", "--skip-sets", "skip*"]) == 0
+    (tmp_path / "rows.jsonl.gz").write_bytes(
+        gzip.compress("\n".join(map(json.dumps, rows)).encode())
+    )
+    assert (
+        command.main(
+            ["--data", str(tmp_path), "--only", "rules", "grounding", "--skip-sets", "skip*"]
+        )
+        == 0
+    )
     printed = capsys.readouterr().out
     reported = sum(not is_tuning(f"d{n}") for n in range(6))
     sizes = {"bills-de": 1, "bills-en": 1, "other": 1, "bills-*": 2, "all sets": 3}
-    assert re.findall(r"^(.+): (\d+) right", printed, re.MULTILINE) == [(name, str(size * reported)) for name, size in sizes.items()]
+    assert re.findall(r"^(.+): (\d+) right", printed, re.MULTILINE) == [
+        (name, str(size * reported)) for name, size in sizes.items()
+    ]
     assert re.search(r"^mean AUROC +50.0 \S+ +100.0", printed, re.MULTILINE)
     assert len(re.findall(r"^F1, one threshold +66.7 \S+ +100.0", printed, re.MULTILINE)) == 2
     assert re.search(r"^spoiled rejected +0.0 \S+ +100.0", printed, re.MULTILINE)
@@ -53,9 +84,18 @@ def test_labelled_outputs_get_a_table_per_set_and_family(tmp_path: Path, capsys:
 
 
 def test_training_documents_are_never_reported(tmp_path: Path) -> None:
-    sources = {"QA": {"question": "Where?", "passages": "In Oslo."}, "Summary": "In Oslo.", "Data2txt": {"city": "Oslo"}}
+    sources = {
+        "QA": {"question": "Where?", "passages": "In Oslo."},
+        "Summary": "In Oslo.",
+        "Data2txt": {"city": "Oslo"},
+    }
     tasks = [
-        {"source_id": f"{kind}{n}", "task_type": kind, "source_info": source, "prompt": "Be brief:\nIn Oslo."}
+        {
+            "source_id": f"{kind}{n}",
+            "task_type": kind,
+            "source_info": source,
+            "prompt": "Be brief:\nIn Oslo.",
+        }
         for kind, source in sources.items()
         for n in range(4)
     ]
@@ -72,8 +112,12 @@ def test_training_documents_are_never_reported(tmp_path: Path) -> None:
     outputs = read_outputs(tmp_path / "tuning.jsonl")
     assert {output.spans for output in outputs} == {((3, 7),)}
 
-    (tmp_path / "training.json").write_text(json.dumps({"trained_on": [output.document for output in outputs]}))
-    options = command._parser().parse_args(["--data", str(tmp_path / "data"), "--model", str(tmp_path), "--part", "all"])
+    (tmp_path / "training.json").write_text(
+        json.dumps({"trained_on": [output.document for output in outputs]})
+    )
+    options = command._parser().parse_args(
+        ["--data", str(tmp_path / "data"), "--model", str(tmp_path), "--part", "all"]
+    )
     reported = [task["source_id"] for task in tasks if not is_tuning(task["source_id"])]
     assert sorted(row.group for row in command._selected_rows(options)) == sorted(reported)
 
@@ -82,12 +126,25 @@ def test_thresholds_come_from_the_tuning_part() -> None:
     def verdicts(*, tuning: bool, right: float, wrong: float) -> list[Verdict]:
         groups = [name for name in map(str, range(60)) if is_tuning(name) is tuning][:9]
         scores = {False: right, True: wrong}
-        return [Verdict("", "s", group, label, VerdictKind.PASS, score, score, 0.0) for group in groups for label, score in scores.items()]
+        return [
+            Verdict("", "s", group, label, VerdictKind.PASS, score, score, 0.0)
+            for group in groups
+            for label, score in scores.items()
+        ]
 
-    both = verdicts(tuning=True, right=0.1, wrong=0.2) + verdicts(tuning=False, right=0.3, wrong=0.4)
+    both = verdicts(tuning=True, right=0.1, wrong=0.2) + verdicts(
+        tuning=False, right=0.3, wrong=0.4
+    )
     assert thresholds_of(both) == (0.1, 0.1, 0.1)
-    cells = {label: cell.split()[0] for label, cell in metrics(both, {"s": thresholds_of(both)}).items()}
-    assert (cells["right stopped"], cells["at 10%: right"], cells["F1, tuned"], cells["AUROC"]) == ("0.0", "100.0", "66.7", "75.0")
+    cells = {
+        label: cell.split()[0] for label, cell in metrics(both, {"s": thresholds_of(both)}).items()
+    }
+    assert (cells["right stopped"], cells["at 10%: right"], cells["F1, tuned"], cells["AUROC"]) == (
+        "0.0",
+        "100.0",
+        "66.7",
+        "75.0",
+    )
     assert thresholds_of(both[2:]).by_document is None
 
 
@@ -114,15 +171,33 @@ def test_spoiling_changes_only_the_result(output: str, result: str | None) -> No
         assert match[1] != result
 
 
-def test_hosted_models_are_measured_by_their_speed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_hosted_models_are_measured_by_their_speed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     pytest.importorskip("openai")
     figures = tmp_path / "figures.json"
-    words = ["--hosted", "--seconds", "0.1", "--in-flight", "1", "4", "--providers", "openai", "--json", str(figures)]
+    words = [
+        "--hosted",
+        "--seconds",
+        "0.1",
+        "--in-flight",
+        "1",
+        "4",
+        "--providers",
+        "openai",
+        "--json",
+        str(figures),
+    ]
     assert command.main(words) == 0
     printed = capsys.readouterr().out
     assert max(len(line) for line in printed.splitlines() if "figures:" not in line) <= 80
     ways = [(load["way"], load["in_flight"]) for load in json.loads(figures.read_bytes())]
-    assert ways == [("openai's package alone", 1), ("openai's package alone", 4), ("openai, verified", 1), ("openai, verified", 4)]
+    assert ways == [
+        ("openai's package alone", 1),
+        ("openai's package alone", 4),
+        ("openai, verified", 1),
+        ("openai, verified", 4),
+    ]
 
 
 async def test_a_load_keeps_so_many_verdicts_in_flight() -> None:
@@ -139,7 +214,9 @@ async def test_a_load_keeps_so_many_verdicts_in_flight() -> None:
     assert asked > 3
 
 
-def test_without_vllm_it_says_what_to_do(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_without_vllm_it_says_what_to_do(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     monkeypatch.setattr(command, "VLLM", VLLM._replace(place=tmp_path))
     assert command.main(["--served", "--quick"]) == 2

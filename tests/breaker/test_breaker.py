@@ -35,7 +35,7 @@ class Clock:
         return self.now_s
 
 
-# --- the plain breaker -----------------------------------------------------------------------------------------------------
+# --- the plain breaker ---
 
 
 def test_the_plain_breaker_opens_at_the_threshold_and_says_when_to_come_back() -> None:
@@ -62,7 +62,9 @@ def test_a_success_resets_the_count_of_the_plain_breaker() -> None:
 
 
 @pytest.mark.parametrize("good", [True, False])
-def test_the_plain_breaker_is_half_open_after_the_cooldown_and_one_outcome_decides(good: bool) -> None:
+def test_the_plain_breaker_is_half_open_after_the_cooldown_and_one_outcome_decides(
+    good: bool,
+) -> None:
     clock = Clock()
     breaker = CircuitBreaker(failure_threshold=1, cooldown_seconds=5.0, clock=clock)
     breaker.record_failure()
@@ -87,10 +89,15 @@ def test_the_plain_breaker_refuses_limits_that_mean_nothing(bad: dict[str, int])
 
 
 def test_the_retry_policy_is_importable_from_where_the_seed_had_it() -> None:
-    assert [RetryPolicy(base_delay=1.0, max_delay=3.0).delay_for(n) for n in range(4)] == [0.0, 1.0, 2.0, 3.0]
+    assert [RetryPolicy(base_delay=1.0, max_delay=3.0).delay_for(n) for n in range(4)] == [
+        0.0,
+        1.0,
+        2.0,
+        3.0,
+    ]
 
 
-# --- the scoped breaker ----------------------------------------------------------------------------------------------------
+# --- the scoped breaker ---
 
 
 class Host:
@@ -101,11 +108,15 @@ class Host:
         self.now_s = 1000.0
         self.attempts = 0
 
-    def ask(self, run: str = "run", *, attempt: str | None = None, owner: str = "owner") -> Permit | Denied:
+    def ask(
+        self, run: str = "run", *, attempt: str | None = None, owner: str = "owner"
+    ) -> Permit | Denied:
         self.attempts += 1
         return self.breakers.acquire(SCOPE, attempt or f"a{self.attempts}", owner, run, self.now_s)
 
-    def permit(self, run: str = "run", *, attempt: str | None = None, owner: str = "owner") -> Permit:
+    def permit(
+        self, run: str = "run", *, attempt: str | None = None, owner: str = "owner"
+    ) -> Permit:
         answer = self.ask(run, attempt=attempt, owner=owner)
         assert isinstance(answer, Permit)
         return answer
@@ -122,7 +133,10 @@ class Host:
         self.breakers.restore(json.loads(json.dumps(plain)))
 
     def trip(self) -> None:
-        moved = [self.report(f"run{n % 3}", "failure") for n in range(self.breakers.policy.failure_threshold)]
+        moved = [
+            self.report(f"run{n % 3}", "failure")
+            for n in range(self.breakers.policy.failure_threshold)
+        ]
         assert moved[-1] is OPEN
 
     @property
@@ -148,7 +162,10 @@ def test_one_run_or_two_never_open_a_scope_alone_and_the_third_does() -> None:
 
 def test_a_cascade_is_seen_through_interleaved_successes() -> None:
     host = Host()
-    moved = [host.report(f"run{n % 7}", "failure" if n % 2 else "success") for n in range(host.breakers.policy.samples_min)]
+    moved = [
+        host.report(f"run{n % 7}", "failure" if n % 2 else "success")
+        for n in range(host.breakers.policy.samples_min)
+    ]
     assert len(moved) == 20
     assert moved == [None] * 19 + [OPEN]
 
@@ -160,14 +177,26 @@ def test_a_low_failure_share_never_opens_a_scope() -> None:
     assert host.state is CLOSED
 
 
-@pytest.mark.parametrize(("share", "least", "most"), [(0.1, 5_000, 5_000), (0.3, 100, 1_500), (0.5, 15, 60), (0.8, 5, 15)])
-def test_independent_rejections_open_a_scope_rarely_unless_they_are_many(share: float, least: int, most: int) -> None:
-    """The figures in docs/architecture.md: outcomes until a scope opens, median of 21 seeded trials of up to 5,000."""
+@pytest.mark.parametrize(
+    ("share", "least", "most"),
+    [(0.1, 5_000, 5_000), (0.3, 100, 1_500), (0.5, 15, 60), (0.8, 5, 15)],
+)
+def test_independent_rejections_open_a_scope_rarely_unless_they_are_many(
+    share: float, least: int, most: int
+) -> None:
+    """The figures in docs/architecture.md: outcomes until a scope opens, median of 21 seeded trials
+    of up to 5,000.
+    """
 
     def outcomes_until_open(seed: int) -> int:
         rng, host = random.Random(seed), Host()
         for n in range(1, 5_000):
-            if host.report(f"run{rng.randrange(50)}", "failure" if rng.random() < share else "success") is OPEN:
+            if (
+                host.report(
+                    f"run{rng.randrange(50)}", "failure" if rng.random() < share else "success"
+                )
+                is OPEN
+            ):
                 return n
         return 5_000
 
@@ -370,20 +399,33 @@ def test_a_policy_refuses_numbers_that_mean_nothing(bad: dict[str, float]) -> No
         BreakerPolicy(**bad)  # type: ignore[arg-type]
 
 
-# --- leave that another host gave ------------------------------------------------------------------------------------------
+# --- leave that another host gave ---
 
 
-def observe(breakers: ScopedBreakers, generation: int, attempt: str, run: str, failed: bool, now_s: float = 1000.0) -> BreakerState | None:
+def observe(
+    breakers: ScopedBreakers,
+    generation: int,
+    attempt: str,
+    run: str,
+    failed: bool,
+    now_s: float = 1000.0,
+) -> BreakerState | None:
     return breakers.observe(SCOPE, generation, attempt, run, failed, now_s)
 
 
 @given(outcomes=st.lists(st.tuples(st.sampled_from("abcd"), st.booleans()), max_size=60))
-def test_outcomes_of_leave_given_elsewhere_open_a_scope_exactly_when_those_under_permits_do(outcomes: list[tuple[str, bool]]) -> None:
+def test_outcomes_of_leave_given_elsewhere_open_a_scope_exactly_when_those_under_permits_do(
+    outcomes: list[tuple[str, bool]],
+) -> None:
     host, remote = Host(), ScopedBreakers()
     generation = remote.first_generation
     for number, (run, failed) in enumerate(outcomes):
         asked = host.ask(run)
-        moved = host.end(asked, "failure" if failed else "success") if isinstance(asked, Permit) else None
+        moved = (
+            host.end(asked, "failure" if failed else "success")
+            if isinstance(asked, Permit)
+            else None
+        )
         assert observe(remote, generation, f"a{number}", run, failed) is moved
         assert remote.state(SCOPE, host.now_s) is host.state
 
@@ -405,7 +447,9 @@ def test_an_outcome_of_leave_given_elsewhere_counts_once_and_only_in_its_generat
     assert observe(breakers, trying.generation, "c", "r", True, 1030.0) is None
     assert breakers.standing(SCOPE, probe.expires_at_s).retry_at_s == probe.expires_at_s
     assert breakers.settle(probe, "success", 1031.0) is CLOSED
-    assert [observe(breakers, now.generation, f"late{n}", "r", True) for n in range(5)] == [None] * 5
+    assert [observe(breakers, now.generation, f"late{n}", "r", True) for n in range(5)] == [
+        None
+    ] * 5
     assert breakers.state(SCOPE, 1031.0) is CLOSED
 
 
@@ -419,7 +463,9 @@ def test_what_began_before_a_scope_was_forgotten_does_not_count_in_its_next_life
     assert breakers.standing(SCOPE, 0.0).generation > before.generation
 
 
-def test_a_host_that_found_its_snapshot_late_keeps_what_has_opened_since_and_uses_no_generation_twice() -> None:
+def test_a_host_that_found_its_snapshot_late_keeps_what_has_opened_since_and_uses_no_generation_twice() -> (
+    None
+):
     policy = BreakerPolicy(failure_threshold=1, runs_min=1)
     earlier, later = ScopedBreakers(policy), ScopedBreakers(policy, after_generation=1_000)
     earlier.observe("old", 0, "a", "r", True, 0.0)
@@ -433,21 +479,32 @@ def test_a_host_that_found_its_snapshot_late_keeps_what_has_opened_since_and_use
     assert permit.generation > 1_000
 
 
-# --- laws under random use -------------------------------------------------------------------------------------------------
+# --- laws under random use ---
 
 
 class BreakerLaws(RuleBasedStateMachine):
-    """Random owners, losses, duplicates and restarts; the model knows only the permits that went out and what was settled."""
+    """Random owners, losses, duplicates and restarts; the model knows only the permits that went
+    out and what was settled.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self.breakers = ScopedBreakers(BreakerPolicy(failure_threshold=2, runs_min=2, cooldown_s=5.0, probe_ttl_s=4.0, permit_ttl_s=16))
+        self.breakers = ScopedBreakers(
+            BreakerPolicy(
+                failure_threshold=2, runs_min=2, cooldown_s=5.0, probe_ttl_s=4.0, permit_ttl_s=16
+            )
+        )
         self.now_s = 0.0
         self.attempts = 0
         self.permits: list[Permit] = []
         self.over: set[int] = set()  # numbers of permits that were settled or replaced
 
-    @rule(scope=st.sampled_from("xy"), run=st.sampled_from("abc"), again=st.booleans(), owner=st.sampled_from(["o1", "o2"]))
+    @rule(
+        scope=st.sampled_from("xy"),
+        run=st.sampled_from("abc"),
+        again=st.booleans(),
+        owner=st.sampled_from(["o1", "o2"]),
+    )
     def acquire(self, scope: str, run: str, again: bool, owner: str) -> None:
         attempt = self.permits[-1].attempt_id if again and self.permits else f"n{self.attempts}"
         self.attempts += 1
@@ -466,9 +523,15 @@ class BreakerLaws(RuleBasedStateMachine):
             return
         assert answer.number not in {known.number for known in self.permits}
         if answer.probe:
-            live = [p for p in self.permits if p.probe and p.scope == scope and p.number not in self.over]
+            live = [
+                p
+                for p in self.permits
+                if p.probe and p.scope == scope and p.number not in self.over
+            ]
             assert all(p.expires_at_s <= self.now_s for p in live), "two live probes"
-            assert answer.generation not in {p.generation for p in self.permits}, "two probes in one generation"
+            assert answer.generation not in {p.generation for p in self.permits}, (
+                "two probes in one generation"
+            )
         self.permits.append(answer)
 
     @rule(data=st.data(), outcome=st.sampled_from(["failure", "failure", "success", "released"]))
@@ -481,9 +544,12 @@ class BreakerLaws(RuleBasedStateMachine):
         moved = self.breakers.settle(permit, outcome, self.now_s)
         if dead:
             after = self.breakers.snapshot()
-            for one in (before, after):  # forgetting an expired permit is no change that anybody can see
+            # Forgetting an expired permit is no change that anybody can see.
+            for one in (before, after):
                 for plain in one["scopes"].values():
-                    plain["granted"] = [kept for kept in plain["granted"] if kept[0]["number"] != permit.number]
+                    plain["granted"] = [
+                        kept for kept in plain["granted"] if kept[0]["number"] != permit.number
+                    ]
             assert moved is None
             assert after == before, "a stale outcome changed something"
         self.over.add(permit.number)
@@ -506,7 +572,10 @@ class BreakerLaws(RuleBasedStateMachine):
     @invariant()
     def generations_and_numbers_only_grow(self) -> None:
         plain = self.breakers.snapshot()
-        assert all(permit.generation <= plain["generations"] and permit.number <= plain["permits"] for permit in self.permits)
+        assert all(
+            permit.generation <= plain["generations"] and permit.number <= plain["permits"]
+            for permit in self.permits
+        )
 
 
 class OneRunAlone(RuleBasedStateMachine):
@@ -533,17 +602,20 @@ TestOneRunAlone = OneRunAlone.TestCase
 TestOneRunAlone.settings = settings(max_examples=15, stateful_step_count=60)
 
 
-# --- what an operator says about a scope ------------------------------------------------------------------------------------
+# --- what an operator says about a scope ---
 
 
-def test_a_scope_that_is_shut_is_open_for_so_long_whatever_its_cooldown_and_then_one_may_try() -> None:
+def test_a_scope_that_is_shut_is_open_for_so_long_whatever_its_cooldown_and_then_one_may_try() -> (
+    None
+):
     breakers = ScopedBreakers(BreakerPolicy(cooldown_s=30.0, runs_min=1))
     permit = breakers.acquire(SCOPE, "a1", "o", "r", 0.0)
     breakers.shut(SCOPE, 3600.0, 10.0)
     assert breakers.acquire(SCOPE, "a2", "o", "r", 3609.0) == Denied(SCOPE, 3610.0)
     assert breakers.standing(SCOPE, 100.0).retry_at_s == 3610.0
     assert isinstance(permit, Permit)
-    assert breakers.settle(permit, "success", 20.0) is None  # from before: it says nothing about now
+    # From before: it says nothing about now.
+    assert breakers.settle(permit, "success", 20.0) is None
     assert breakers.state(SCOPE, 3600.0) is OPEN
     assert breakers.state(SCOPE, 3610.0) is HALF_OPEN
     probe = breakers.acquire(SCOPE, "a3", "o", "r", 3611.0)

@@ -1,4 +1,6 @@
-"""A server over a store in memory that holds many runs, in which further ones move at a given pace. Its first line is the link."""
+"""A server over a store in memory that holds many runs, in which further ones move at a given pace.
+Its first line is the link.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,16 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from agentraft_ray import Event, InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Event,
+    InMemoryCheckpointStore,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray._runtime.compiled_pipeline import RunSettings, plan_of_pipeline
 from agentraft_ray._runtime.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -23,7 +34,9 @@ STEPS = 7
 RECORDS = STEPS + 3  # admitted, claimed, finished
 TICK_S = 0.05
 
-UNDER_WAY_MAX = 40  # on a machine that does not keep up, which then shows in `records_per_s` instead of starving the server
+# On a machine that does not keep up, which then shows in `records_per_s` instead of starving the
+# server.
+UNDER_WAY_MAX = 40
 
 
 async def _made(ctx: StepContext) -> str:
@@ -59,10 +72,15 @@ async def _serve(runs: int, records_per_s: float) -> None:
 
 async def _admit(store: InMemoryCheckpointStore, runs: int) -> None:
     """Runs that stand in the store and that nobody drives."""
-    logs, plan = RunLogs(store, NoCipher()), plan_of_pipeline(moving, RulesVerifier(), RunSettings())
+    logs, plan = (
+        RunLogs(store, NoCipher()),
+        plan_of_pipeline(moving, RulesVerifier(), RunSettings()),
+    )
     for number in range(runs):
         run_id = f"run-{number:05}"
-        digest, stored, state = logs.admission(run_id, task_record(Task(f"goal {number}", id=run_id), Limits()), plan)
+        digest, stored, state = logs.admission(
+            run_id, task_record(Task(f"goal {number}", id=run_id), Limits()), plan
+        )
         await store.admit(run_id, digest, stored, state.head)
 
 
@@ -81,7 +99,10 @@ async def _move(store: InMemoryCheckpointStore, client: Client, records_per_s: f
         while True:
             now = time.monotonic()
             due, last = (
-                min(UNDER_WAY_MAX - (await coordinator.connection.manager()).held, due + (now - last) * records_per_s / RECORDS),
+                min(
+                    UNDER_WAY_MAX - (await coordinator.connection.manager()).held,
+                    due + (now - last) * records_per_s / RECORDS,
+                ),
                 now,
             )
             for _ in range(int(due)):

@@ -24,7 +24,8 @@ _FLAGS = (
     "--disable-sync",
     "--hide-scrollbars",
     "--force-prefers-reduced-motion",  # else the CPU draws every running step 60 times a second
-    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI",  # pages of the browser's own
+    # Pages of the browser's own.
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI",
     "--enable-precise-memory-info",
 )
 
@@ -36,7 +37,9 @@ def is_here() -> bool:
 
 @contextmanager
 def chromium(profile: Path) -> Iterator[webdriver.Chrome]:
-    """A browser that keeps its profile in a folder of its own and its console's messages. Ends it at the end."""
+    """A browser that keeps its profile in a folder of its own and its console's messages. Ends it
+    at the end.
+    """
     options = webdriver.ChromeOptions()
     options.binary_location = shutil.which("chromium") or ""
     for flag in (*_FLAGS, f"--user-data-dir={profile}"):

@@ -1,4 +1,6 @@
-"""Debian's Chromium, driven headless, and a server with its monitor in a thread. Without the browser the tests are skipped."""
+"""Debian's Chromium, driven headless, and a server with its monitor in a thread. Without the
+browser the tests are skipped.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +43,18 @@ class Page:
             if found:
                 return found
             time.sleep(0.05)
-        raise AssertionError(f"after {WAIT_S:.0f} s still not: {script} {words}\n{self.js('return document.body.innerText')}")
+        raise AssertionError(
+            f"after {WAIT_S:.0f} s still not: {script} {words}\n"
+            f"{self.js('return document.body.innerText')}"
+        )
 
     def click(self, selector: str) -> None:
         """Click what the selector finds, once it is there."""
-        self.until("const found = document.querySelector(arguments[0]); found?.click(); return Boolean(found)", selector)
+        self.until(
+            "const found = document.querySelector(arguments[0]); found?.click(); return "
+            "Boolean(found)",
+            selector,
+        )
 
     def says(self, text: str) -> None:
         """Wait for a text in the page."""
@@ -59,15 +68,23 @@ class Page:
         self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
 
     def shoot(self, name: str) -> None:
-        """Draw the page dark and narrow, too. With SCREENSHOTS=1 in the environment, save it in `SHOTS` in both themes and both sizes."""
+        """Draw the page dark and narrow, too. With SCREENSHOTS=1 in the environment, save it in
+        `SHOTS` in both themes and both sizes.
+        """
         SHOTS.mkdir(parents=True, exist_ok=True)
         saves = bool(os.environ.get("SCREENSHOTS"))
         for dark, form in itertools.product((False, True), _SIZES) if saves else [(True, "narrow")]:
             self.look(dark=dark, **_SIZES[form])
-            self.js("return new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
+            self.js(
+                "return new Promise(done => requestAnimationFrame(() => "
+                "requestAnimationFrame(done)))"
+            )
             if saves:
-                time.sleep(0.15)  # the list draws anew after its size has changed, in a frame of its own
-                self.driver.save_screenshot(str(SHOTS / f"{name}-{'dark' if dark else 'light'}-{form}.png"))
+                # The list draws anew after its size has changed, in a frame of its own.
+                time.sleep(0.15)
+                self.driver.save_screenshot(
+                    str(SHOTS / f"{name}-{'dark' if dark else 'light'}-{form}.png")
+                )
         self.look(dark=False, **_SIZES["wide"])
 
 
@@ -130,9 +147,15 @@ def serve() -> Iterator[Callable[..., Threaded]]:
 
 @pytest.fixture
 def page(driver: Any, serve: Callable[..., Threaded]) -> Iterator[Page]:
-    """The browser, empty; at the end nothing may stand in its console. It leaves before the servers do."""
+    """The browser, empty; at the end nothing may stand in its console. It leaves before the servers
+    do.
+    """
     driver.get_log("browser")
     yield (shown := Page(driver))
     driver.get("about:blank")
-    problems = [entry["message"] for entry in driver.get_log("browser") if entry["level"] == "SEVERE" and "401" not in entry["message"]]
+    problems = [
+        entry["message"]
+        for entry in driver.get_log("browser")
+        if entry["level"] == "SEVERE" and "401" not in entry["message"]
+    ]
     assert problems == [], shown

@@ -1,4 +1,6 @@
-"""What a browser feels while the monitor shows a busy store: frames, long tasks, and how soon a key has its effect."""
+"""What a browser feels while the monitor shows a busy store: frames, long tasks, and how soon a key
+has its effect.
+"""
 
 from __future__ import annotations
 
@@ -48,14 +50,26 @@ return { ...felt, heap_end: performance.memory.usedJSHeapSize, rows: document.qu
 
 @contextmanager
 def busy_server(runs: int, records_per_s: float) -> Iterator[str]:
-    """The URL of a server in a process of its own, in whose store `records_per_s` records are written beside `runs` runs."""
-    words = [sys.executable, "-m", "tests.browser.busy_store", "--runs", str(runs), "--records-per-s", str(records_per_s)]
+    """The URL of a server in a process of its own, in whose store `records_per_s` records are
+    written beside `runs` runs.
+    """
+    words = [
+        sys.executable,
+        "-m",
+        "tests.browser.busy_store",
+        "--runs",
+        str(runs),
+        "--records-per-s",
+        str(records_per_s),
+    ]
     with subprocess.Popen(words, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
             url = process.stdout.readline().strip()
             if not url:
-                raise RuntimeError(f"the server did not start: it ended with {process.wait(_STOP_S)}")
+                raise RuntimeError(
+                    f"the server did not start: it ended with {process.wait(_STOP_S)}"
+                )
             yield url
         finally:
             process.terminate()
@@ -66,10 +80,13 @@ def busy_server(runs: int, records_per_s: float) -> Iterator[str]:
 
 
 def shows(driver: webdriver.Chrome, runs: int) -> float:
-    """Wait until the page counts so many running runs and has listed some; seconds since it was asked for."""
+    """Wait until the page counts so many running runs and has listed some; seconds since it was
+    asked for.
+    """
     script = (
-        "const count = Number(document.querySelectorAll('.count dd')[0]?.textContent.replace(/\\D/g, '') ?? 0);"
-        "return count >= arguments[0] && document.querySelectorAll('.run [data-run]').length > 0"
+        "const count = Number(document.querySelectorAll('.count "
+        "dd')[0]?.textContent.replace(/\\D/g, '') ?? 0);return count >= arguments[0] && "
+        "document.querySelectorAll('.run [data-run]').length > 0"
     )
     started = time.monotonic()
     while time.monotonic() - started < _SHOWN_S:
@@ -80,7 +97,9 @@ def shows(driver: webdriver.Chrome, runs: int) -> float:
 
 
 def felt(driver: webdriver.Chrome, seconds: float) -> dict[str, Any]:
-    """Work with the list by its keys for so long, and until a key and an update have come through; say what that was like."""
+    """Work with the list by its keys for so long, and until a key and an update have come through;
+    say what that was like.
+    """
     driver.execute_script(_BEGIN)
     started = time.monotonic()
     time.sleep(seconds)

@@ -19,7 +19,14 @@ CONFIRM = "dialog button[type=submit]"
 
 
 def test_rows_are_sorted_filtered_and_decided(page: Page, serve: Callable[..., Threaded]) -> None:
-    threaded = serve(pipelines={"orders": {"path": "tests.serve.batches:reviewed", "verifier": "tests.serve.batches:verifier"}})
+    threaded = serve(
+        pipelines={
+            "orders": {
+                "path": "tests.serve.batches:reviewed",
+                "verifier": "tests.serve.batches:verifier",
+            }
+        }
+    )
     client = threaded.server.services.client
     threaded.run(run_orders(client, plain, 12, "october", budget=Budget(tokens=3_000)))
     batch = threaded.run(run_orders(client, reviewed, 11, "november"))
@@ -60,7 +67,9 @@ def test_rows_are_sorted_filtered_and_decided(page: Page, serve: Callable[..., T
     assert (status.succeeded, status.pending, status.cancelled, status.failed) == (2, 3, 5, 1)
 
 
-def test_reader_pages_through_rows_without_actions(page: Page, serve: Callable[..., Threaded]) -> None:
+def test_reader_pages_through_rows_without_actions(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
     threaded = serve(drives=False, tokens=TOKENS)
     threaded.run(run_orders(threaded.server.services.client, plain, 3))
     threaded.run(add_invalid_rows(threaded.server.services.client, "orders", 60))
@@ -69,9 +78,14 @@ def test_reader_pages_through_rows_without_actions(page: Page, serve: Callable[.
     page.click("a[data-key=orders]")
     page.click("#next")
     page.says("51 to 63 of 63")
-    assert page.js("return document.querySelector('.selection').hidden && !document.querySelector('input[type=checkbox]')")
+    assert page.js(
+        "return document.querySelector('.selection').hidden && "
+        "!document.querySelector('input[type=checkbox]')"
+    )
     page.driver.find_element("id", "search").send_keys("2\n")
     page.says("No rows match")
     page.driver.find_element("id", "search").send_keys("\b0\n")
     page.click(".rows tbody a")
-    page.until("return document.querySelector('#output')?.innerText.includes('We have refunded order 0')")
+    page.until(
+        "return document.querySelector('#output')?.innerText.includes('We have refunded order 0')"
+    )

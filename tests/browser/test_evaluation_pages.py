@@ -24,13 +24,18 @@ ATTACK = "<img src=x onerror=alert(1)>"
 
 def test_report_is_self_contained_and_fits_a_phone(page: Page, tmp_path: Path) -> None:
     records = evaluation()
-    records = replace(records, trials=(*records.trials, trial(0, "reply", "custom", "silent", text=ATTACK + "x" * 200)))
+    records = replace(
+        records,
+        trials=(*records.trials, trial(0, "reply", "custom", "silent", text=ATTACK + "x" * 200)),
+    )
     EvaluationReport(records, evaluation("recovered")).save(tmp_path / "report.html")
     page.look(dark=True, width=390, height=844)
     page.driver.get((tmp_path / "report.html").as_uri())
     page.says("The weakest step is reply")
     page.says(ATTACK)
-    assert page.js("return [document.images.length, performance.getEntriesByType('resource').length]") == [0, 0]
+    assert page.js(
+        "return [document.images.length, performance.getEntriesByType('resource').length]"
+    ) == [0, 0]
     assert page.js("return document.documentElement.scrollWidth") == 390
     page.shoot("evaluation-report")
 
@@ -40,7 +45,9 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
     server = threaded.server
 
     async def run_batch() -> None:
-        async with coordinator_of(Step("reply", lambda _: f"{ATTACK} \u202e19"), store=server.services.client.store) as coordinator:
+        async with coordinator_of(
+            Step("reply", lambda _: f"{ATTACK} \u202e19"), store=server.services.client.store
+        ) as coordinator:
             await batch_of(coordinator, tickets(2)).run()
 
     threaded.run(run_batch())
@@ -56,11 +63,22 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
     page.shoot("audit")
     page.click("[data-label=wrong]")
     page.says("1 wrong")
-    page.js("document.querySelector('[data-label=wrong]').dispatchEvent(new MouseEvent('click', {detail: 2}))")  # is ignored
+    # Is ignored.
+    page.js(
+        "document.querySelector('[data-label=wrong]').dispatchEvent(new MouseEvent('click', "
+        "{detail: 2}))"
+    )
     page.click("[data-label=right]")
     page.says("50.0 % (50.0 to 50.0) of 2 outputs are wrong.")
 
-    with httpx.Client(base_url=f"{server.url}/v1/batches", headers={"authorization": f"Bearer {READER}"}, trust_env=False) as reader:
+    with httpx.Client(
+        base_url=f"{server.url}/v1/batches",
+        headers={"authorization": f"Bearer {READER}"},
+        trust_env=False,
+    ) as reader:
         assert reader.get("/tickets/audit").json()["estimate"]["labels"] == 2
-        assert reader.post("/tickets/audit/labels", json={"run_id": "r", "label": "right"}).status_code == 403
+        assert (
+            reader.post("/tickets/audit/labels", json={"run_id": "r", "label": "right"}).status_code
+            == 403
+        )
         assert reader.get("/missing/audit").status_code == 404

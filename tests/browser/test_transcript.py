@@ -22,13 +22,20 @@ def test_blocked_call_and_rejected_attempt(page: Page, serve: Callable[..., Thre
     threaded.run(threaded.server.submit("forgetful", run_id="b"))
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='a']")
-    for selector, text in [("#input", "A-17"), ("#output", "We refunded 120"), ("#effects", "Refunded 120"), ("#blocked", "within_total")]:
+    for selector, text in [
+        ("#input", "A-17"),
+        ("#output", "We refunded 120"),
+        ("#effects", "Refunded 120"),
+        ("#blocked", "within_total"),
+    ]:
         page.until(CONTAINS, selector, text)
     page.until(CONTAINS, ".call[data-status=blocked]", "At most 120 EUR")
     page.click(".chip[data-status=rejected]")
     assert page.until("return document.querySelector('.outcome mark')?.textContent") == "12 EUR"
     assert page.driver.current_url.endswith("#/run/a/reply/0")
-    page.until(CONTAINS, "[data-label=Assistant]", "<img src=x onerror=alert(1)> [U+001B][2J[U+202E]")
+    page.until(
+        CONTAINS, "[data-label=Assistant]", "<img src=x onerror=alert(1)> [U+001B][2J[U+202E]"
+    )
     assert page.js("return document.querySelectorAll('main img, main b').length") == 0
     page.shoot("transcript")
     page.driver.find_element("css selector", ".transcript input").send_keys("teapot")

@@ -1,4 +1,6 @@
-"""The store actor in this process, behind a peer that can be lost. Its control calls run in another thread, as they do under Ray."""
+"""The store actor in this process, behind a peer that can be lost. Its control calls run in another
+thread, as they do under Ray.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ CONTROL = {"ping", "drain", "stats", "renew_lease", "release_lease", "revoke_lea
 
 
 class ActorPeer:
-    """Calls an actor as another process would. `lose_before` and `lose_after` calls of a method are lost on their way there or back."""
+    """Calls an actor as another process would. `lose_before` and `lose_after` calls of a method are
+    lost on their way there or back.
+    """
 
     name = "store"
 
@@ -35,7 +39,9 @@ class ActorPeer:
         self._maybe_lose(self.lose_before, method)
         bound = getattr(self.actor, method)
         if method in CONTROL:
-            reply = await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(bound(*args), self._control))
+            reply = await asyncio.wrap_future(
+                asyncio.run_coroutine_threadsafe(bound(*args), self._control)
+            )
         else:
             reply = await bound(*args)
         self._maybe_lose(self.lose_after, method)
@@ -49,17 +55,23 @@ class ActorPeer:
             raise PeerLost(f"the actor {self.name} died", peer=self.name)
 
     def restart(self) -> None:
-        """What Ray does with an actor process that died: the same constructor arguments, all memory gone."""
+        """What Ray does with an actor process that died: the same constructor arguments, all memory
+        gone.
+        """
         self.actor = CheckpointStoreActor(encode(self.spec))
 
     async def close(self) -> None:
         """Drain the actor and end the control thread."""
         await self.call("drain")
         async with asyncio.timeout(20):
-            while self.actor._store is not None and (self.actor._leaving is None or not self.actor._leaving.done()):
+            while self.actor._store is not None and (
+                self.actor._leaving is None or not self.actor._leaving.done()
+            ):
                 self.actor._begin_drain()
                 await asyncio.sleep(0.005)
-        stopped = asyncio.run_coroutine_threadsafe(self._control.shutdown_asyncgens(), self._control)
+        stopped = asyncio.run_coroutine_threadsafe(
+            self._control.shutdown_asyncgens(), self._control
+        )
         await asyncio.wrap_future(stopped)
         self._control.call_soon_threadsafe(self._control.stop)
         await asyncio.to_thread(self._thread.join)

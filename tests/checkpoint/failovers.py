@@ -1,4 +1,5 @@
-"""Planned Sentinel failovers under load: ``python -m tests.checkpoint.failovers``, or ``make failovers``.
+"""Planned Sentinel failovers under load:
+``python -m tests.checkpoint.failovers``, or ``make failovers``.
 
 Exits with 1 if a run that was reported as succeeded is missing or damaged afterwards.
 """
@@ -50,7 +51,9 @@ class Group:
         return next(server for server in self.servers if server.settings["port"] == port)
 
     def is_in_sync(self) -> bool:
-        links = [replica.get("master-link-status") for replica in self.sentinel.sentinel_slaves("logs")]
+        links = [
+            replica.get("master-link-status") for replica in self.sentinel.sentinel_slaves("logs")
+        ]
         return links == ["ok"] * (len(self.servers) - 1)
 
     async def fail_over(self, *options: str) -> None:
@@ -61,20 +64,34 @@ class Group:
 
 
 @asynccontextmanager
-async def sentinel_group(replicas: int, *, binary: Path | None = None, fast: bool = False) -> AsyncIterator[Group]:
+async def sentinel_group(
+    replicas: int, *, binary: Path | None = None, fast: bool = False
+) -> AsyncIterator[Group]:
     """Start a group. With `fast`, Sentinel demotes the old primary after one second instead of ten."""
-    binary, local = binary or binaries()["bundled"], {"bind": "127.0.0.1", "repl_diskless_sync_delay": "0"}
+    binary, local = (
+        binary or binaries()["bundled"],
+        {"bind": "127.0.0.1", "repl_diskless_sync_delay": "0"},
+    )
     with ExitStack() as stack:
         servers = [stack.enter_context(running(binary, port=free_port(), **local))]
         address = f"127.0.0.1 {servers[0].settings['port']}"
-        servers += [stack.enter_context(running(binary, port=free_port(), replicaof=address, **local)) for _ in range(replicas)]
+        servers += [
+            stack.enter_context(running(binary, port=free_port(), replicaof=address, **local))
+            for _ in range(replicas)
+        ]
         config = Path(stack.enter_context(tempfile.TemporaryDirectory()), "sentinel.conf")
         config.write_text(f"sentinel monitor logs {address} 1\n")
-        watcher = stack.enter_context(running(binary, str(config), "--sentinel", port=free_port(), bind="127.0.0.1"))
-        sentinel = stack.enter_context(redis.Redis("127.0.0.1", int(watcher.settings["port"]), protocol=2))
+        watcher = stack.enter_context(
+            running(binary, str(config), "--sentinel", port=free_port(), bind="127.0.0.1")
+        )
+        sentinel = stack.enter_context(
+            redis.Redis("127.0.0.1", int(watcher.settings["port"]), protocol=2)
+        )
         if fast:
             sentinel.execute_command("SENTINEL", "DEBUG", "info-period", 200, "publish-period", 250)
-        group = Group(servers, sentinel, f"redis+sentinel://127.0.0.1:{watcher.settings['port']}/logs")
+        group = Group(
+            servers, sentinel, f"redis+sentinel://127.0.0.1:{watcher.settings['port']}/logs"
+        )
         await until(group.is_in_sync)
         yield group
 
@@ -89,9 +106,21 @@ class Report:
     slowest_run_s: float = 0.0
 
 
-async def campaign(group: Group, failovers: int, concurrency: int, *options: str, step_s: float = 0.02, **settings: Any) -> Report:
+async def campaign(
+    group: Group,
+    failovers: int,
+    concurrency: int,
+    *options: str,
+    step_s: float = 0.02,
+    **settings: Any,
+) -> Report:
     """Keep runs in progress during the failovers, then audit every run that succeeded."""
-    report, calls, succeeded, numbers = Report(), Counter[tuple[str, str]](), list[str](), itertools.count()
+    report, calls, succeeded, numbers = (
+        Report(),
+        Counter[tuple[str, str]](),
+        list[str](),
+        itertools.count(),
+    )
 
     async def work(ctx: StepContext) -> str:
         calls[ctx.run_id, ctx.step_name] += 1
@@ -112,12 +141,16 @@ async def campaign(group: Group, failovers: int, concurrency: int, *options: str
             report.slowest_run_s = max(report.slowest_run_s, result.elapsed_ms / 1000)
             succeeded.extend([result.run_id] * result.success)
 
-    async with wrap(Pipeline([Step(name, work) for name in "abc"]), store=group.url, **settings) as coordinator:
+    async with wrap(
+        Pipeline([Step(name, work) for name in "abc"]), store=group.url, **settings
+    ) as coordinator:
         failing_over = asyncio.create_task(fail_over())
         await asyncio.gather(failing_over, *(keep_running() for _ in range(concurrency)))
     store = RedisCheckpointStore(group.primary.url)
     intact = await asyncio.gather(*(_is_intact(Client(store), run_id) for run_id in succeeded))
-    report.lost = [run_id for run_id, is_intact in zip(succeeded, intact, strict=True) if not is_intact]
+    report.lost = [
+        run_id for run_id, is_intact in zip(succeeded, intact, strict=True) if not is_intact
+    ]
     report.repeated_steps = calls.total() - len(calls)
     await store.close()
     return report
@@ -138,11 +171,20 @@ async def _main() -> int:
     parser.add_argument("--concurrency", type=int, default=40)
     parser.add_argument("--durability", default="fsync")
     parser.add_argument("--server", choices=binaries(), default="bundled")
-    parser.add_argument("--coordinated", action="store_true", help="use the coordinated failover of Valkey 9")
+    parser.add_argument(
+        "--coordinated", action="store_true", help="use the coordinated failover of Valkey 9"
+    )
     options = parser.parse_args()
     async with sentinel_group(options.replicas, binary=binaries()[options.server]) as group:
         mode = ["COORDINATED"] * options.coordinated
-        report = await campaign(group, options.failovers, options.concurrency, *mode, step_s=0.1, durability=options.durability)
+        report = await campaign(
+            group,
+            options.failovers,
+            options.concurrency,
+            *mode,
+            step_s=0.1,
+            durability=options.durability,
+        )
     print(f"{options.failovers} failovers: {dict(report.results)}; lost: {len(report.lost)}")
     print(f"repeated steps: {report.repeated_steps}; slowest run: {report.slowest_run_s:.1f} s")
     return int(bool(report.lost))

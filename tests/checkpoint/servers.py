@@ -1,4 +1,6 @@
-"""Real servers for the tests of the store: started on a unix socket in a directory of their own, killed by process id."""
+"""Real servers for the tests of the store: started on a unix socket in a directory of their own,
+killed by process id.
+"""
 
 from __future__ import annotations
 
@@ -50,19 +52,31 @@ class TestServer:
         return f"unix://{self.socket}"
 
     def client(self) -> redis.Redis:
-        return redis.Redis(connection_pool=redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=str(self.socket)))
+        return redis.Redis(
+            connection_pool=redis.ConnectionPool(
+                connection_class=redis.UnixDomainSocketConnection, path=str(self.socket)
+            )
+        )
 
     def start(self) -> None:
-        words = [part for name, value in self.settings.items() for part in (f"--{name.replace('_', '-')}", value)]
+        words = [
+            part
+            for name, value in self.settings.items()
+            for part in (f"--{name.replace('_', '-')}", value)
+        ]
         ours = ["--unixsocket", str(self.socket), "--dir", str(self.directory), "--daemonize", "no"]
         port = [] if "port" in self.settings else ["--port", "0"]
         identify(self.binary).repair(self.directory)
         self.process = subprocess.Popen(
-            [self.binary, *self.arguments, *ours, *port, *words], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            [self.binary, *self.arguments, *ours, *port, *words],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
         )
         deadline = time.monotonic() + _START_S
         while not self._answers():
-            assert self.process.poll() is None, f"{self.binary} exited with {self.process.returncode}"
+            assert self.process.poll() is None, (
+                f"{self.binary} exited with {self.process.returncode}"
+            )
             assert time.monotonic() < deadline, f"{self.binary} did not answer for {_START_S} s"
             time.sleep(0.01)
 
@@ -93,7 +107,9 @@ class TestServer:
 def running(binary: Path, *arguments: str, **settings: str) -> Iterator[TestServer]:
     """A server with an empty data directory, gone afterwards."""
     # A short path: a socket's may have 107 bytes.
-    with tempfile.TemporaryDirectory(prefix="ar-", dir="/tmp" if os.path.isdir("/tmp") else None) as directory:
+    with tempfile.TemporaryDirectory(
+        prefix="ar-", dir="/tmp" if os.path.isdir("/tmp") else None
+    ) as directory:
         server = TestServer(binary, Path(directory), *arguments, **settings)
         try:
             yield server
@@ -110,7 +126,9 @@ def free_port() -> str:
 
 
 def free_cluster_port() -> str:
-    """A port whose 10,000th neighbour, on which cluster nodes talk to each other, exists and is free too."""
+    """A port whose 10,000th neighbour, on which cluster nodes talk to each other, exists and is
+    free too.
+    """
     while True:
         port = int(free_port())
         with socket.socket() as bus, contextlib.suppress(OSError, OverflowError):
@@ -120,11 +138,16 @@ def free_cluster_port() -> str:
 
 @contextlib.contextmanager
 def running_cluster(primaries: int) -> Iterator[list[TestServer]]:
-    """A cluster without replicas, whose primaries share the slots in equal parts and continue when one of them is away."""
+    """A cluster without replicas, whose primaries share the slots in equal parts and continue when
+    one of them is away.
+    """
     binary = binaries()["bundled"]
     words = {"bind": "127.0.0.1", "cluster_enabled": "yes", "cluster_require_full_coverage": "no"}
     with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(running(binary, port=free_cluster_port(), **words)) for _ in range(primaries)]
+        servers = [
+            stack.enter_context(running(binary, port=free_cluster_port(), **words))
+            for _ in range(primaries)
+        ]
         clients = [stack.enter_context(server.client()) for server in servers]
         for number, client in enumerate(clients):
             first, behind = (16_384 * one // primaries for one in (number, number + 1))
@@ -133,7 +156,9 @@ def running_cluster(primaries: int) -> Iterator[list[TestServer]]:
             client.execute_command("CLUSTER", "MEET", "127.0.0.1", servers[0].settings["port"])
         deadline = time.monotonic() + _START_S
         while not all(
-            {b"cluster_state:ok", b"cluster_slots_ok:16384"} < set(client.execute_command("CLUSTER", "INFO").split()) for client in clients
+            {b"cluster_state:ok", b"cluster_slots_ok:16384"}
+            < set(client.execute_command("CLUSTER", "INFO").split())
+            for client in clients
         ):
             assert time.monotonic() < deadline, f"the cluster was not whole after {_START_S} s"
             time.sleep(0.05)
@@ -141,7 +166,9 @@ def running_cluster(primaries: int) -> Iterator[list[TestServer]]:
 
 
 class LossyProxy:
-    """Stands before a server; `lose` lets the next request that contains a word through and drops the connection at its reply."""
+    """Stands before a server; `lose` lets the next request that contains a word through and drops
+    the connection at its reply.
+    """
 
     def __init__(self, server: TestServer) -> None:
         self.server = server

@@ -1,4 +1,6 @@
-"""The store of a cluster: every promise of the port over a server and a store actor, and each write once however often either is lost."""
+"""The store of a cluster: every promise of the port over a server and a store actor, and each write
+once however often either is lost.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,13 @@ from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import LogWriter, StoreConformance, admitted, new_run_id, present
+from agentraft_ray.testing.store_conformance import (
+    LogWriter,
+    StoreConformance,
+    admitted,
+    new_run_id,
+    present,
+)
 from tests.checkpoint.actor_peer import ActorPeer
 from tests.checkpoint.servers import LossyProxy, binaries, running
 
@@ -44,7 +52,9 @@ class TestClusterStore(StoreConformance):
         path = store.url.removeprefix("unix://")
         pool = redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=path)
         with redis.Redis(connection_pool=pool) as client:
-            return [key.decode() for key in client.scan_iter() if not store.keys.is_ours(key.decode())]
+            return [
+                key.decode() for key in client.scan_iter() if not store.keys.is_ours(key.decode())
+            ]
 
 
 @pytest.fixture
@@ -68,7 +78,9 @@ def sent(peer: ActorPeer, method: str) -> list[bytes]:
 
 def new_runs(count: int, size: int = 5) -> list[NewRun]:
     record = b"x" * size
-    return [NewRun(new_run_id(), digest(b"task"), record, chain(GENESIS, record)) for _ in range(count)]
+    return [
+        NewRun(new_run_id(), digest(b"task"), record, chain(GENESIS, record)) for _ in range(count)
+    ]
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["lost", "restarted"])
@@ -96,7 +108,9 @@ async def test_a_call_whose_actor_is_lost_is_made_again_and_stands_once(
     assert (await present(store, run_id)).expired
 
 
-async def test_without_a_store_actor_runs_continue_and_all_else_is_unavailable_by_name(peer: ActorPeer) -> None:
+async def test_without_a_store_actor_runs_continue_and_all_else_is_unavailable_by_name(
+    peer: ActorPeer,
+) -> None:
     store = ClusterStore(peer.spec, peer)
     impatient = ClusterStore(msgspec.structs.replace(peer.spec, limits={"store_wait_s": 0.2}), peer)
     pens = [await admitted(store) for _ in range(3)]
@@ -106,7 +120,9 @@ async def test_without_a_store_actor_runs_continue_and_all_else_is_unavailable_b
         await impatient.renew_lease("owner", 5)
     await impatient.close()
     answers = await store.append_many([pen.entry(b"one") for pen in pens])
-    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [AnswerKind.APPENDED] * 4
+    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
+        AnswerKind.APPENDED
+    ] * 4
     assert await store.push_command(pens[0].run_id, Command("c", b"body"))
     await store.close()
 
@@ -121,9 +137,13 @@ async def test_an_append_whose_answer_is_lost_is_sent_again_and_stands_once() ->
             lost = proxy.lost
             proxy.lose(sha1(TRANSITION).encode())
             answers = await store.append_many([pen.entry(b"one") for pen in pens])
-            assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [AnswerKind.APPENDED] * 3
+            assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
+                AnswerKind.APPENDED
+            ] * 3
             assert proxy.lost == lost + 1
-            assert [await store.read(pen.run_id) for pen in pens] == [[b"admitted", b"claimed by first", b"one"]] * 3
+            assert [await store.read(pen.run_id) for pen in pens] == [
+                [b"admitted", b"claimed by first", b"one"]
+            ] * 3
             await store.close()
             await peer.close()
 
@@ -143,7 +163,9 @@ async def test_a_server_that_stays_away_leaves_the_outcome_unknown_of_each_appen
             assert len({id(value) for value in values}) == 3, "to raise one is to change it"
         server.start()
         answers = await store.append_many(entries)
-        assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [AnswerKind.APPENDED] * 3
+        assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
+            AnswerKind.APPENDED
+        ] * 3
         assert [len(await store.read(pen.run_id)) for pen in pens] == [3, 3, 3]
         await store.close()
         await peer.close()
@@ -153,18 +175,26 @@ async def test_of_a_thousand_entries_each_is_answered_alone(store: ClusterStore)
     news = new_runs(1_000)
     await store.admit_many(news)
     pens = [LogWriter(store, new.run_id, OwnerToken(1, "owner"), 1, new.head) for new in news]
-    entries = [pen.entry(b"x" * 300, claim=NO_OWNER, index=1 + (number % 10 == 3)) for number, pen in enumerate(pens)]
+    entries = [
+        pen.entry(b"x" * 300, claim=NO_OWNER, index=1 + (number % 10 == 3))
+        for number, pen in enumerate(pens)
+    ]
     entries[7] = LogWriter(store, new_run_id(), OwnerToken(1, "owner")).entry(b"lost")
     answers = await store.append_many(entries)
     kinds = [answer.kind.value for answer in answers if isinstance(answer, Answer)]
     expected = ["moved" if number % 10 == 3 else "appended" for number in range(1_000)]
     expected[7] = "missing"
     assert kinds == expected
-    found = [meta.index if isinstance(meta, RunMeta) else meta for meta in await store.metas([new.run_id for new in news])]
+    found = [
+        meta.index if isinstance(meta, RunMeta) else meta
+        for meta in await store.metas([new.run_id for new in news])
+    ]
     assert found == [2 if kind == "appended" else 1 for kind in expected]
 
 
-async def test_a_draining_actor_hands_over_to_its_successor(store: ClusterStore, peer: ActorPeer) -> None:
+async def test_a_draining_actor_hands_over_to_its_successor(
+    store: ClusterStore, peer: ActorPeer
+) -> None:
     await peer.call("drain")
     await store.renew_lease("first", 60)
     putting = asyncio.create_task(store.put_document("name", b"data"))
@@ -181,16 +211,27 @@ async def test_figures_tell_messages_from_round_trips(store: ClusterStore, peer:
     before = await peer.call("stats")
     await store.put_document("second", b"data")
     figures = await peer.call("stats")
-    gained = {name: figures[name] - before[name] for name in ("calls", "batches", "items", "round_trips", "refused")}
+    gained = {
+        name: figures[name] - before[name]
+        for name in ("calls", "batches", "items", "round_trips", "refused")
+    }
     assert gained == {"calls": 1, "batches": 1, "items": 1, "round_trips": 1, "refused": 0}
     assert figures["sent_bytes"] > before["sent_bytes"]
     assert figures["server_s"] > before["server_s"]
     assert figures["in_flight"] == 0
 
 
-async def test_the_first_user_starts_a_server_that_was_killed(store: ClusterStore, peer: ActorPeer) -> None:
+async def test_the_first_user_starts_a_server_that_was_killed(
+    store: ClusterStore, peer: ActorPeer
+) -> None:
     pen, server = await admitted(store), EmbeddedServer(peer.spec.place)
-    for number, first in enumerate([store.read(pen.run_id), pen.write(b"by an append"), store.put_document("d", b"by the actor")]):
+    for number, first in enumerate(
+        [
+            store.read(pen.run_id),
+            pen.write(b"by an append"),
+            store.put_document("d", b"by the actor"),
+        ]
+    ):
         pid = server.pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
@@ -199,7 +240,9 @@ async def test_the_first_user_starts_a_server_that_was_killed(store: ClusterStor
     assert (await store.read(pen.run_id))[2:] == [b"0", b"by an append", b"1", b"2"]
 
 
-async def test_an_embedded_store_of_another_machine_is_refused_with_what_to_do(peer: ActorPeer) -> None:
+async def test_an_embedded_store_of_another_machine_is_refused_with_what_to_do(
+    peer: ActorPeer,
+) -> None:
     spec = msgspec.structs.replace(peer.spec, machine="elsewhere")
     with pytest.raises(InvalidConfig, match="redis://"):
         ClusterStore(spec, peer)

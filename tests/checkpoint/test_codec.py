@@ -1,4 +1,6 @@
-"""What a step may return, how it comes back, and that encrypted bytes decrypt only where they belong."""
+"""What a step may return, how it comes back, and that encrypted bytes decrypt only where they
+belong.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray._runtime.outputs import OutputType
-from agentraft_ray.checkpoint._codec import NESTING_MAX, Cipher, EncryptingCipher, NoCipher, as_first_written, decode_output, encode_output
+from agentraft_ray.checkpoint._codec import (
+    NESTING_MAX,
+    Cipher,
+    EncryptingCipher,
+    NoCipher,
+    as_first_written,
+    decode_output,
+    encode_output,
+)
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, OutputMismatch, OutputNotEncodable
 
 numpy = pytest.importorskip("numpy")
@@ -92,11 +102,19 @@ class Stamp(dt.datetime):
     """As libraries for tables have one."""
 
 
-# --- values that need no class ---------------------------------------------------------------------------------------------
+# --- values that need no class ---
 
 texts = st.text(st.characters(exclude_categories=["Cs"]))
-scalars = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | texts | st.binary()
-zones = st.none() | st.timezones() | st.builds(lambda seconds: dt.timezone(dt.timedelta(seconds=seconds)), st.integers(-80_000, 80_000))
+scalars = (
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | texts | st.binary()
+)
+zones = (
+    st.none()
+    | st.timezones()
+    | st.builds(
+        lambda seconds: dt.timezone(dt.timedelta(seconds=seconds)), st.integers(-80_000, 80_000)
+    )
+)
 hashable = st.recursive(
     scalars
     | st.datetimes(timezones=zones)
@@ -121,10 +139,16 @@ values = st.recursive(
         | st.sets(hashable, max_size=3)
         | st.builds(collections.deque, st.lists(inner, max_size=3), st.just(7))
         | st.builds(Row, texts, inner)
-        | st.builds(lambda rows, note: Table([Row("", row) for row in rows], note), st.lists(inner, max_size=2), texts)
+        | st.builds(
+            lambda rows, note: Table([Row("", row) for row in rows], note),
+            st.lists(inner, max_size=2),
+            texts,
+        )
         | st.builds(Point, st.integers(), st.integers())
         | st.builds(Packed, st.integers())
-        | st.builds(lambda title, more: Open.model_construct(data=title, more=more), st.binary(), inner)
+        | st.builds(
+            lambda title, more: Open.model_construct(data=title, more=more), st.binary(), inner
+        )
     ),
     max_leaves=12,
 )
@@ -154,13 +178,17 @@ def shape(value: Any) -> Any:
     if isinstance(value, (dt.datetime, dt.time)):
         return repr(value)
     if dataclasses.is_dataclass(value):
-        return type(value), [shape(getattr(value, field.name)) for field in dataclasses.fields(value)]
+        return type(value), [
+            shape(getattr(value, field.name)) for field in dataclasses.fields(value)
+        ]
     return type(value)
 
 
 @given(values)
 @settings(max_examples=150, deadline=None)
-def test_a_value_comes_back_equal_and_of_the_same_classes_and_writes_the_same_bytes_again(value: Any) -> None:
+def test_a_value_comes_back_equal_and_of_the_same_classes_and_writes_the_same_bytes_again(
+    value: Any,
+) -> None:
     kind = written_by(silent)
     data = encode_output(value, kind)
     back = decode_output(data, kind)
@@ -180,7 +208,11 @@ def test_whatever_is_around_it_a_bad_value_is_refused_with_its_path(value: Any, 
 
 @given(
     st.binary(max_size=60)
-    | st.builds(lambda code, data: msgspec.msgpack.encode(msgspec.msgpack.Ext(code, data)), st.integers(1, 12), st.binary())
+    | st.builds(
+        lambda code, data: msgspec.msgpack.encode(msgspec.msgpack.Ext(code, data)),
+        st.integers(1, 12),
+        st.binary(),
+    )
 )
 @settings(max_examples=250, deadline=None)
 def test_bytes_that_are_no_output_never_do_more_than_raise_log_corrupted(data: bytes) -> None:
@@ -190,7 +222,9 @@ def test_bytes_that_are_no_output_never_do_more_than_raise_log_corrupted(data: b
         decode_output(data, written_by(silent))
 
 
-@pytest.mark.parametrize("value", [math.inf, -math.inf, 0.0, -0.0, 5e-324, True, 1, 2**64, -(2**63) - 1])
+@pytest.mark.parametrize(
+    "value", [math.inf, -math.inf, 0.0, -0.0, 5e-324, True, 1, 2**64, -(2**63) - 1]
+)
 def test_numbers_keep_their_value_and_kind(value: Any) -> None:
     back = decode_output(encode_output(value))
     assert type(back) is type(value)
@@ -211,12 +245,26 @@ def test_what_earlier_releases_wrote_is_read_as_they_read_it() -> None:
     old = msgspec.msgpack.encode
     moment = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.timezone(dt.timedelta(hours=2)))
     assert decode_output(old(moment)) == moment
-    assert decode_output(old([dt.date(2026, 1, 2), decimal.Decimal("1.50"), (1, 2)])) == ["2026-01-02", "1.50", [1, 2]]
-    value = {"at": moment, "day": dt.date(2026, 1, 2), "pair": (1, 2), "sum": decimal.Decimal("1.50"), "row": Row("a", 1)}
+    assert decode_output(old([dt.date(2026, 1, 2), decimal.Decimal("1.50"), (1, 2)])) == [
+        "2026-01-02",
+        "1.50",
+        [1, 2],
+    ]
+    value = {
+        "at": moment,
+        "day": dt.date(2026, 1, 2),
+        "pair": (1, 2),
+        "sum": decimal.Decimal("1.50"),
+        "row": Row("a", 1),
+    }
     assert as_first_written(encode_output(value)) == old(value)
-    assert decode_output(old(Table([Row("a", 1)], "n")), declaring(Table)) == Table([Row("a", 1)], "n")
+    assert decode_output(old(Table([Row("a", 1)], "n")), declaring(Table)) == Table(
+        [Row("a", 1)], "n"
+    )
     assert decode_output(old(Packed(3)), declaring(Packed)) == Packed(3)
-    assert decode_output(old({"title": "t", "link": None, "rows": []}), declaring(Report)) == Report(Title="t")
+    assert decode_output(
+        old({"title": "t", "link": None, "rows": []}), declaring(Report)
+    ) == Report(Title="t")
 
 
 def test_classes_that_extend_a_text_or_a_number_are_kept_where_the_step_knows_them() -> None:
@@ -234,15 +282,32 @@ class Fixed:
 
 
 def test_what_libraries_for_tables_return_is_taken_as_what_it_is() -> None:
-    numbers = [numpy.float64(0.5), numpy.float32(0.5), numpy.int64(2), numpy.bool_(True), numpy.datetime64("2026-01-02")]
+    numbers = [
+        numpy.float64(0.5),
+        numpy.float32(0.5),
+        numpy.int64(2),
+        numpy.bool_(True),
+        numpy.datetime64("2026-01-02"),
+    ]
     value = [*numbers, {numpy.int64(3): "three"}, numpy.str_("a"), Stamp(2026, 1, 2, tzinfo=dt.UTC)]
     back = decode_output(encode_output(value, written_by(silent)), written_by(silent))
     assert back == value
-    assert [type(item) for item in back] == [float, float, int, bool, dt.date, dict, str, dt.datetime]
+    assert [type(item) for item in back] == [
+        float,
+        float,
+        int,
+        bool,
+        dt.date,
+        dict,
+        str,
+        dt.datetime,
+    ]
 
 
 def test_instances_that_are_read_as_plain_data_can_stand_in_sets_and_be_keys() -> None:
-    assert decode_output(encode_output({Fixed("a", Fixed("b"))})) == [{"name": "a", "within": {"name": "b", "within": None}}]
+    assert decode_output(encode_output({Fixed("a", Fixed("b"))})) == [
+        {"name": "a", "within": {"name": "b", "within": None}}
+    ]
     assert decode_output(encode_output({Fixed("a", Fixed("b")): 1})) == {("a", ("b", None)): 1}
 
 
@@ -272,7 +337,7 @@ def test_decoding_makes_fresh_objects_each_time() -> None:
     assert other == decode_output(data) == {"rows": [[1]]}
 
 
-# --- refused by name -------------------------------------------------------------------------------------------------------
+# --- refused by name ---
 
 
 class Nothing(dt.datetime):
@@ -295,7 +360,11 @@ class Precise(dt.datetime):
 @pytest.mark.parametrize(
     ("value", "field", "words"),
     [
-        ({"rows": [0, 1, 2, Row("a", iter(()))]}, 'output["rows"][3].when', "collect it into a list"),
+        (
+            {"rows": [0, 1, 2, Row("a", iter(()))]},
+            'output["rows"][3].when',
+            "collect it into a list",
+        ),
         (types.MappingProxyType({}), "output", "plain data"),
         ({"a": [object()]}, 'output["a"][0]', "object"),
         ([numpy.zeros(2)], "output[0]", ".tolist()"),
@@ -317,7 +386,9 @@ class Precise(dt.datetime):
         ([Precise(2026, 1, 1)], "output[0]", "microseconds"),
     ],
 )
-def test_what_cannot_come_back_is_refused_with_its_path_and_what_to_do(value: Any, field: str, words: str) -> None:
+def test_what_cannot_come_back_is_refused_with_its_path_and_what_to_do(
+    value: Any, field: str, words: str
+) -> None:
     with pytest.raises(OutputNotEncodable) as caught:
         encode_output(value)
     assert caught.value.field == field
@@ -346,14 +417,21 @@ def test_too_deep_nesting_is_refused(levels: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("levels", "around"), [(199, lambda value: {"a": value}), (199, lambda value: (value,)), (99, lambda value: Row("a", value))]
+    ("levels", "around"),
+    [
+        (199, lambda value: {"a": value}),
+        (199, lambda value: (value,)),
+        (99, lambda value: Row("a", value)),
+    ],
 )
 def test_the_deepest_allowed_nesting_comes_back(levels: int, around: Any) -> None:
     value: Any = 1
     for _ in range(levels):
         value = around(value)
     kind = written_by(silent)
-    assert encode_output(decode_output(encode_output(value, kind), kind), kind) == encode_output(value, kind)
+    assert encode_output(decode_output(encode_output(value, kind), kind), kind) == encode_output(
+        value, kind
+    )
 
 
 def test_a_value_that_contains_itself_is_refused() -> None:
@@ -379,14 +457,15 @@ def test_a_secret_is_refused_and_not_shown() -> None:
 
 def test_pydantic_and_cryptography_are_not_imported_unless_they_are_used() -> None:
     code = (
-        "import sys; from agentraft_ray.checkpoint._codec import *; decode_output(encode_output({'a': [1]})); NoCipher();"
-        "print([m for m in ('pydantic', 'cryptography', 'redis', 'ray') if m in sys.modules])"
+        "import sys; from agentraft_ray.checkpoint._codec import *; "
+        "decode_output(encode_output({'a': [1]})); NoCipher();print([m for m in ('pydantic', "
+        "'cryptography', 'redis', 'ray') if m in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
 
 
-# --- seals -----------------------------------------------------------------------------------------------------------------
+# --- seals ---
 
 OLD, NEW = bytes(range(32)), bytes(range(1, 33))
 DIGEST = b"d" * 32
@@ -412,7 +491,10 @@ def test_encrypted_bytes_decrypt_to_the_plain_text_and_hide_it(data: bytes, inde
 
 def test_encrypted_bytes_decrypt_in_their_own_place_only() -> None:
     cipher = EncryptingCipher(NEW)
-    record, blob = cipher.encrypt("run", 5, b"secret"), cipher.encrypt_blob("run", DIGEST, b"secret")
+    record, blob = (
+        cipher.encrypt("run", 5, b"secret"),
+        cipher.encrypt_blob("run", DIGEST, b"secret"),
+    )
     attempts = [
         lambda: cipher.decrypt("run", 6, record),
         lambda: cipher.decrypt("other", 5, record),
@@ -455,7 +537,11 @@ def test_after_a_change_of_keys_old_records_still_open_and_new_ones_use_the_new_
 def test_keys_that_share_a_key_id_are_both_tried() -> None:
     first = os.urandom(32)
     want = EncryptingCipher(first)._ids[0]
-    second = next(key for key in (os.urandom(32) for _ in range(100_000)) if EncryptingCipher(key)._ids[0] == want)
+    second = next(
+        key
+        for key in (os.urandom(32) for _ in range(100_000))
+        if EncryptingCipher(key)._ids[0] == want
+    )
     both = EncryptingCipher([first, second])
     assert both.decrypt("run", 0, EncryptingCipher(second).encrypt("run", 0, b"x")) == b"x"
 
@@ -470,7 +556,9 @@ def test_keys_may_be_base64_text() -> None:
         assert EncryptingCipher(text).decrypt("run", 0, sealed) == b"x"
 
 
-@pytest.mark.parametrize("key", [b"", b"short", "not base64 !!", base64.b64encode(b"x" * 31), [], "é" * 32, b"\xff" * 33])
+@pytest.mark.parametrize(
+    "key", [b"", b"short", "not base64 !!", base64.b64encode(b"x" * 31), [], "é" * 32, b"\xff" * 33]
+)
 def test_bad_keys_are_refused_without_showing_them(key: Any) -> None:
     with pytest.raises(InvalidConfig) as caught:
         EncryptingCipher(key)

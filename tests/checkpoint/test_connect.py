@@ -1,4 +1,6 @@
-"""From URL to client: every form of URL against a real server, no retries, a pool that waits, durability that is checked."""
+"""From URL to client: every form of URL against a real server, no retries, a pool that waits,
+durability that is checked.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,12 @@ import redis.asyncio
 
 from agentraft_ray import Pipeline, Step, wrap
 from agentraft_ray.checkpoint._redis_client import connect
-from agentraft_ray.checkpoint._redis_durability import Barrier, Durability, parse_durability, verify_durability
+from agentraft_ray.checkpoint._redis_durability import (
+    Barrier,
+    Durability,
+    parse_durability,
+    verify_durability,
+)
 from agentraft_ray.checkpoint._redis_url import parse_url, redact
 from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 from tests.checkpoint.servers import binaries
@@ -42,14 +49,25 @@ def free_port() -> int:
 class Server:
     """One server of a test, on a unix socket unless its words say otherwise."""
 
-    def __init__(self, directory: Path, *words: str, binary: Path | None = None, sentinel: bool = False) -> None:
+    def __init__(
+        self, directory: Path, *words: str, binary: Path | None = None, sentinel: bool = False
+    ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.socket = f"/tmp/agentraft-test-{os.getpid()}-{id(self):x}.sock"
         self.url = f"unix://{self.socket}"
         conf = directory / "server.conf"
-        conf.write_text("\n".join(["port 0", 'save ""', f"unixsocket {self.socket}", f"dir {directory}", *words]) + "\n")
+        conf.write_text(
+            "\n".join(
+                ["port 0", 'save ""', f"unixsocket {self.socket}", f"dir {directory}", *words]
+            )
+            + "\n"
+        )
         self.log = (directory / "server.log").open("wb")
-        command = [str(binary or binaries()["bundled"]), str(conf), *(["--sentinel"] if sentinel else [])]
+        command = [
+            str(binary or binaries()["bundled"]),
+            str(conf),
+            *(["--sentinel"] if sentinel else []),
+        ]
         self.process = subprocess.Popen(command, stdout=self.log, stderr=subprocess.STDOUT)
         self.directory = directory
 
@@ -110,7 +128,7 @@ async def used(url: str, **options: Any) -> None:
     await asyncio.to_thread(without_loop)
 
 
-# --- URLs ------------------------------------------------------------------------------------------------------------------
+# --- URLs ---
 
 
 def test_every_form_of_url_is_read() -> None:
@@ -119,12 +137,23 @@ def test_every_form_of_url_is_read() -> None:
     assert one.login == {"username": "app", "password": "p@ss", "client_name": "x"}
     assert parse_url("redis://localhost").hosts == (("localhost", 6379),)
     assert parse_url("redis://:pw@localhost").login == {"password": "pw"}
-    assert parse_url("rediss://h?ssl_cert_reqs=none").tls == {"ssl_cert_reqs": "none", "ssl_check_hostname": False}
+    assert parse_url("rediss://h?ssl_cert_reqs=none").tls == {
+        "ssl_cert_reqs": "none",
+        "ssl_check_hostname": False,
+    }
     assert parse_url("unix:///a%20b/s.sock?db=2&password=pw").path == "/a b/s.sock"
     assert parse_url("unix:///s.sock?db=2&password=pw").db == 2
     watched = parse_url("redis+sentinel://u:p@a:1,b/mine/4?sentinel_password=q")
-    assert (watched.kind, watched.hosts, watched.service, watched.db) == ("sentinel", (("a", 1), ("b", 26379)), "mine", 4)
-    assert (watched.login, watched.sentinel_login) == ({"username": "u", "password": "p"}, {"password": "q"})
+    assert (watched.kind, watched.hosts, watched.service, watched.db) == (
+        "sentinel",
+        (("a", 1), ("b", 26379)),
+        "mine",
+        4,
+    )
+    assert (watched.login, watched.sentinel_login) == (
+        {"username": "u", "password": "p"},
+        {"password": "q"},
+    )
     spread = parse_url("rediss+cluster://a:1,b:2")
     assert (spread.kind, spread.hosts) == ("cluster", (("a", 1), ("b", 2)))
     assert spread.tls is not None
@@ -173,8 +202,16 @@ def test_passwords_are_hidden_and_the_rest_is_not() -> None:
     assert redact("redis://app:pw@h:1/0?db=2") == "redis://app:***@h:1/0?db=2"
     assert redact("redis://pw@h:1") == "redis://***@h:1"
     assert redact("unix:///s.sock?password=pw&db=1") == "unix:///s.sock?password=***&db=1"
-    assert redact("redis+sentinel://a:1,b:2/s?sentinel_password=pw") == "redis+sentinel://a:1,b:2/s?sentinel_password=***"
-    for mistyped in ("app:pw@h:1", "redis//app:pw@h:1", "redis://h?token=pw", "redis://h?db=1&passwd=pw"):
+    assert (
+        redact("redis+sentinel://a:1,b:2/s?sentinel_password=pw")
+        == "redis+sentinel://a:1,b:2/s?sentinel_password=***"
+    )
+    for mistyped in (
+        "app:pw@h:1",
+        "redis//app:pw@h:1",
+        "redis://h?token=pw",
+        "redis://h?db=1&passwd=pw",
+    ):
         assert "pw" not in redact(mistyped)
         with pytest.raises(InvalidConfig) as refused:
             wrap(Pipeline([Step("s", str)]), store=mistyped)
@@ -193,7 +230,7 @@ def test_a_missing_certificate_file_is_named() -> None:
         connect("rediss://h?ssl_ca_certs=/no/such/file")
 
 
-# --- real servers ----------------------------------------------------------------------------------------------------------
+# --- real servers ---
 
 
 async def test_a_unix_socket_and_a_database(start: Callable[..., Server]) -> None:
@@ -238,10 +275,20 @@ def _certificates(directory: Path, host: str = "127.0.0.1") -> None:
 
     now = dt.datetime.now(dt.UTC)
     authority = ec.generate_private_key(ec.SECP256R1())
-    names = [x509.DNSName(host) if host == "localhost" else x509.IPAddress(ipaddress.ip_address(host))]
+    names = [
+        x509.DNSName(host) if host == "localhost" else x509.IPAddress(ipaddress.ip_address(host))
+    ]
     issuer = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "test authority")])
-    for name, key in (("ca", authority), ("server", ec.generate_private_key(ec.SECP256R1())), ("client", authority)):
-        subject = issuer if name == "ca" else x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+    for name, key in (
+        ("ca", authority),
+        ("server", ec.generate_private_key(ec.SECP256R1())),
+        ("client", authority),
+    ):
+        subject = (
+            issuer
+            if name == "ca"
+            else x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+        )
         builder = (
             x509.CertificateBuilder()
             .subject_name(subject)
@@ -252,8 +299,13 @@ def _certificates(directory: Path, host: str = "127.0.0.1") -> None:
             .not_valid_after(now + dt.timedelta(hours=1))
             .add_extension(x509.BasicConstraints(ca=name == "ca", path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
-            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()), critical=False)
+            .add_extension(
+                x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False
+            )
+            .add_extension(
+                x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()),
+                critical=False,
+            )
         )
         if name == "ca":
             builder = builder.add_extension(
@@ -271,26 +323,41 @@ def _certificates(directory: Path, host: str = "127.0.0.1") -> None:
                 critical=True,
             )
         certificate = builder.sign(authority, hashes.SHA256())
-        (directory / f"{name}.crt").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
+        (directory / f"{name}.crt").write_bytes(
+            certificate.public_bytes(serialization.Encoding.PEM)
+        )
         (directory / f"{name}.key").write_bytes(
-            key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption())
+            key.private_bytes(
+                serialization.Encoding.PEM,
+                serialization.PrivateFormat.TraditionalOpenSSL,
+                serialization.NoEncryption(),
+            )
         )
 
 
 def _server_with_tls() -> Path:
     for name in ("valkey-server", "redis-server"):
         path = shutil.which(name)
-        if path and b"libssl" in subprocess.run(["ldd", path], capture_output=True, check=False).stdout:
+        if (
+            path
+            and b"libssl" in subprocess.run(["ldd", path], capture_output=True, check=False).stdout
+        ):
             return Path(path)
     pytest.skip("no server with TLS on PATH")
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-async def test_tls_with_a_client_certificate(start: Callable[..., Server], tmp_path: Path, host: str) -> None:
+async def test_tls_with_a_client_certificate(
+    start: Callable[..., Server], tmp_path: Path, host: str
+) -> None:
     binary = _server_with_tls()
     _certificates(tmp_path, host)
     port = free_port()
-    files = [f"tls-cert-file {tmp_path}/server.crt", f"tls-key-file {tmp_path}/server.key", f"tls-ca-cert-file {tmp_path}/ca.crt"]
+    files = [
+        f"tls-cert-file {tmp_path}/server.crt",
+        f"tls-key-file {tmp_path}/server.key",
+        f"tls-ca-cert-file {tmp_path}/ca.crt",
+    ]
     start("bind 127.0.0.1", f"tls-port {port}", "tls-auth-clients yes", *files, binary=binary)
     url = f"rediss://{host}:{port}"
     trusting = f"{url}?ssl_ca_certs={tmp_path}/ca.crt"
@@ -302,7 +369,9 @@ async def test_tls_with_a_client_certificate(start: Callable[..., Server], tmp_p
         await client.aclose()
 
 
-async def test_a_sentinel_url_follows_the_primary_through_a_failover(start: Callable[..., Server]) -> None:
+async def test_a_sentinel_url_follows_the_primary_through_a_failover(
+    start: Callable[..., Server],
+) -> None:
     ports = [free_port(), free_port(), free_port()]
     local = "bind 127.0.0.1"
     first = start(local, f"port {ports[0]}", "repl-diskless-sync-delay 0")
@@ -331,9 +400,17 @@ async def test_a_sentinel_url_follows_the_primary_through_a_failover(start: Call
         await client.aclose()
 
 
-async def test_a_cluster_url_reaches_every_node_and_waits_for_a_connection(start: Callable[..., Server]) -> None:
+async def test_a_cluster_url_reaches_every_node_and_waits_for_a_connection(
+    start: Callable[..., Server],
+) -> None:
     ports = [free_port() for _ in range(2)]
-    words = ["bind 127.0.0.1", "cluster-enabled yes", "cluster-node-timeout 2000", "appendonly yes", "appendfsync always"]
+    words = [
+        "bind 127.0.0.1",
+        "cluster-enabled yes",
+        "cluster-node-timeout 2000",
+        "appendonly yes",
+        "appendfsync always",
+    ]
     for port in ports:
         start(*words, f"port {port}", f"cluster-port {free_port()}")
     nodes = [redis.Redis(port=port) for port in ports]
@@ -341,7 +418,13 @@ async def test_a_cluster_url_reaches_every_node_and_waits_for_a_connection(start
     nodes[0].execute_command("CLUSTER", "MEET", "127.0.0.1", ports[1], bus)
     nodes[0].execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 8191)
     nodes[1].execute_command("CLUSTER", "ADDSLOTSRANGE", 8192, 16383)
-    until(lambda: all(b"cluster_state:ok" in node.execute_command("CLUSTER INFO") for node in nodes if _raw(node)))
+    until(
+        lambda: all(
+            b"cluster_state:ok" in node.execute_command("CLUSTER INFO")
+            for node in nodes
+            if _raw(node)
+        )
+    )
     url = f"redis+cluster://127.0.0.1:{ports[0]},127.0.0.1:{ports[1]}"
     await used(url)
     client = connect(url, max_connections=3)
@@ -363,11 +446,13 @@ def _raw(node: Any) -> bool:
     return True
 
 
-# --- time-outs and the pool ------------------------------------------------------------------------------------------------
+# --- time-outs and the pool ---
 
 
 @pytest.mark.parametrize("blocking", [False, True])
-async def test_a_stalled_server_is_a_timeout_and_the_command_is_sent_once(start: Callable[..., Server], blocking: bool) -> None:
+async def test_a_stalled_server_is_a_timeout_and_the_command_is_sent_once(
+    start: Callable[..., Server], blocking: bool
+) -> None:
     server = start()
     await used(server.url)
     client: Any = connect(server.url, blocking=blocking, timeout_s=0.3)
@@ -408,7 +493,9 @@ async def test_a_server_that_is_not_there_fails_at_once(tmp_path: Path, blocking
         await client.aclose()
 
 
-async def test_more_callers_than_connections_wait_for_their_turn(start: Callable[..., Server]) -> None:
+async def test_more_callers_than_connections_wait_for_their_turn(
+    start: Callable[..., Server],
+) -> None:
     server = start()
     client = connect(server.url, max_connections=2)
     await asyncio.gather(*(client.blpop("nothing", timeout=0.05) for _ in range(12)))  # type: ignore[arg-type]
@@ -436,11 +523,14 @@ async def test_no_hello_no_maintenance_notifications(start: Callable[..., Server
     await client.aclose()
 
 
-# --- durability ------------------------------------------------------------------------------------------------------------
+# --- durability ---
 
 
 def test_durability_is_read_or_refused() -> None:
-    assert [str(parse_durability(text)) for text in ("fsync", "memory", "trust-server", "replicated(2)", "replicated( 3 )")] == [
+    assert [
+        str(parse_durability(text))
+        for text in ("fsync", "memory", "trust-server", "replicated(2)", "replicated( 3 )")
+    ] == [
         "fsync",
         "memory",
         "trust-server",
@@ -448,7 +538,17 @@ def test_durability_is_read_or_refused() -> None:
         "replicated(3)",
     ]
     assert parse_durability("replicated(2)") == Durability("replicated", 2)
-    for text in ("", "FSYNC", "replicated", "replicated()", "replicated(0)", "replicated(-1)", "replicated(1.5)", None, 3):
+    for text in (
+        "",
+        "FSYNC",
+        "replicated",
+        "replicated()",
+        "replicated(0)",
+        "replicated(-1)",
+        "replicated(1.5)",
+        None,
+        3,
+    ):
         with pytest.raises(InvalidConfig, match=r"replicated\(n\)"):
             parse_durability(text)  # type: ignore[arg-type]
 
@@ -458,24 +558,44 @@ def test_a_barrier_knows_its_words_and_its_answer() -> None:
     assert Barrier("WAIT", 2).words(9) == ("WAIT", 2, 9)
     assert [Barrier("WAIT", 2).kept(count) for count in (1, 2, 3)] == [False, True, True]
     assert Barrier("WAITAOF").words(9) == ("WAITAOF", 1, 0, 9)
-    assert [Barrier("WAITAOF", 1).kept(reply) for reply in ([0, 1], [1, 0], [1, 1])] == [False, False, True]
+    assert [Barrier("WAITAOF", 1).kept(reply) for reply in ([0, 1], [1, 0], [1, 1])] == [
+        False,
+        False,
+        True,
+    ]
 
 
 @pytest.mark.parametrize(
     ("words", "wanted", "found"),
     [
         (["appendonly yes", "appendfsync always"], "fsync", None),
-        (["appendonly yes", "appendfsync everysec"], "fsync", "appendonly yes, appendfsync everysec"),
+        (
+            ["appendonly yes", "appendfsync everysec"],
+            "fsync",
+            "appendonly yes, appendfsync everysec",
+        ),
         (["appendonly yes", "appendfsync no"], "fsync", "appendonly yes, appendfsync no"),
         (["appendonly no"], "fsync", "appendonly no, appendfsync everysec"),
         (["appendonly no"], "memory", None),
         (["appendonly no"], "trust-server", None),
         (["appendonly no"], "replicated(1)", "0 connected replicas"),
-        (["appendonly yes", "appendfsync always", "maxmemory-policy allkeys-lru"], "fsync", "allkeys-lru"),
+        (
+            ["appendonly yes", "appendfsync always", "maxmemory-policy allkeys-lru"],
+            "fsync",
+            "allkeys-lru",
+        ),
         (["maxmemory-policy volatile-ttl"], "memory", "volatile-ttl"),
         (["maxmemory-policy volatile-ttl"], "trust-server", None),
-        (["appendonly yes", 'rename-command CONFIG ""'], "fsync", "appendonly yes, appendfsync unknown"),
-        (["appendonly no", 'rename-command CONFIG ""'], "fsync", "appendonly no, appendfsync unknown"),
+        (
+            ["appendonly yes", 'rename-command CONFIG ""'],
+            "fsync",
+            "appendonly yes, appendfsync unknown",
+        ),
+        (
+            ["appendonly no", 'rename-command CONFIG ""'],
+            "fsync",
+            "appendonly no, appendfsync unknown",
+        ),
         (["maxmemory-policy allkeys-lfu", 'rename-command CONFIG ""'], "memory", "allkeys-lfu"),
         (
             ["appendonly yes", "user default on nopass ~* &* +@all -config -info"],
@@ -504,7 +624,9 @@ async def test_the_promise_is_checked_against_the_server(
 
 
 @pytest.mark.parametrize("fsync", ["everysec", "always"])
-async def test_a_caller_that_can_wait_gets_the_barrier_of_a_server_that_fsyncs_later(start: Callable[..., Server], fsync: str) -> None:
+async def test_a_caller_that_can_wait_gets_the_barrier_of_a_server_that_fsyncs_later(
+    start: Callable[..., Server], fsync: str
+) -> None:
     client = connect(start("appendonly yes", f"appendfsync {fsync}").url, max_connections=1)
     barrier = await verify_durability(client, "fsync", can_wait=True)
     if fsync == "always":
@@ -516,7 +638,9 @@ async def test_a_caller_that_can_wait_gets_the_barrier_of_a_server_that_fsyncs_l
     await client.aclose()
 
 
-async def test_replicas_are_counted_and_a_replica_is_no_place_to_write(start: Callable[..., Server]) -> None:
+async def test_replicas_are_counted_and_a_replica_is_no_place_to_write(
+    start: Callable[..., Server],
+) -> None:
     port = free_port()
     primary = start("bind 127.0.0.1", f"port {port}", "repl-diskless-sync-delay 0")
     replica = start(f"replicaof 127.0.0.1 {port}")

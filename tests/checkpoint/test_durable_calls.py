@@ -1,4 +1,6 @@
-"""An agent whose process is killed after each of its calls in turn pays for none of them twice: real processes, a real server."""
+"""An agent whose process is killed after each of its calls in turn pays for none of them twice:
+real processes, a real server.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,11 @@ print(coordinator.run_sync(Task("t", id="r")).output)
 """
 
 
-@pytest.mark.parametrize(("kind", "killed_after"), [("async", range(CALLS + 1)), ("sync", (1, CALLS))], ids=["async", "sync"])
+@pytest.mark.parametrize(
+    ("kind", "killed_after"),
+    [("async", range(CALLS + 1)), ("sync", (1, CALLS))],
+    ids=["async", "sync"],
+)
 def test_a_process_that_is_killed_between_its_calls_repeats_none(
     kind: str, killed_after: Sequence[int], tmp_path: Path, short: Path
 ) -> None:
@@ -71,7 +77,9 @@ def test_a_process_that_is_killed_between_its_calls_repeats_none(
         killed = run(number)
         assert killed.returncode == -signal.SIGKILL, killed.stderr
     done = run(-1)
-    assert done.stdout.strip() == str([f"about {one}" for one in (*range(CALLS), "payment")]), done.stderr
+    assert done.stdout.strip() == str([f"about {one}" for one in (*range(CALLS), "payment")]), (
+        done.stderr
+    )
     assert tally.read_text().split() == [*map(str, range(CALLS)), "payment"]
 
 

@@ -1,4 +1,6 @@
-"""The runtime over real servers: what survives, what is encrypted, what a lost server means, and who owns a run."""
+"""The runtime over real servers: what survives, what is encrypted, what a lost server means, and
+who owns a run.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,17 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Checkpoint, Coordinator, Limits, Pipeline, RunResult, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Checkpoint,
+    Coordinator,
+    Limits,
+    Pipeline,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray._identity import digest, digest_of_parts
 from agentraft_ray._runtime.definitions import document_name
 from agentraft_ray.checkpoint._codec import encode_output
@@ -54,7 +66,9 @@ def own_server() -> Iterator[TestServer]:
         yield server
 
 
-def coordinator(server: TestServer, pipeline: Pipeline, limits: Limits = QUICK, **options: Any) -> Coordinator:
+def coordinator(
+    server: TestServer, pipeline: Pipeline, limits: Limits = QUICK, **options: Any
+) -> Coordinator:
     return wrap(pipeline, store=server.url, limits=limits, **options)
 
 
@@ -77,7 +91,7 @@ def chain(calls: list[str], names: str = "abc", **gates: asyncio.Event) -> Pipel
     return Pipeline([Step(name, work) for name in names])
 
 
-# --- the ordinary life of a run ----------------------------------------------------------------------------------------------
+# --- the ordinary life of a run ---
 
 
 async def test_a_run_and_its_result_survive_the_coordinator(server: TestServer) -> None:
@@ -86,11 +100,17 @@ async def test_a_run_and_its_result_survive_the_coordinator(server: TestServer) 
         assert (await first.run(Task("t", id="r"))).success
     async with coordinator(server, chain(calls)) as second:
         again = await second.run(Task("t", id="r"))
-        assert [one.output for one in again.steps] == ["a after []", "b after ['a']", "c after ['a', 'b']"]
+        assert [one.output for one in again.steps] == [
+            "a after []",
+            "b after ['a']",
+            "c after ['a', 'b']",
+        ]
     assert calls == ["a", "b", "c"]
 
 
-async def test_the_embedded_store_needs_nothing_but_a_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_embedded_store_needs_nothing_but_a_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path / "home"))
     calls: list[str] = []
     async with wrap(chain(calls), store="embedded") as first:
@@ -125,9 +145,13 @@ def test_run_sync_on_a_server_leaves_nothing_open(server: TestServer) -> None:
 
 
 @pytest.mark.parametrize("size", [60_000, 70_000, 1_000_000, 8_000_000])
-async def test_outputs_of_any_allowed_size_pass_through_blobs(server: TestServer, size: int) -> None:
+async def test_outputs_of_any_allowed_size_pass_through_blobs(
+    server: TestServer, size: int
+) -> None:
     text = "x" * size
-    pipeline = Pipeline([Step("big", lambda ctx: text), Step("size", lambda ctx: len(ctx.outputs["big"]))])
+    pipeline = Pipeline(
+        [Step("big", lambda ctx: text), Step("size", lambda ctx: len(ctx.outputs["big"]))]
+    )
     async with coordinator(server, pipeline) as first:
         assert (await first.run(Task("t", id="r"))).output == size
     async with coordinator(server, pipeline) as second:
@@ -141,21 +165,28 @@ async def test_a_thousand_runs_at_once_on_one_server(own_server: TestServer) -> 
     async def work(ctx: StepContext) -> int:
         return len(ctx.outputs)
 
-    async with coordinator(own_server, Pipeline([Step("a", work), Step("b", work)]), limits=Limits()) as one:
+    async with coordinator(
+        own_server, Pipeline([Step("a", work), Step("b", work)]), limits=Limits()
+    ) as one:
         results = await asyncio.gather(*(one.run(Task("t")) for _ in range(1_000)))
         assert {result.error for result in results} == {None}
         with own_server.client() as client:
             assert len(client.client_list()) < 30
 
 
-# --- encryption --------------------------------------------------------------------------------------------------------------
+# --- encryption ---
 
 
 async def test_an_encrypted_run_leaves_no_plain_text_on_the_server(own_server: TestServer) -> None:
-    """Nor a hash by which a guess could be checked: of the task, an output, a note, a checkpoint saved by hand, a pipeline's name."""
+    """Nor a hash by which a guess could be checked: of the task, an output, a note, a checkpoint
+    saved by hand, a pipeline's name.
+    """
     more, large = {"more": SECRET}, f"{SECRET} {SECRET}" + " x" * 100_000
     drafts = iter([f"{SECRET}?", SECRET])
-    steps = [Step("say", lambda ctx: large), Step(SECRET, lambda ctx: next(drafts), needs_approval=True)]
+    steps = [
+        Step("say", lambda ctx: large),
+        Step(SECRET, lambda ctx: next(drafts), needs_approval=True),
+    ]
     pipeline = Pipeline(steps, name=SECRET)
     store = RedisCheckpointStore(own_server.url, limits=QUICK)
     async with wrap(pipeline, store=store, limits=QUICK, encryption_key=KEY) as first:
@@ -168,11 +199,18 @@ async def test_an_encrypted_run_leaves_no_plain_text_on_the_server(own_server: T
         await store.save(Checkpoint("by-hand", 0, SECRET, SECRET, 1))
         plan = await client.logs.admitted_plan("r")
         await store.put_document(document_name(plan.fingerprint), SECRET.encode())
-    stored = b"".join(path.read_bytes() for path in own_server.directory.rglob("*") if path.is_file())
+    stored = b"".join(
+        path.read_bytes() for path in own_server.directory.rglob("*") if path.is_file()
+    )
     assert b"agentraft:" in stored
     assert SECRET.encode() not in stored
     encoded = [encode_output(value) for value in (SECRET, f"{SECRET}?", large, more)]
-    hashes = [digest(SECRET.encode()), plan.fingerprint, digest_of_parts(SECRET.encode(), encoded[-1]), *map(digest, encoded)]
+    hashes = [
+        digest(SECRET.encode()),
+        plan.fingerprint,
+        digest_of_parts(SECRET.encode(), encoded[-1]),
+        *map(digest, encoded),
+    ]
     assert [one.hex() for one in hashes if one in stored or one.hex().encode() in stored] == []
     async with coordinator(own_server, pipeline, encryption_key=KEY) as second:
         assert (await second.result("r")).output == SECRET
@@ -180,7 +218,9 @@ async def test_an_encrypted_run_leaves_no_plain_text_on_the_server(own_server: T
 
 
 @pytest.mark.parametrize("key", [bytes(32), None])
-async def test_a_wrong_key_is_a_clear_error_and_changes_nothing(server: TestServer, key: bytes | None) -> None:
+async def test_a_wrong_key_is_a_clear_error_and_changes_nothing(
+    server: TestServer, key: bytes | None
+) -> None:
     calls: list[str] = []
     async with coordinator(server, chain(calls), encryption_key=KEY) as first:
         await first.run(Task("t", id="r"))
@@ -195,7 +235,7 @@ async def test_a_wrong_key_is_a_clear_error_and_changes_nothing(server: TestServ
     assert calls == ["a", "b", "c"]
 
 
-# --- a server that is not there ----------------------------------------------------------------------------------------------
+# --- a server that is not there ---
 
 
 async def test_a_server_that_cannot_be_reached_fails_the_run_as_a_value() -> None:
@@ -203,7 +243,9 @@ async def test_a_server_that_cannot_be_reached_fails_the_run_as_a_value() -> Non
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]
     one = wrap(
-        Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 1)]), store=f"redis://127.0.0.1:{port}/0", limits=Limits(store_wait_s=0.3)
+        Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 1)]),
+        store=f"redis://127.0.0.1:{port}/0",
+        limits=Limits(store_wait_s=0.3),
     )
     async with asyncio.timeout(10):
         result = await one.run(Task("t"))
@@ -215,7 +257,9 @@ async def test_a_server_that_cannot_be_reached_fails_the_run_as_a_value() -> Non
 async def test_a_run_continues_when_its_server_comes_back(own_server: TestServer) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
-    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=20.0)) as one:
+    async with coordinator(
+        own_server, chain(calls, b=gate), limits=Limits(store_wait_s=20.0)
+    ) as one:
         work = asyncio.create_task(one.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
@@ -228,10 +272,14 @@ async def test_a_run_continues_when_its_server_comes_back(own_server: TestServer
     assert calls == ["a", "b", "c"]
 
 
-async def test_a_run_whose_server_stays_away_fails_as_a_value_and_resumes_later(own_server: TestServer) -> None:
+async def test_a_run_whose_server_stays_away_fails_as_a_value_and_resumes_later(
+    own_server: TestServer,
+) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
-    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5, lease_ttl_s=1.0)) as one:
+    async with coordinator(
+        own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5, lease_ttl_s=1.0)
+    ) as one:
         work = asyncio.create_task(one.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
@@ -248,10 +296,14 @@ async def test_a_run_whose_server_stays_away_fails_as_a_value_and_resumes_later(
     assert calls == ["a", "b", "b", "c"]
 
 
-async def test_a_submitted_run_whose_server_stays_away_ends_as_a_value(own_server: TestServer) -> None:
+async def test_a_submitted_run_whose_server_stays_away_ends_as_a_value(
+    own_server: TestServer,
+) -> None:
     gate = asyncio.Event()
     calls: list[str] = []
-    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5)) as one:
+    async with coordinator(
+        own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5)
+    ) as one:
         handle = await one.submit(Task("t", id="r"))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
@@ -266,7 +318,9 @@ async def test_a_key_of_another_program_is_a_clear_error(server: TestServer) -> 
         keys = RedisCheckpointStore(server.url).keys
         for key in (f"{keys.prefix}:{{foreign}}:log", f"{keys.prefix}:{{foreign}}:meta"):
             client.set(key, "mine")
-        assert client.exists(*keys.run("foreign")) == 2, "the names above are those that the store uses"
+        assert client.exists(*keys.run("foreign")) == 2, (
+            "the names above are those that the store uses"
+        )
     async with coordinator(server, chain([])) as one:
         result = await one.run(Task("t", id="foreign"))
     assert (result.error_kind, result.success) == ("ForeignKey", False)
@@ -274,7 +328,9 @@ async def test_a_key_of_another_program_is_a_clear_error(server: TestServer) -> 
         assert client.get(f"{keys.prefix}:{{foreign}}:log") == b"mine"
 
 
-async def test_a_key_that_turns_foreign_while_a_run_works_ends_it_as_a_value(server: TestServer) -> None:
+async def test_a_key_that_turns_foreign_while_a_run_works_ends_it_as_a_value(
+    server: TestServer,
+) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
     async with coordinator(server, chain(calls, b=gate)) as one:
@@ -329,13 +385,18 @@ async def test_a_log_that_a_failover_shortened_parks_the_run_as_rewound(server: 
     assert calls == ["a", "b", "a", "b", "c"]
 
 
-# --- who owns a run ----------------------------------------------------------------------------------------------------------
+# --- who owns a run ---
 
 
-async def test_a_second_coordinator_waits_for_the_first_and_gets_its_result(server: TestServer) -> None:
+async def test_a_second_coordinator_waits_for_the_first_and_gets_its_result(
+    server: TestServer,
+) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
-    async with coordinator(server, chain(calls, b=gate)) as first, coordinator(server, chain(calls)) as second:
+    async with (
+        coordinator(server, chain(calls, b=gate)) as first,
+        coordinator(server, chain(calls)) as second,
+    ):
         one = asyncio.create_task(first.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         other = asyncio.create_task(second.run(Task("t", id="r")))
@@ -348,7 +409,9 @@ async def test_a_second_coordinator_waits_for_the_first_and_gets_its_result(serv
     assert calls == ["a", "b", "c"]
 
 
-async def test_a_parked_run_goes_on_elsewhere_while_its_first_coordinator_lives(server: TestServer) -> None:
+async def test_a_parked_run_goes_on_elsewhere_while_its_first_coordinator_lives(
+    server: TestServer,
+) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
 
@@ -359,9 +422,15 @@ async def test_a_parked_run_goes_on_elsewhere_while_its_first_coordinator_lives(
         return "text"
 
     pipeline = Pipeline([Step("asked", work, needs_approval=True)])
-    async with coordinator(server, pipeline) as first, coordinator(server, pipeline) as second, asyncio.timeout(20):
+    async with (
+        coordinator(server, pipeline) as first,
+        coordinator(server, pipeline) as second,
+        asyncio.timeout(20),
+    ):
         busy = asyncio.create_task(first.run(Task("t", id="busy")))
-        await until(lambda: "busy" in calls, "the other run keeps the lease of the first coordinator")
+        await until(
+            lambda: "busy" in calls, "the other run keeps the lease of the first coordinator"
+        )
         assert (await first.run(Task("t", id="r"))).status == "waiting"
         await second.approve("r", "asked")
         assert (await second.resume("r")).success
@@ -392,11 +461,15 @@ print(result.output)
 """
 
 
-async def test_a_run_of_a_killed_process_is_adopted_when_its_lease_is_gone(server: TestServer, tmp_path: Path) -> None:
+async def test_a_run_of_a_killed_process_is_adopted_when_its_lease_is_gone(
+    server: TestServer, tmp_path: Path
+) -> None:
     calls = tmp_path / "calls"
     calls.touch()
     environment = os.environ | {"PYTHONPATH": os.getcwd()}
-    process = subprocess.Popen([sys.executable, "-c", PROGRAM, server.url, str(calls), "b"], env=environment)
+    process = subprocess.Popen(
+        [sys.executable, "-c", PROGRAM, server.url, str(calls), "b"], env=environment
+    )
     try:
         await until(lambda: "b" in calls.read_text().split(), "b runs")
     finally:
@@ -414,8 +487,12 @@ async def test_a_run_of_a_killed_process_is_adopted_when_its_lease_is_gone(serve
     assert calls.read_text().split() == ["a", "b", "b", "c"]
 
 
-async def test_a_coordinator_that_slept_through_its_lease_does_not_write_what_it_still_had(server: TestServer) -> None:
-    """The loop of the first is blocked for longer than its lease; the second takes the run; the first gets the second's result."""
+async def test_a_coordinator_that_slept_through_its_lease_does_not_write_what_it_still_had(
+    server: TestServer,
+) -> None:
+    """The loop of the first is blocked for longer than its lease; the second takes the run; the
+    first gets the second's result.
+    """
     calls: list[str] = []
     begun, gate = asyncio.Event(), asyncio.Event()
 
@@ -427,11 +504,16 @@ async def test_a_coordinator_that_slept_through_its_lease_does_not_write_what_it
         return f"made by call {len(calls)}"
 
     pipeline = Pipeline([Step("a", work), Step("b", work)])
-    async with coordinator(server, pipeline) as first, coordinator(server, pipeline) as second, asyncio.timeout(20):
+    async with (
+        coordinator(server, pipeline) as first,
+        coordinator(server, pipeline) as second,
+        asyncio.timeout(20),
+    ):
         one = asyncio.create_task(first.run(Task("t", id="r")))
         await begun.wait()
         owner = (await first.connection.manager()).owner
-        owner._renew_later = lambda: None  # it renews its lease once more at most, as if its process slept
+        # It renews its lease once more at most, as if its process slept.
+        owner._renew_later = lambda: None
         store = second.client.store
         while await store.lease_alive(owner.id):
             await asyncio.sleep(0.02)
@@ -450,20 +532,26 @@ async def test_deciding_about_runs_of_other_processes(server: TestServer) -> Non
 
 async def test_results_are_plain_data_for_dashboards(server: TestServer) -> None:
     events: list[dict[str, Any]] = []
-    async with coordinator(server, chain([]), on_event=lambda event: events.append(event.to_dict())) as one:
+    async with coordinator(
+        server, chain([]), on_event=lambda event: events.append(event.to_dict())
+    ) as one:
         result: RunResult = await one.run(Task("t"))
     assert json.loads(json.dumps(result.summary()))["success"] is True
     assert json.loads(json.dumps(events))[-1]["type"] == "run_success"
 
 
-# --- more of what can go wrong -----------------------------------------------------------------------------------------------
+# --- more of what can go wrong ---
 
 
 async def test_ctrl_c_leaves_the_run_in_good_order(server: TestServer, tmp_path: Path) -> None:
     calls = tmp_path / "calls"
     calls.touch()
     environment = os.environ | {"PYTHONPATH": os.getcwd()}
-    process = subprocess.Popen([sys.executable, "-c", PROGRAM, server.url, str(calls), "b"], env=environment, stderr=subprocess.PIPE)
+    process = subprocess.Popen(
+        [sys.executable, "-c", PROGRAM, server.url, str(calls), "b"],
+        env=environment,
+        stderr=subprocess.PIPE,
+    )
     try:
         await until(lambda: "b" in calls.read_text().split(), "b runs")
         process.send_signal(signal.SIGINT)
@@ -474,13 +562,21 @@ async def test_ctrl_c_leaves_the_run_in_good_order(server: TestServer, tmp_path:
     assert b"KeyboardInterrupt" in told
     assert b"never retrieved" not in told
     assert b"was destroyed" not in told
-    async with wrap(Pipeline([Step(name, lambda ctx: "x") for name in "abc"]), store=server.url) as one:
+    async with wrap(
+        Pipeline([Step(name, lambda ctx: "x") for name in "abc"]), store=server.url
+    ) as one:
         found = await one.result("r")
-        assert (found.status, found.waiting_for, found.verified_count) == ("waiting", ("drained",), 1)
+        assert (found.status, found.waiting_for, found.verified_count) == (
+            "waiting",
+            ("drained",),
+            1,
+        )
 
 
 @pytest.mark.parametrize("damage", ["changed", "foreign bytes", "cut", "twice"])
-async def test_a_damaged_log_is_a_clear_error_and_runs_nothing(server: TestServer, damage: str) -> None:
+async def test_a_damaged_log_is_a_clear_error_and_runs_nothing(
+    server: TestServer, damage: str
+) -> None:
     calls: list[str] = []
     pipeline = chain(calls, "ab")
     gated = Pipeline([*pipeline.steps, Step("c", lambda ctx: 1, needs_approval=True)])
@@ -504,7 +600,9 @@ async def test_a_damaged_log_is_a_clear_error_and_runs_nothing(server: TestServe
     assert calls == ["a", "b"]
 
 
-async def test_redis_url_selects_the_durable_store(server: TestServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_redis_url_selects_the_durable_store(
+    server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("REDIS_URL", server.url)
     async with wrap(chain([])) as one:
         await one.run(Task("t", id="r"))
@@ -515,7 +613,9 @@ async def test_redis_url_selects_the_durable_store(server: TestServer, monkeypat
             await two.result("r")
 
 
-async def test_outputs_that_left_memory_are_read_back_from_the_server(server: TestServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_outputs_that_left_memory_are_read_back_from_the_server(
+    server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 1)
 
     def in_a_thread(ctx: StepContext) -> list[str]:
@@ -524,7 +624,9 @@ async def test_outputs_that_left_memory_are_read_back_from_the_server(server: Te
     async def on_the_loop(ctx: StepContext) -> list[str]:
         return in_a_thread(ctx)
 
-    pipeline = Pipeline([Step(name, in_a_thread if name in "ac" else on_the_loop) for name in "abcd"])
+    pipeline = Pipeline(
+        [Step(name, in_a_thread if name in "ac" else on_the_loop) for name in "abcd"]
+    )
     async with coordinator(server, pipeline, encryption_key=KEY) as one:
         assert (await one.run(Task("t"))).output == ["d", "a", "b", "c"]
 
@@ -542,10 +644,14 @@ async def test_a_run_on_a_server_leaves_no_task_and_no_thread(server: TestServer
     async with coordinator(server, chain([])) as one:
         await one.run(Task("t"))
     assert [task for task in asyncio.all_tasks() if task is not asyncio.current_task()] == []
-    assert [thread for thread in threading.enumerate() if thread.name.startswith("agentraft-step")] == []
+    assert [
+        thread for thread in threading.enumerate() if thread.name.startswith("agentraft-step")
+    ] == []
 
 
-async def test_a_store_of_the_users_stays_open_when_a_coordinator_closes(server: TestServer) -> None:
+async def test_a_store_of_the_users_stays_open_when_a_coordinator_closes(
+    server: TestServer,
+) -> None:
     store = RedisCheckpointStore(server.url)
     async with wrap(chain([]), store=store) as one:
         await one.run(Task("t", id="r1"))
@@ -555,7 +661,9 @@ async def test_a_store_of_the_users_stays_open_when_a_coordinator_closes(server:
 
 
 @pytest.mark.parametrize("stall_s", [1.0])
-async def test_a_server_that_stalls_past_the_clients_timeout_gets_no_append_twice(own_server: TestServer, stall_s: float) -> None:
+async def test_a_server_that_stalls_past_the_clients_timeout_gets_no_append_twice(
+    own_server: TestServer, stall_s: float
+) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
     store = RedisCheckpointStore(own_server.url, timeout_s=0.3, limits=Limits(store_wait_s=20.0))

@@ -1,4 +1,6 @@
-"""What `encryption_key=` promises of everything that leaves the process, whatever an attacker who can write to the store does."""
+"""What `encryption_key=` promises of everything that leaves the process, whatever an attacker who
+can write to the store does.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,16 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Checkpoint, InMemoryCheckpointStore, Limits, MockVerifier, Pipeline, Step, Task, wrap
+from agentraft_ray import (
+    Checkpoint,
+    InMemoryCheckpointStore,
+    Limits,
+    MockVerifier,
+    Pipeline,
+    Step,
+    Task,
+    wrap,
+)
 from agentraft_ray._identity import NO_OWNER, OwnerToken, chain, digest_of_parts
 from agentraft_ray._runtime.commands import cancel_command
 from agentraft_ray.checkpoint._codec import encode_output
@@ -26,23 +37,35 @@ GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "encrypted.log"
 
 
 def memo(text: str = "a memo") -> Pipeline:
-    return Pipeline([Step("write", lambda ctx: text), Step("publish", lambda ctx: f"published {text}", needs_approval=True)], name="memo")
+    return Pipeline(
+        [
+            Step("write", lambda ctx: text),
+            Step("publish", lambda ctx: f"published {text}", needs_approval=True),
+        ],
+        name="memo",
+    )
 
 
-def coordinator(store: InMemoryCheckpointStore, text: str = "a memo", key: bytes | None = KEY) -> Any:
+def coordinator(
+    store: InMemoryCheckpointStore, text: str = "a memo", key: bytes | None = KEY
+) -> Any:
     return wrap(memo(text), verifier=MockVerifier(), store=store, limits=QUICK, encryption_key=key)
 
 
 async def waiting(text: str = "a memo") -> InMemoryCheckpointStore:
     """A store with one run, which waits for an approval."""
     store = InMemoryCheckpointStore(limits=QUICK)
-    result = await coordinator(store, text).run(Task("Tell of the merger", {"pages": 2}, id="memo-1"))
+    result = await coordinator(store, text).run(
+        Task("Tell of the merger", {"pages": 2}, id="memo-1")
+    )
     assert result.waiting_for == ("approval:publish",)
     return store
 
 
 async def test_the_end_of_one_log_cannot_replace_that_of_another() -> None:
-    """The same run id, task and key in two deployments; who exchanges the ends also computes the hashes anew."""
+    """The same run id, task and key in two deployments; who exchanges the ends also computes the
+    hashes anew.
+    """
     one, other = await waiting("buy"), await waiting("sell")
     row, foreign = one.table.runs["memo-1"], other.table.runs["memo-1"]
     assert len(row.records) == len(foreign.records)
@@ -61,7 +84,9 @@ async def test_the_end_of_one_log_cannot_replace_that_of_another() -> None:
 
 
 @pytest.mark.parametrize("change", [{"outcome": "failed"}, {"status": "open", "outcome": ""}])
-async def test_an_audit_sees_that_status_or_outcome_beside_the_log_were_changed(change: dict[str, Any]) -> None:
+async def test_an_audit_sees_that_status_or_outcome_beside_the_log_were_changed(
+    change: dict[str, Any],
+) -> None:
     store = await waiting()
     one = coordinator(store)
     await one.approve("memo-1", "publish")
@@ -70,7 +95,10 @@ async def test_an_audit_sees_that_status_or_outcome_beside_the_log_were_changed(
     assert (await client.audit("memo-1")).is_sound
     for name, value in change.items():
         setattr(store.table.runs["memo-1"], name, value)
-    assert "by its log the run has succeeded, but on file it has" in (await client.audit("memo-1")).problems[0]
+    assert (
+        "by its log the run has succeeded, but on file it has"
+        in (await client.audit("memo-1")).problems[0]
+    )
     exported = await audit_file(await client.export("memo-1"), EncryptingCipher(KEY))
     assert "by its log" in exported.problems[0]
 
@@ -96,7 +124,9 @@ async def test_documents_and_checkpoints_saved_by_hand_are_encrypted_and_come_ba
     await store.save(after)
     await store.put_document("definition:new", b"the merger")
     assert await store.history("by-hand") == [before, after]
-    assert [await store.document(name) for name in ("definition:old", "definition:new", "none")] == [b"plain", b"the merger", None]
+    assert [
+        await store.document(name) for name in ("definition:old", "definition:new", "none")
+    ] == [b"plain", b"the merger", None]
     assert await store.documents() == {"definition:old": b"plain", "definition:new": b"the merger"}
     left = repr((store.table.documents, store._saved))
     assert "merger" not in left
@@ -109,15 +139,30 @@ async def test_an_encrypted_run_of_the_first_release_continues() -> None:
     """It bound records to run and position alone, and had a plain digest of the task."""
     text = GOLDEN.read_text()
     assert (await audit_file(text, EncryptingCipher(KEY))).is_sound
-    first, *records = [base64.b64decode(json.loads(line)["record"]) for line in text.splitlines()[1:]]
+    first, *records = [
+        base64.b64decode(json.loads(line)["record"]) for line in text.splitlines()[1:]
+    ]
     store = InMemoryCheckpointStore(limits=QUICK)
     task = Task("Tell of the merger", {"pages": 2}, id="memo-1")
-    admission, head = digest_of_parts(task.goal.encode(), encode_output(task.inputs)), chain(bytes(32), first)
+    admission, head = (
+        digest_of_parts(task.goal.encode(), encode_output(task.inputs)),
+        chain(bytes(32), first),
+    )
     assert (await store.admit("memo-1", admission, first, head)).created
     ending = head
     for stored in records:
         ending = chain(ending, stored)
-    entry = AppendEntry("memo-1", OwnerToken(1, "old"), ending, 1, head, tuple(records), ending, claim=NO_OWNER, status="parked")
+    entry = AppendEntry(
+        "memo-1",
+        OwnerToken(1, "old"),
+        ending,
+        1,
+        head,
+        tuple(records),
+        ending,
+        claim=NO_OWNER,
+        status="parked",
+    )
     await store.append(entry)
     one = coordinator(store)
     await one.approve("memo-1", "publish")

@@ -1,4 +1,6 @@
-"""Over a real server: what a failover loses between two epochs, outages between them, events read again, and no blocking reads."""
+"""Over a real server: what a failover loses between two epochs, outages between them, events read
+again, and no blocking reads.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,19 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Event, EventType, Limits, Pipeline, Step, StepContext, Task, VerificationResult, Verifier, VerifyInput, wrap
+from agentraft_ray import (
+    Event,
+    EventType,
+    Limits,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Verifier,
+    VerifyInput,
+    wrap,
+)
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.errors import LogRewound
@@ -43,14 +57,18 @@ async def until(holds: Callable[[], Any], what: str, deadline_s: float = 10.0) -
 
 
 class Asked:
-    """Two steps, the second of which waits for a person; `saved` is the run as the server had it when the first one ran."""
+    """Two steps, the second of which waits for a person; `saved` is the run as the server had it
+    when the first one ran.
+    """
 
     def __init__(self, server: TestServer) -> None:
         self.server = server
         self.calls: list[str] = []
         self.events: list[Event] = []
         self.saved: dict[Any, Any] = {}
-        self.pipeline = Pipeline([Step("first", self.first), Step("asked", lambda ctx: "x", needs_approval=True)])
+        self.pipeline = Pipeline(
+            [Step("first", self.first), Step("asked", lambda ctx: "x", needs_approval=True)]
+        )
 
     def first(self, ctx: StepContext) -> str:
         self.calls.append("first")
@@ -77,7 +95,9 @@ async def test_a_tail_lost_between_two_epochs_parks_the_run_as_rewound(server: T
         assert scene.calls == ["first", "first"]
 
 
-async def test_a_log_lost_between_two_epochs_is_a_rewind_and_no_unknown_run(server: TestServer) -> None:
+async def test_a_log_lost_between_two_epochs_is_a_rewind_and_no_unknown_run(
+    server: TestServer,
+) -> None:
     scene = Asked(server)
     async with wrap(scene.pipeline, store=server.url, limits=QUICK) as one, asyncio.timeout(20):
         await one.run(Task("t", id="r"))
@@ -86,10 +106,15 @@ async def test_a_log_lost_between_two_epochs_is_a_rewind_and_no_unknown_run(serv
         assert (await one.resume("r")).error_kind == "LogRewound"
 
 
-async def test_a_submitted_run_waits_out_a_server_that_is_away_while_it_waits(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_submitted_run_waits_out_a_server_that_is_away_while_it_waits(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with running(find_server().path) as server:
         scene = Asked(server)
-        async with wrap(scene.pipeline, store=server.url, limits=Limits(store_wait_s=0.3)) as one, asyncio.timeout(30):
+        async with (
+            wrap(scene.pipeline, store=server.url, limits=Limits(store_wait_s=0.3)) as one,
+            asyncio.timeout(30),
+        ):
             handle = await one.submit(Task("t", id="r"))
             while (await handle.status()).status != "waiting":
                 await asyncio.sleep(0.02)
@@ -101,9 +126,13 @@ async def test_a_submitted_run_waits_out_a_server_that_is_away_while_it_waits(ca
         assert scene.calls == ["first"]
 
 
-async def test_events_are_read_again_by_another_process_from_where_one_stopped(server: TestServer) -> None:
+async def test_events_are_read_again_by_another_process_from_where_one_stopped(
+    server: TestServer,
+) -> None:
     scene = Asked(server)
-    async with wrap(scene.pipeline, store=server.url, limits=QUICK, on_event=scene.events.append) as one:
+    async with wrap(
+        scene.pipeline, store=server.url, limits=QUICK, on_event=scene.events.append
+    ) as one:
         await one.run(Task("t", id="r"))
         last = next(event.id for event in reversed(scene.events) if event.id)
     async with wrap(scene.pipeline, store=server.url, limits=QUICK) as two:
@@ -111,7 +140,9 @@ async def test_events_are_read_again_by_another_process_from_where_one_stopped(s
         await two.resume("r")
         rest = [event async for event in two.events("r", last)]
         everything = [event async for event in two.events("r")]
-        assert [event.id for event in everything] == [event.id for event in scene.events if event.id] + [event.id for event in rest]
+        assert [event.id for event in everything] == [
+            event.id for event in scene.events if event.id
+        ] + [event.id for event in rest]
         assert EventType.RUN_CLAIMED in [event.type for event in rest]
         assert rest[-1].type is EventType.RUN_SUCCESS
         with pytest.raises(LogRewound):

@@ -1,4 +1,6 @@
-"""What the Redis store keeps when its server stalls, dies, fails over, fills up or loses its replica."""
+"""What the Redis store keeps when its server stalls, dies, fails over, fills up or loses its
+replica.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +25,21 @@ from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreFull, StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import LogWriter, StoreConformance, admitted, new_run_id, present
-from tests.checkpoint.servers import LossyProxy, TestServer, binaries, free_cluster_port, free_port, running
+from agentraft_ray.testing.store_conformance import (
+    LogWriter,
+    StoreConformance,
+    admitted,
+    new_run_id,
+    present,
+)
+from tests.checkpoint.servers import (
+    LossyProxy,
+    TestServer,
+    binaries,
+    free_cluster_port,
+    free_port,
+    running,
+)
 
 pytestmark = pytest.mark.server
 
@@ -35,12 +50,20 @@ def server(request: pytest.FixtureRequest) -> Iterator[TestServer]:
         yield started
 
 
-def store_on(server: TestServer, wait_s: float = 20.0, timeout_s: float = 0.2, **words: Any) -> RedisCheckpointStore:
-    return RedisCheckpointStore(server.url, limits=Limits(store_wait_s=wait_s), timeout_s=timeout_s, **words)
+def store_on(
+    server: TestServer, wait_s: float = 20.0, timeout_s: float = 0.2, **words: Any
+) -> RedisCheckpointStore:
+    return RedisCheckpointStore(
+        server.url, limits=Limits(store_wait_s=wait_s), timeout_s=timeout_s, **words
+    )
 
 
-async def test_a_cancellation_comes_through_although_the_client_swallows_it(server: TestServer) -> None:
-    """`asyncio.wait_for` before Python 3.12, which the client uses, drops a cancellation that arrives together with the reply."""
+async def test_a_cancellation_comes_through_although_the_client_swallows_it(
+    server: TestServer,
+) -> None:
+    """`asyncio.wait_for` before Python 3.12, which the client uses, drops a cancellation that
+    arrives together with the reply.
+    """
 
     async def replies_when_cancelled(client: Any) -> str:
         try:
@@ -60,15 +83,19 @@ async def test_a_cancellation_comes_through_although_the_client_swallows_it(serv
         await store.close()
 
 
-# --- unknown outcomes ------------------------------------------------------------------------------------------------------
+# --- unknown outcomes ---
 
 
-async def test_a_server_that_stalls_past_the_timeout_gets_everything_once(server: TestServer) -> None:
+async def test_a_server_that_stalls_past_the_timeout_gets_everything_once(
+    server: TestServer,
+) -> None:
     store = store_on(server)
     pens = [await admitted(store) for _ in range(5)]
     fresh, command = new_run_id(), Command("c", b"body")
     server.signal(signal.SIGSTOP)
-    calls: list[asyncio.Task[Any]] = [asyncio.create_task(pen.write(b"one", b"two")) for pen in pens]
+    calls: list[asyncio.Task[Any]] = [
+        asyncio.create_task(pen.write(b"one", b"two")) for pen in pens
+    ]
     calls.append(asyncio.create_task(store.admit(fresh, b"d", b"first", b"h")))
     calls.append(asyncio.create_task(store.push_command(pens[0].run_id, command)))
     await asyncio.sleep(0.7)  # three time-outs of the client
@@ -85,7 +112,9 @@ async def test_a_server_that_stalls_past_the_timeout_gets_everything_once(server
     await store.close()
 
 
-async def test_a_process_that_waits_for_its_store_says_so_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_process_that_waits_for_its_store_says_so_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     for _ in range(2):
         waiting = StoreRetries("redis://away:1", 30.0, since=time.monotonic() - 3.0)
         await waiting.wait_out(ConnectionLost("nobody listens"))
@@ -94,7 +123,9 @@ async def test_a_process_that_waits_for_its_store_says_so_once(caplog: pytest.Lo
     ]
 
 
-async def test_an_append_given_up_on_can_be_sent_again_when_the_server_is_back(server: TestServer) -> None:
+async def test_an_append_given_up_on_can_be_sent_again_when_the_server_is_back(
+    server: TestServer,
+) -> None:
     store = store_on(server, wait_s=0.5)
     pen = await admitted(store)
     entry = pen.entry(b"one")
@@ -107,7 +138,9 @@ async def test_an_append_given_up_on_can_be_sent_again_when_the_server_is_back(s
     await store.close()
 
 
-async def test_what_was_acknowledged_survives_the_server_being_killed_and_stands_once(server: TestServer) -> None:
+async def test_what_was_acknowledged_survives_the_server_being_killed_and_stands_once(
+    server: TestServer,
+) -> None:
     store, chance = store_on(server, timeout_s=2.0), random.Random(7)
     pens = [await admitted(store) for _ in range(20)]
     acknowledged: dict[str, list[bytes]] = {pen.run_id: [] for pen in pens}
@@ -134,7 +167,9 @@ async def test_what_was_acknowledged_survives_the_server_being_killed_and_stands
     await store.close()
 
 
-async def test_a_write_whose_answer_is_lost_is_made_once_and_answered_as_the_first_time(server: TestServer) -> None:
+async def test_a_write_whose_answer_is_lost_is_made_once_and_answered_as_the_first_time(
+    server: TestServer,
+) -> None:
     async with LossyProxy(server) as proxy:
         store = RedisCheckpointStore(proxy.url, limits=Limits(store_wait_s=10))
         await store.open()
@@ -142,10 +177,13 @@ async def test_a_write_whose_answer_is_lost_is_made_once_and_answered_as_the_fir
         script = sha1(TRANSITION).encode()
         with server.client() as client:
             client.script_flush()
-        for number in range(2):  # the first time the server does not know the script, so that no write is lost
+        # The first time the server does not know the script, so that no write is lost.
+        for number in range(2):
             proxy.lose(script)
             run_id = new_run_id()
-            assert (await store.admit(run_id, digest(b"task"), record, chain(GENESIS, record))).created
+            assert (
+                await store.admit(run_id, digest(b"task"), record, chain(GENESIS, record))
+            ).created
             assert proxy.lost == number + 1
         pen = LogWriter(store, run_id, OwnerToken(0, "first"))
         proxy.lose(script)
@@ -162,7 +200,7 @@ async def test_a_write_whose_answer_is_lost_is_made_once_and_answered_as_the_fir
         await store.close()
 
 
-# --- promises that the server stops keeping ----------------------------------------------------------------------------------
+# --- promises that the server stops keeping ---
 
 
 async def test_durability_is_checked_again_after_a_reconnect(server: TestServer) -> None:
@@ -181,7 +219,9 @@ async def test_a_full_server_makes_writers_wait_and_then_says_so(server: TestSer
     pen = await admitted(store)
     entry = pen.entry(b"one")
     with server.client() as client:
-        client.config_set("maxmemory", "1mb" if client.info("memory")["used_memory"] > 2**20 else "500kb")
+        client.config_set(
+            "maxmemory", "1mb" if client.info("memory")["used_memory"] > 2**20 else "500kb"
+        )
         with pytest.raises(StoreFull, match="prune"):
             await pen.send(entry)
         assert len(await store.read(pen.run_id)) == 2, "reads go on, and nothing was written"
@@ -218,14 +258,18 @@ async def test_a_user_without_the_right_is_notified_at_once(server: TestServer) 
 
 async def test_a_user_who_may_not_load_scripts_is_notified_at_open(server: TestServer) -> None:
     with server.client() as client:
-        client.execute_command("ACL", "SETUSER", "unscripted", "on", ">pw", "~*", "+@all", "-script")
-    store = RedisCheckpointStore(f"unix://unscripted:pw@{server.socket}", limits=Limits(store_wait_s=5))
+        client.execute_command(
+            "ACL", "SETUSER", "unscripted", "on", ">pw", "~*", "+@all", "-script"
+        )
+    store = RedisCheckpointStore(
+        f"unix://unscripted:pw@{server.socket}", limits=Limits(store_wait_s=5)
+    )
     with pytest.raises(StoreError, match=r"script.*permissions"):
         await store.open()
     await store.close()
 
 
-# --- replicas --------------------------------------------------------------------------------------------------------------
+# --- replicas ---
 
 
 @pytest.fixture
@@ -233,7 +277,9 @@ def pair() -> Iterator[tuple[TestServer, TestServer]]:
     binary, port = binaries()["bundled"], free_port()
     with (
         running(binary, port=port, bind="127.0.0.1", repl_diskless_sync_delay="0") as primary,
-        running(binary, port=free_port(), bind="127.0.0.1", replicaof=f"127.0.0.1 {port}") as replica,
+        running(
+            binary, port=free_port(), bind="127.0.0.1", replicaof=f"127.0.0.1 {port}"
+        ) as replica,
     ):
         yield primary, replica
 
@@ -245,7 +291,9 @@ async def in_step(replica: TestServer) -> None:
                 await asyncio.sleep(0.02)
 
 
-async def test_replicated_means_that_the_replica_has_it(pair: tuple[TestServer, TestServer]) -> None:
+async def test_replicated_means_that_the_replica_has_it(
+    pair: tuple[TestServer, TestServer],
+) -> None:
     primary, replica = pair
     await in_step(replica)
     store = store_on(primary, wait_s=1.0, timeout_s=0.4, durability="replicated(1)")
@@ -265,7 +313,9 @@ async def test_replicated_means_that_the_replica_has_it(pair: tuple[TestServer, 
     await store.close()
 
 
-async def test_a_promoted_replica_that_lacks_the_tail_shows_that_the_log_was_rewound(pair: tuple[TestServer, TestServer]) -> None:
+async def test_a_promoted_replica_that_lacks_the_tail_shows_that_the_log_was_rewound(
+    pair: tuple[TestServer, TestServer],
+) -> None:
     primary, replica = pair
     await in_step(replica)
     before = store_on(primary)
@@ -286,17 +336,21 @@ async def test_a_promoted_replica_that_lacks_the_tail_shows_that_the_log_was_rew
     answer = await pen.write(b"next")
     assert (answer.kind, answer.index) == (AnswerKind.MOVED, 3), "its own token, a shorter log"
     answer = await new.write(b"next")
-    assert (answer.kind, answer.token) == (AnswerKind.FENCED, claimed.token), "the claim itself was lost"
+    assert (answer.kind, answer.token) == (AnswerKind.FENCED, claimed.token), (
+        "the claim itself was lost"
+    )
     assert (await after.read(pen.run_id))[2:] == [b"kept"]
     await after.close()
 
 
-# --- cluster and embedded ---------------------------------------------------------------------------------------------------
+# --- cluster and embedded ---
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestServer]:
-    with running(binaries()["bundled"], port=free_cluster_port(), bind="127.0.0.1", cluster_enabled="yes") as started:
+    with running(
+        binaries()["bundled"], port=free_cluster_port(), bind="127.0.0.1", cluster_enabled="yes"
+    ) as started:
         with started.client() as client:
             client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
         yield started

@@ -12,13 +12,26 @@ from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.errors import DurabilityUnverified
 from tests.checkpoint.servers import free_port
 
-pytestmark = [pytest.mark.server, pytest.mark.skipif(shutil.which("kvrocks") is None, reason="kvrocks is not installed")]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.skipif(shutil.which("kvrocks") is None, reason="kvrocks is not installed"),
+]
 
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     port, directory = free_port(), tmp_path_factory.mktemp("kvrocks")
-    command = ["kvrocks", "--bind", "127.0.0.1", "--port", port, "--dir", directory, "--workers", "1"]
+    command = [
+        "kvrocks",
+        "--bind",
+        "127.0.0.1",
+        "--port",
+        port,
+        "--dir",
+        directory,
+        "--workers",
+        "1",
+    ]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
         yield f"redis://127.0.0.1:{port}"  # the store waits until the server has started
         process.kill()
@@ -28,6 +41,8 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 async def test_kvrocks_is_rejected_before_any_step(url: str, durability: str) -> None:
     calls: list[object] = []
     with pytest.raises(DurabilityUnverified, match="must be Redis or Valkey, got Kvrocks"):
-        async with wrap(Pipeline([Step("pay", calls.append)]), store=url, durability=durability) as coordinator:
+        async with wrap(
+            Pipeline([Step("pay", calls.append)]), store=url, durability=durability
+        ) as coordinator:
             await coordinator.run(Task("invoice"))
     assert not calls

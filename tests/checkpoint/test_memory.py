@@ -1,4 +1,6 @@
-"""The store in memory keeps every promise of the port, and its table the promises that need a clock."""
+"""The store in memory keeps every promise of the port, and its table the promises that need a
+clock.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,13 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain
-from agentraft_ray.checkpoint import AnswerKind, Checkpoint, Command, InMemoryCheckpointStore, LogTable
+from agentraft_ray.checkpoint import (
+    AnswerKind,
+    Checkpoint,
+    Command,
+    InMemoryCheckpointStore,
+    LogTable,
+)
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.errors import OutputNotEncodable, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
@@ -29,12 +37,25 @@ def finished(table: LogTable, run_id: str) -> AppendEntry:
     head = chain(GENESIS, b"admitted")
     table.admit(run_id, b"digest", b"admitted", head)
     new_head, token = chain(head, b"end"), OwnerToken(1, "owner")
-    entry = AppendEntry(run_id, token, b"1", 1, head, (b"end",), new_head, claim=NO_OWNER, status="finished", outcome="ok")
+    entry = AppendEntry(
+        run_id,
+        token,
+        b"1",
+        1,
+        head,
+        (b"end",),
+        new_head,
+        claim=NO_OWNER,
+        status="finished",
+        outcome="ok",
+    )
     assert table.append(entry).kind is AnswerKind.APPENDED
     return entry
 
 
-def test_a_finished_run_leaves_its_tombstone_after_retention_and_nothing_after_the_idempotency_time() -> None:
+def test_a_finished_run_leaves_its_tombstone_after_retention_and_nothing_after_the_idempotency_time() -> (
+    None
+):
     clock = Clock()
     table = LogTable(clock, Limits(retention_s=10, idempotency_ttl_s=100))
     entry = finished(table, "run")
@@ -84,7 +105,9 @@ def test_a_lease_lives_by_the_clock_of_the_table() -> None:
     assert not table.lease_alive("owner")
 
 
-def test_a_revoked_lease_stays_revoked_for_its_time_and_is_then_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_revoked_lease_stays_revoked_for_its_time_and_is_then_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray.checkpoint.memory.LEASE_REVOKED_S", 3600)
     clock = Clock()
     table = LogTable(clock)
@@ -110,7 +133,9 @@ def test_an_inbox_that_nobody_empties_refuses_by_name(monkeypatch: pytest.Monkey
 
 async def test_checkpoints_come_from_the_log_unless_saved_by_hand() -> None:
     store = InMemoryCheckpointStore()
-    await wrap(Pipeline([Step("step", lambda ctx: "committed")]), store=store).run(Task("goal", id="run"))
+    await wrap(Pipeline([Step("step", lambda ctx: "committed")]), store=store).run(
+        Task("goal", id="run")
+    )
     assert (await store.outputs("run")) == {"step": "committed"}
     await store.save(Checkpoint("run", 0, "mine", 1, 0))
     assert (await store.outputs("run")) == {"mine": 1}

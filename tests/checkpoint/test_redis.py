@@ -1,4 +1,6 @@
-"""The Redis store keeps every promise of the port on every server, and answers exactly as the table in memory does."""
+"""The Redis store keeps every promise of the port on every server, and answers exactly as the table
+in memory does.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +14,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain
-from agentraft_ray.checkpoint import Answer, AnswerKind, Command, InMemoryCheckpointStore, NewRun, RedisCheckpointStore
+from agentraft_ray.checkpoint import (
+    Answer,
+    AnswerKind,
+    Command,
+    InMemoryCheckpointStore,
+    NewRun,
+    RedisCheckpointStore,
+)
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import LogWriter, StoreConformance, admitted, new_run_id, present
+from agentraft_ray.testing.store_conformance import (
+    LogWriter,
+    StoreConformance,
+    admitted,
+    new_run_id,
+    present,
+)
 from tests.checkpoint.servers import TestServer, binaries, running
 
 pytestmark = pytest.mark.server
@@ -40,7 +55,9 @@ class TestRedisStore(StoreConformance):
     async def foreign_keys(self, store: RunStore) -> list[str]:
         assert isinstance(store, RedisCheckpointStore)
         with self.server.client() as client:
-            return [key.decode() for key in client.scan_iter() if not store.keys.is_ours(key.decode())]
+            return [
+                key.decode() for key in client.scan_iter() if not store.keys.is_ours(key.decode())
+            ]
 
 
 def limit_inboxes(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
@@ -49,7 +66,9 @@ def limit_inboxes(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
 
 
 @pytest.fixture
-async def store(server: TestServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RedisCheckpointStore]:
+async def store(
+    server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[RedisCheckpointStore]:
     limit_inboxes(monkeypatch, 4)
     made = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=5))
     await made.open()
@@ -57,7 +76,7 @@ async def store(server: TestServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
     await made.close()
 
 
-# --- the script against the table ------------------------------------------------------------------------------------------
+# --- the script against the table ---
 
 _RUNS = st.sampled_from(["r0", "r1"])
 _OWNERS = st.sampled_from([OwnerToken(epoch, owner) for epoch in (1, 2) for owner in ("a", "b")])
@@ -81,7 +100,9 @@ _APPENDS = st.fixed_dictionaries(
 )
 _OTHERS = st.fixed_dictionaries(
     {
-        "op": st.sampled_from(["admit", "push", "inbox", "delete", "renew", "release", "revoke", "lists", "reads"]),
+        "op": st.sampled_from(
+            ["admit", "push", "inbox", "delete", "renew", "release", "revoke", "lists", "reads"]
+        ),
         "run": _RUNS,
         "token": _OWNERS,
         "command": _COMMANDS,
@@ -114,9 +135,15 @@ class Twins:
             case "append":
                 await self._append(step, run_id, number)
             case "admit":
-                await self.both(lambda s: s.admit(run_id, b"d", b"first", chain(GENESIS, b"first"), [(b"x", b"1")]))
+                await self.both(
+                    lambda s: s.admit(
+                        run_id, b"d", b"first", chain(GENESIS, b"first"), [(b"x", b"1")]
+                    )
+                )
             case "push":
-                await self.both(lambda s: s.push_command(run_id, Command(step["command"], b"%d" % number)))
+                await self.both(
+                    lambda s: s.push_command(run_id, Command(step["command"], b"%d" % number))
+                )
             case "inbox":
                 await self.both(lambda s: s.inbox(run_id))
             case "delete":
@@ -141,7 +168,11 @@ class Twins:
     async def _append(self, step: dict[str, Any], run_id: str, number: int) -> None:
         meta = await self.stores[1].meta(run_id)
         token = OwnerToken(step["token"].epoch, f"{self.tag}-{step['token'].owner}")
-        claim = meta.token if step["claim"] == "seen" and meta else (NO_OWNER if step["claim"] else None)
+        claim = (
+            meta.token
+            if step["claim"] == "seen" and meta
+            else (NO_OWNER if step["claim"] else None)
+        )
         head = b"bad" if step["bad_head"] or meta is None else meta.head
         new_head = head
         for record in step["records"]:
@@ -169,7 +200,9 @@ class Twins:
 
 @given(steps=st.lists(st.one_of(_APPENDS, _APPENDS, _OTHERS), min_size=5, max_size=40))
 @settings(max_examples=30)
-def test_the_script_and_the_table_give_the_same_answers(server: TestServer, steps: list[dict[str, Any]]) -> None:
+def test_the_script_and_the_table_give_the_same_answers(
+    server: TestServer, steps: list[dict[str, Any]]
+) -> None:
     async def run() -> None:
         real = RedisCheckpointStore(server.url)
         twins = Twins(real, InMemoryCheckpointStore())
@@ -185,27 +218,40 @@ def test_the_script_and_the_table_give_the_same_answers(server: TestServer, step
         asyncio.run(run())
 
 
-# --- keys that are not ours ------------------------------------------------------------------------------------------------
+# --- keys that are not ours ---
 
 
 @pytest.mark.parametrize("name", ["meta", "log", "tombstone", "blobs", "inbox", "commands"])
-async def test_a_foreign_type_at_a_key_refuses_only_its_run(server: TestServer, store: RedisCheckpointStore, name: str) -> None:
+async def test_a_foreign_type_at_a_key_refuses_only_its_run(
+    server: TestServer, store: RedisCheckpointStore, name: str
+) -> None:
     spoilt, sound = await admitted(store), await admitted(store)
     key = getattr(store.keys.run(spoilt.run_id), name)
     kind = {"meta": "hash", "log": "list", "tombstone": "string"}.get(name, "hash")
     with server.client() as client:
         client.delete(key)
         client.rpush(key, "theirs") if kind != "list" else client.set(key, "theirs")
-        entries = [pen.entry(b"end", blobs=((b"name", b"data"),), taken=("c",), status="finished") for pen in (spoilt, sound)]
+        entries = [
+            pen.entry(b"end", blobs=((b"name", b"data"),), taken=("c",), status="finished")
+            for pen in (spoilt, sound)
+        ]
         answers = await asyncio.gather(*(store.append(entry) for entry in entries))
         assert [answer.kind for answer in answers] == [AnswerKind.FOREIGN, AnswerKind.APPENDED]
-        refused = store.meta(spoilt.run_id) if name in {"meta", "log"} else store.push_command(spoilt.run_id, Command("c", b""))
+        refused = (
+            store.meta(spoilt.run_id)
+            if name in {"meta", "log"}
+            else store.push_command(spoilt.run_id, Command("c", b""))
+        )
         with pytest.raises(ForeignKey, match=name):
             await refused
-        assert client.type(key) == (b"list" if kind != "list" else b"string"), "what is not ours stays as it was"
+        assert client.type(key) == (b"list" if kind != "list" else b"string"), (
+            "what is not ours stays as it was"
+        )
 
 
-async def test_a_hash_of_another_program_is_not_taken_for_a_run(server: TestServer, store: RedisCheckpointStore) -> None:
+async def test_a_hash_of_another_program_is_not_taken_for_a_run(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
     run_id = new_run_id()
     with server.client() as client:
         client.hset(store.keys.run(run_id).meta, "their", "field")
@@ -237,7 +283,11 @@ async def test_a_write_waits_for_a_server_that_takes_none_for_now(
     server: TestServer, store: RedisCheckpointStore, write: str, trouble: str, repair: str
 ) -> None:
     pen = await admitted(store)
-    work = admitted(store) if write == "admission" else pen.write(b"more", status="open" if write == "append" else "finished")
+    work = (
+        admitted(store)
+        if write == "admission"
+        else pen.write(b"more", status="open" if write == "append" else "finished")
+    )
     trips = store.tally.round_trips
     with server.client() as client:
         client.execute_command(*trouble.split())
@@ -254,35 +304,51 @@ async def test_a_write_waits_for_a_server_that_takes_none_for_now(
 async def test_runs_that_end_in_one_batch_are_listed_in_their_order_unless_it_reopens_them(
     server: TestServer, store: RedisCheckpointStore
 ) -> None:
-    """More than the script moves at a time. The sets are read directly, because a listing would repair them."""
+    """More than the script moves at a time. The sets are read directly, because a listing would
+    repair them.
+    """
     server.flush()
     pens = await asyncio.gather(*(admitted(store) for _ in range(250)))
     ends = [pen.entry(b"finished", status="finished") for pen in pens]
     last = ends[-1]
     again = LogWriter(store, last.run_id, OwnerToken(9, "new"), last.index + 1, last.new_head)
     batches = store.tally.batches
-    answers = await store.append_many([*ends, again.entry(b"reopened", claim=last.token, status="parked", reopens=True)])
-    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [AnswerKind.APPENDED] * 251
+    answers = await store.append_many(
+        [*ends, again.entry(b"reopened", claim=last.token, status="parked", reopens=True)]
+    )
+    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [
+        AnswerKind.APPENDED
+    ] * 251
     assert store.tally.batches == batches + 1
     with server.client() as client:
-        assert client.zrange(store.keys.finished, 0, -1) == [pen.run_id.encode() for pen in pens[:-1]]
+        assert client.zrange(store.keys.finished, 0, -1) == [
+            pen.run_id.encode() for pen in pens[:-1]
+        ]
         assert client.zrange(store.keys.open, 0, -1) == [last.run_id.encode()]
 
 
-async def test_a_foreign_type_at_the_documents_is_refused_and_left_alone(server: TestServer, store: RedisCheckpointStore) -> None:
+async def test_a_foreign_type_at_the_documents_is_refused_and_left_alone(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
     taken = RedisCheckpointStore(server.url, prefix="papers")
     with server.client() as client:
         client.set(taken.keys.documents, "theirs")
         with pytest.raises(ForeignKey, match="prefix="):
             await taken.open()
-        for call in (taken.put_document("name", b"data"), taken.document("name"), taken.documents()):
+        for call in (
+            taken.put_document("name", b"data"),
+            taken.document("name"),
+            taken.documents(),
+        ):
             with pytest.raises(ForeignKey, match="prefix="):
                 await call
         assert client.get(taken.keys.documents) == b"theirs"
     await taken.close()
 
 
-async def test_what_is_wrong_with_one_run_is_a_value_among_many(server: TestServer, store: RedisCheckpointStore) -> None:
+async def test_what_is_wrong_with_one_run_is_a_value_among_many(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
     sound, spoilt, fresh = await admitted(store), await admitted(store), new_run_id()
     with server.client() as client:
         client.set(store.keys.run(fresh).log, "theirs")
@@ -292,15 +358,20 @@ async def test_what_is_wrong_with_one_run_is_a_value_among_many(server: TestServ
     assert found[0] == await store.meta(sound.run_id)
     assert isinstance(found[1], ForeignKey)
     ids = [new_run_id(), fresh]
-    answers = await store.admit_many([NewRun(run_id, b"d", b"first", chain(GENESIS, b"first")) for run_id in ids])
+    answers = await store.admit_many(
+        [NewRun(run_id, b"d", b"first", chain(GENESIS, b"first")) for run_id in ids]
+    )
     assert [isinstance(answer, ForeignKey) for answer in answers] == [False, True]
 
 
-# --- time, loops, load -----------------------------------------------------------------------------------------------------
+# --- time, loops, load ---
 
 
 async def test_last_write_sets_the_expiry_of_a_table(server: TestServer) -> None:
-    store, name = RedisCheckpointStore(server.url, limits=Limits(retention_s=1, idempotency_ttl_s=600)), new_run_id()
+    store, name = (
+        RedisCheckpointStore(server.url, limits=Limits(retention_s=1, idempotency_ttl_s=600)),
+        new_run_id(),
+    )
     with server.client() as client:
         await store.write_table(name, b"", b"one", {"a": b""}, store.history_s)
         assert 1 < client.ttl(store.keys.table(name)) <= 600
@@ -309,14 +380,20 @@ async def test_last_write_sets_the_expiry_of_a_table(server: TestServer) -> None
     await store.close()
 
 
-async def test_a_finished_run_expires_to_its_tombstone_with_all_its_keys(server: TestServer) -> None:
-    store = RedisCheckpointStore(server.url, prefix="brief", limits=Limits(retention_s=1, idempotency_ttl_s=60))
+async def test_a_finished_run_expires_to_its_tombstone_with_all_its_keys(
+    server: TestServer,
+) -> None:
+    store = RedisCheckpointStore(
+        server.url, prefix="brief", limits=Limits(retention_s=1, idempotency_ttl_s=60)
+    )
     pen = await admitted(store)
     await store.push_command(pen.run_id, Command("c", b""))
     await pen.write(b"one", blobs=((b"name", b"data"),))
     keys = store.keys.run(pen.run_id)
     with server.client() as client:
-        assert {client.pttl(key) for key in keys if key != keys.tombstone} == {-1}, "an open run does not expire"
+        assert {client.pttl(key) for key in keys if key != keys.tombstone} == {-1}, (
+            "an open run does not expire"
+        )
         await pen.write(b"end", status="finished", outcome="done")
         assert all(0 < client.pttl(key) <= 1000 for key in keys if key != keys.tombstone)
         assert 1000 < client.pttl(keys.tombstone) <= 60_000
@@ -329,8 +406,12 @@ async def test_a_finished_run_expires_to_its_tombstone_with_all_its_keys(server:
     await store.close()
 
 
-async def test_a_run_that_is_reopened_expires_no_more_until_it_ends_again(server: TestServer) -> None:
-    store = RedisCheckpointStore(server.url, prefix="again", limits=Limits(retention_s=60, idempotency_ttl_s=90))
+async def test_a_run_that_is_reopened_expires_no_more_until_it_ends_again(
+    server: TestServer,
+) -> None:
+    store = RedisCheckpointStore(
+        server.url, prefix="again", limits=Limits(retention_s=60, idempotency_ttl_s=90)
+    )
     pen = await admitted(store)
     await store.push_command(pen.run_id, Command("c", b""))
     await pen.write(b"one", blobs=((b"name", b"data"),))
@@ -341,7 +422,10 @@ async def test_a_run_that_is_reopened_expires_no_more_until_it_ends_again(server
     await new.write(b"reopened", claim=meta.token, status="parked", reopens=True)
     keys = store.keys.run(pen.run_id)
     with server.client() as client:
-        assert {key for key in keys if client.exists(key)} == set(keys) - {keys.tombstone, keys.inbox}
+        assert {key for key in keys if client.exists(key)} == set(keys) - {
+            keys.tombstone,
+            keys.inbox,
+        }
         assert {client.pttl(key) for key in keys if client.exists(key)} == {-1}
         assert await store.blob(pen.run_id, b"name") == b"data"
         await new.write(b"end", status="finished", outcome="done")
@@ -354,14 +438,21 @@ async def test_a_dangling_entry_of_the_index_is_swept_once_it_is_old(server: Tes
     store = RedisCheckpointStore(server.url, prefix="dangling")
     with server.client() as client:
         seconds, micros = client.time()
-        client.zadd(store.keys.open, {"old": (seconds - 3600) * 1_000_000, "young": seconds * 1_000_000 + micros})
+        client.zadd(
+            store.keys.open,
+            {"old": (seconds - 3600) * 1_000_000, "young": seconds * 1_000_000 + micros},
+        )
         assert await store.open_runs() == []
         assert await store.open_runs() == []
-        assert client.zrange(store.keys.open, 0, -1) == [b"young"], "a young one may belong to an admission under way"
+        assert client.zrange(store.keys.open, 0, -1) == [b"young"], (
+            "a young one may belong to an admission under way"
+        )
     await store.close()
 
 
-async def test_runs_of_one_score_are_all_listed_and_what_is_in_the_wrong_part_is_moved(server: TestServer) -> None:
+async def test_runs_of_one_score_are_all_listed_and_what_is_in_the_wrong_part_is_moved(
+    server: TestServer,
+) -> None:
     store = RedisCheckpointStore(server.url, prefix="listed")
     pens = [await admitted(store) for _ in range(5)]
     ids = sorted((pen.run_id for pen in pens), reverse=True)
@@ -379,7 +470,9 @@ async def test_runs_of_one_score_are_all_listed_and_what_is_in_the_wrong_part_is
     await store.close()
 
 
-async def test_a_run_that_finished_without_its_move_in_the_index_is_moved_by_the_next_look(server: TestServer) -> None:
+async def test_a_run_that_finished_without_its_move_in_the_index_is_moved_by_the_next_look(
+    server: TestServer,
+) -> None:
     store = RedisCheckpointStore(server.url, prefix="unmoved")
     pen = await admitted(store)
     await pen.write(b"end", status="finished")
@@ -392,7 +485,9 @@ async def test_a_run_that_finished_without_its_move_in_the_index_is_moved_by_the
     await store.close()
 
 
-async def test_an_id_that_is_used_again_counts_from_the_end_of_its_last_run(server: TestServer) -> None:
+async def test_an_id_that_is_used_again_counts_from_the_end_of_its_last_run(
+    server: TestServer,
+) -> None:
     store = RedisCheckpointStore(server.url, prefix="reused")
     run_id = new_run_id()
     with server.client() as client:
@@ -403,7 +498,9 @@ async def test_an_id_that_is_used_again_counts_from_the_end_of_its_last_run(serv
             assert await store.finished_runs(1800) == [], "it has only just finished"
             client.zincrby(store.keys.finished, -3_600_000_000, run_id)
             assert not (await store.admit(run_id, b"d", b"first", b"h")).created
-            assert await store.finished_runs(1800) == [run_id], "to ask for it again does not make it younger"
+            assert await store.finished_runs(1800) == [run_id], (
+                "to ask for it again does not make it younger"
+            )
             client.delete(*store.keys.run(run_id))  # as if log and tombstone had expired
     await store.close()
 
@@ -438,13 +535,18 @@ async def test_hundreds_of_runs_need_few_connections(server: TestServer) -> None
         await store.close()
 
 
-async def test_calls_that_come_while_a_batch_is_in_flight_share_the_next_one(store: RedisCheckpointStore) -> None:
+async def test_calls_that_come_while_a_batch_is_in_flight_share_the_next_one(
+    store: RedisCheckpointStore,
+) -> None:
     pens = await asyncio.gather(*(admitted(store) for _ in range(60)))
     before = replace(store.tally)
     first = asyncio.create_task(store.append_many([pen.entry(b"one") for pen in pens[:10]]))
     while store.tally.batches == before.batches:
         await asyncio.sleep(0)
-    later = [store.append_many([pen.entry(b"one") for pen in pens[start : start + 10]]) for start in range(10, 60, 10)]
+    later = [
+        store.append_many([pen.entry(b"one") for pen in pens[start : start + 10]])
+        for start in range(10, 60, 10)
+    ]
     await asyncio.gather(first, *later)
     assert store.tally.items - before.items == 60
     assert store.tally.batches - before.batches == 2
@@ -466,7 +568,9 @@ async def test_listings_do_not_wait_until_writers_pause(store: RedisCheckpointSt
     async with asyncio.timeout(5):
         assert done.run_id in await store.finished_runs()
         assert done.run_id not in await store.open_runs()
-        assert {pen.run_id for pen in pens} <= {place.run_id for place in await store.list_runs("unfinished", 1_000)}
+        assert {pen.run_id for pen in pens} <= {
+            place.run_id for place in await store.list_runs("unfinished", 1_000)
+        }
     stop.set()
     await asyncio.gather(*writers)
 
@@ -480,13 +584,21 @@ async def test_a_call_waits_for_room_and_a_larger_one_than_all_the_room_goes_alo
     store = RedisCheckpointStore(server.url)
     pens = await asyncio.gather(*(admitted(store) for _ in range(40)))
     parts = (pens[:25], pens[25:26], pens[26:])
-    answers = await asyncio.gather(*(store.append_many([pen.entry(b"x" * 100) for pen in part]) for part in parts))
+    answers = await asyncio.gather(
+        *(store.append_many([pen.entry(b"x" * 100) for pen in part]) for part in parts)
+    )
     assert [len(part) for part in answers] == [25, 1, 14]
-    assert all(isinstance(one, Answer) and one.kind is AnswerKind.APPENDED for part in answers for one in part)
+    assert all(
+        isinstance(one, Answer) and one.kind is AnswerKind.APPENDED
+        for part in answers
+        for one in part
+    )
     await store.close()
 
 
-async def test_scripts_that_the_server_forgot_are_loaded_again(server: TestServer, store: RedisCheckpointStore) -> None:
+async def test_scripts_that_the_server_forgot_are_loaded_again(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
     pen = await admitted(store)
     with server.client() as client:
         for number in range(3):
@@ -496,12 +608,15 @@ async def test_scripts_that_the_server_forgot_are_loaded_again(server: TestServe
             assert (await present(store, pen.run_id)).index == 3 + number
 
 
-async def test_a_finished_run_is_moved_in_the_index_of_a_server_that_was_started_again(server: TestServer) -> None:
+async def test_a_finished_run_is_moved_in_the_index_of_a_server_that_was_started_again(
+    server: TestServer,
+) -> None:
     store = RedisCheckpointStore(server.url, prefix="restarted")
     pen = await admitted(store)
     with server.client() as client:
         client.script_flush()
-        await present(store, pen.run_id)  # has the script of the logs loaded, and not that of the index
+        # Has the script of the logs loaded, and not that of the index.
+        await present(store, pen.run_id)
         await pen.write(b"end", status="finished")
         await (await store._calls.here()).writer.settled()
         assert client.zrange(store.keys.open, 0, -1) == []
@@ -509,7 +624,9 @@ async def test_a_finished_run_is_moved_in_the_index_of_a_server_that_was_started
     await store.close()
 
 
-async def test_a_call_that_drops_connections_takes_none_from_another_one(store: RedisCheckpointStore) -> None:
+async def test_a_call_that_drops_connections_takes_none_from_another_one(
+    store: RedisCheckpointStore,
+) -> None:
     pens = [await admitted(store) for _ in range(8)]
     connections = (await store._calls.here()).connections
 
@@ -536,7 +653,9 @@ async def test_a_mistake_in_the_client_leaves_nobody_without_an_answer(
 
     with monkeypatch.context() as patched:
         patched.setattr((await store._calls.here()).connections, "pipeline", fail)
-        first, later = await asyncio.wait_for(asyncio.gather(store.append_many(entries[:2]), store.append_many(entries[2:])), 5)
+        first, later = await asyncio.wait_for(
+            asyncio.gather(store.append_many(entries[:2]), store.append_many(entries[2:])), 5
+        )
     assert [type(one) for one in (*first, *later)] == [StoreUnavailable] * 3
     assert len({id(one) for one in (*first, *later)}) == 3
     answers = await store.append_many(entries)
@@ -552,7 +671,13 @@ async def test_an_inbox_that_nobody_empties_refuses_by_name(store: RedisCheckpoi
 
 
 def test_settings_that_cannot_be_are_refused() -> None:
-    for words in ({"prefix": "a{b}"}, {"prefix": ""}, {"durability": "replicated(0)"}, {"durability": "maybe"}, {"max_connections": 2}):
+    for words in (
+        {"prefix": "a{b}"},
+        {"prefix": ""},
+        {"durability": "replicated(0)"},
+        {"durability": "maybe"},
+        {"max_connections": 2},
+    ):
         with pytest.raises(InvalidConfig):
             RedisCheckpointStore("redis://localhost", **words)
 
@@ -565,8 +690,15 @@ async def test_a_server_that_is_not_there_is_named_after_the_wait() -> None:
         await store.admit("run", b"d", b"first", b"h")
     with pytest.raises(StoreUnavailable):
         await store.read("run")
-    entries = [LogWriter(store, f"run-{number}", OwnerToken(1, "owner")).entry(b"one") for number in range(3)]
-    values = [*await store.append_many(entries), *await store.metas(["run"]), *await store.admit_many([NewRun("run", b"d", b"r", b"h")])]
+    entries = [
+        LogWriter(store, f"run-{number}", OwnerToken(1, "owner")).entry(b"one")
+        for number in range(3)
+    ]
+    values = [
+        *await store.append_many(entries),
+        *await store.metas(["run"]),
+        *await store.admit_many([NewRun("run", b"d", b"r", b"h")]),
+    ]
     assert [type(value) for value in values] == [StoreUnavailable] * 5
     assert len({id(value) for value in values}) >= 3, "to raise one is to change it"
     with pytest.raises(StoreUnavailable):

@@ -56,7 +56,9 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def store_on(servers: list[TestServer], wait_s: float = 20.0, **words: Any) -> RedisCheckpointStore:
     url = f"redis+cluster://127.0.0.1:{servers[0].settings['port']}"
-    return RedisCheckpointStore(url, limits=Limits(store_wait_s=wait_s), **{"timeout_s": 0.3, **words})
+    return RedisCheckpointStore(
+        url, limits=Limits(store_wait_s=wait_s), **{"timeout_s": 0.3, **words}
+    )
 
 
 def server_of(key: str, servers: list[TestServer]) -> TestServer:
@@ -66,7 +68,9 @@ def server_of(key: str, servers: list[TestServer]) -> TestServer:
     return servers[slot * len(servers) // 16_384]
 
 
-async def a_run_on_each(store: RedisCheckpointStore, servers: list[TestServer]) -> dict[TestServer, LogWriter]:
+async def a_run_on_each(
+    store: RedisCheckpointStore, servers: list[TestServer]
+) -> dict[TestServer, LogWriter]:
     found: dict[TestServer, LogWriter] = {}
     while len(found) < len(servers):
         pen = await admitted(store)
@@ -74,13 +78,17 @@ async def a_run_on_each(store: RedisCheckpointStore, servers: list[TestServer]) 
     return found
 
 
-async def test_the_runs_of_a_primary_that_stalls_stay_in_the_index(primaries: list[TestServer]) -> None:
+async def test_the_runs_of_a_primary_that_stalls_stay_in_the_index(
+    primaries: list[TestServer],
+) -> None:
     store = store_on(primaries, prefix="indexed")
     pens = await a_run_on_each(store, primaries)
     home = server_of(store.keys.open, primaries)
     with home.client() as client:
-        client.zadd(store.keys.open, dict.fromkeys(client.zrange(store.keys.open, 0, -1), 1))  # old enough to be swept
-    await store.open_runs()  # connects to every primary, so that the next one is in time to ask and too late to hear
+        # Old enough to be swept.
+        client.zadd(store.keys.open, dict.fromkeys(client.zrange(store.keys.open, 0, -1), 1))
+    # Connects to every primary, so that the next one is in time to ask and too late to hear.
+    await store.open_runs()
     away = next(server for server in primaries if server is not home)
     away.signal(signal.SIGSTOP)
     listing = asyncio.create_task(store.open_runs())
@@ -91,13 +99,19 @@ async def test_the_runs_of_a_primary_that_stalls_stay_in_the_index(primaries: li
     await store.close()
 
 
-async def test_the_entry_of_an_open_run_is_as_durable_as_the_run(primaries: list[TestServer]) -> None:
+async def test_the_entry_of_an_open_run_is_as_durable_as_the_run(
+    primaries: list[TestServer],
+) -> None:
     store = store_on(primaries, timeout_s=5.0)
     home = server_of(store.keys.open, primaries)
     with home.client() as client:
         client.config_set("appendfsync", "everysec")
         await store.open()
-        run_id = next(one for one in iter(new_run_id, "") if server_of(store.keys.run(one).log, primaries) is not home)
+        run_id = next(
+            one
+            for one in iter(new_run_id, "")
+            if server_of(store.keys.run(one).log, primaries) is not home
+        )
         before = client.info("commandstats")["cmdstat_waitaof"]["calls"]
         await store.admit(run_id, b"d", b"first", b"h")
         assert client.info("commandstats")["cmdstat_waitaof"]["calls"] == before + 1
@@ -105,13 +119,17 @@ async def test_the_entry_of_an_open_run_is_as_durable_as_the_run(primaries: list
     await store.close()
 
 
-async def test_a_store_is_as_good_as_new_after_a_primary_was_away(primaries: list[TestServer], failures: Counter[StoreRetries]) -> None:
+async def test_a_store_is_as_good_as_new_after_a_primary_was_away(
+    primaries: list[TestServer], failures: Counter[StoreRetries]
+) -> None:
     store = store_on(primaries, max_connections=5)
     pens = await a_run_on_each(store, primaries)
     away = next(iter(pens))
     away.signal(signal.SIGSTOP)
     writing = [asyncio.create_task(pen.write(b"one")) for pen in pens.values()]
-    reading = [asyncio.create_task(store.read(pen.run_id)) for pen in pens.values() for _ in range(3)]
+    reading = [
+        asyncio.create_task(store.read(pen.run_id)) for pen in pens.values() for _ in range(3)
+    ]
     await until(lambda: failures.total() > 12)  # twice as many attempts as there are connections
     away.signal(signal.SIGCONT)
     assert {answer.kind for answer in await asyncio.gather(*writing)} == {AnswerKind.APPENDED}
@@ -122,7 +140,9 @@ async def test_a_store_is_as_good_as_new_after_a_primary_was_away(primaries: lis
     await store.close()
 
 
-async def test_the_healthy_primaries_take_writes_while_one_is_away(primaries: list[TestServer]) -> None:
+async def test_the_healthy_primaries_take_writes_while_one_is_away(
+    primaries: list[TestServer],
+) -> None:
     store = store_on(primaries, wait_s=2.0)
     pens = await a_run_on_each(store, primaries)
     away = next(iter(pens))
@@ -130,9 +150,15 @@ async def test_the_healthy_primaries_take_writes_while_one_is_away(primaries: li
     away.signal(signal.SIGSTOP)
     for number in range(2):
         entry = lost.entry(b"one")
-        answers = await asyncio.gather(lost.send(entry), *(pen.write(b"%d" % number) for pen in pens.values()), return_exceptions=True)
+        answers = await asyncio.gather(
+            lost.send(entry),
+            *(pen.write(b"%d" % number) for pen in pens.values()),
+            return_exceptions=True,
+        )
         assert isinstance(answers[0], StoreUnavailable)
-        assert [getattr(answer, "kind", answer) for answer in answers[1:]] == [AnswerKind.APPENDED] * 2
+        assert [getattr(answer, "kind", answer) for answer in answers[1:]] == [
+            AnswerKind.APPENDED
+        ] * 2
     away.signal(signal.SIGCONT)
     await store.close()
 
@@ -146,7 +172,8 @@ async def test_a_cluster_that_is_away_as_a_whole_is_waited_for(
     for server in primaries:
         server.signal(signal.SIGSTOP)
     waiting = asyncio.create_task(pen.write(b"one") if call == "write" else store.read(pen.run_id))
-    await until(lambda: waiting.done() or failures.total() >= 2)  # the second attempt follows a failed search for the primaries
+    # The second attempt follows a failed search for the primaries.
+    await until(lambda: waiting.done() or failures.total() >= 2)
     for server in primaries:
         server.signal(signal.SIGCONT)
     answer = await waiting
@@ -174,7 +201,9 @@ async def test_every_primary_has_to_keep_the_durability(primaries: list[TestServ
     await store.close()
 
 
-async def test_a_call_that_drops_connections_takes_none_from_another_one(primaries: list[TestServer]) -> None:
+async def test_a_call_that_drops_connections_takes_none_from_another_one(
+    primaries: list[TestServer],
+) -> None:
     store = store_on(primaries, timeout_s=5.0)
     pens = [await admitted(store) for _ in range(4)]
     connections = (await store._calls.here()).connections
@@ -208,12 +237,21 @@ async def test_only_the_moved_slot_of_a_pipeline_is_sent_again(primaries: list[T
     store = store_on(primaries, timeout_s=20.0, prefix="moved")
     await store.open()
     source, target = primaries[:2]
-    moved, stays = islice((one for one in iter(new_run_id, "") if server_of(store.keys.run(one).log, primaries) is source), 2)
+    moved, stays = islice(
+        (
+            one
+            for one in iter(new_run_id, "")
+            if server_of(store.keys.run(one).log, primaries) is source
+        ),
+        2,
+    )
     with source.client() as client:
         slot = client.execute_command("CLUSTER", "KEYSLOT", moved)
     assign_slot(slot, target, primaries)
     try:
-        answers = await store.admit_many([NewRun(run_id, b"digest", b"first", b"head") for run_id in (moved, stays)])
+        answers = await store.admit_many(
+            [NewRun(run_id, b"digest", b"first", b"head") for run_id in (moved, stays)]
+        )
         assert [answer.created for answer in answers] == [True, True]
         assert store.tally.round_trips == 2
         with target.client() as client:

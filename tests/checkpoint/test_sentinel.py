@@ -23,10 +23,13 @@ async def test_other_replica_cannot_confirm_for_the_promoted_one() -> None:
     async with sentinel_group(replicas=2, fast=True) as group:
         store = RedisCheckpointStore(group.url, durability="replicated(1)")
         pen = await admitted(store)
-        group.sentinel.execute_command("SENTINEL", "DEBUG", "publish-period", 100_000)  # so it does not undo the promotion
+        # So it does not undo the promotion.
+        group.sentinel.execute_command("SENTINEL", "DEBUG", "publish-period", 100_000)
         with group.servers[1].client() as promoted:
             promoted.execute_command("REPLICAOF", "NO", "ONE")  # the first step of a failover
-        pen.store = RedisCheckpointStore(group.url, durability="replicated(1)", limits=Limits(store_wait_s=0.3), timeout_s=0.4)
+        pen.store = RedisCheckpointStore(
+            group.url, durability="replicated(1)", limits=Limits(store_wait_s=0.3), timeout_s=0.4
+        )
         with pytest.raises(StoreUnavailable):
             await pen.write(b"not on the promoted replica")
         await pen.store.close()
@@ -35,7 +38,9 @@ async def test_other_replica_cannot_confirm_for_the_promoted_one() -> None:
 
 async def test_writes_continue_when_a_replica_and_then_the_primary_die() -> None:
     async with sentinel_group(replicas=2, fast=True) as group:
-        group.sentinel.execute_command("SENTINEL", "SET", "logs", "down-after-milliseconds", 1_000, "failover-timeout", 3_000)
+        group.sentinel.execute_command(
+            "SENTINEL", "SET", "logs", "down-after-milliseconds", 1_000, "failover-timeout", 3_000
+        )
         store = RedisCheckpointStore(group.url, limits=Limits(store_wait_s=120), timeout_s=1.0)
         pen = await admitted(store)
         for server in (group.servers[1], group.servers[0]):

@@ -1,4 +1,6 @@
-"""What is cut off the log of a server that was killed while it wrote: an unfinished end, and nothing else."""
+"""What is cut off the log of a server that was killed while it wrote: an unfinished end, and
+nothing else.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,9 @@ from agentraft_ray.checkpoint.embedded import cut_unfinished
 
 
 def command(*words: bytes) -> bytes:
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+    return b"*%d\r\n" % len(words) + b"".join(
+        b"$%d\r\n%s\r\n" % (len(word), word) for word in words
+    )
 
 
 SELECT, MULTI, EXEC = command(b"SELECT", b"0"), command(b"MULTI"), command(b"EXEC")
@@ -21,12 +25,16 @@ WHOLE = SELECT + b"#TS:1790000000\r\n" + MULTI + PUSH + PUSH + EXEC + PUSH
 def write(directory: Path, log: bytes) -> Path:
     folder = directory / "appendonlydir"
     folder.mkdir(exist_ok=True)
-    (folder / "a.manifest").write_text("file a.1.base.rdb seq 1 type b\nfile a.1.incr.aof seq 1 type i\n")
+    (folder / "a.manifest").write_text(
+        "file a.1.base.rdb seq 1 type b\nfile a.1.incr.aof seq 1 type i\n"
+    )
     (folder / "a.1.incr.aof").write_bytes(log)
     return folder / "a.1.incr.aof"
 
 
-def test_wherever_the_last_transaction_is_cut_all_of_it_goes_and_nothing_else(tmp_path: Path) -> None:
+def test_wherever_the_last_transaction_is_cut_all_of_it_goes_and_nothing_else(
+    tmp_path: Path,
+) -> None:
     last = MULTI + PUSH + PUSH + EXEC
     for length in range(len(last)):
         log = write(tmp_path, WHOLE + last[:length])
@@ -50,7 +58,14 @@ def test_versions_before_7_have_one_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "log", [b"", b"REDIS0011 a snapshot" + MULTI, WHOLE + b"junk\r\n" + MULTI, WHOLE + b"*x\r\n", WHOLE + b"*1\r\n:4\r\nPING\r\n"]
+    "log",
+    [
+        b"",
+        b"REDIS0011 a snapshot" + MULTI,
+        WHOLE + b"junk\r\n" + MULTI,
+        WHOLE + b"*x\r\n",
+        WHOLE + b"*1\r\n:4\r\nPING\r\n",
+    ],
 )
 def test_what_is_no_unfinished_end_is_left_to_the_server(log: bytes, tmp_path: Path) -> None:
     file = write(tmp_path, log)

@@ -1,4 +1,6 @@
-"""A project made by `agentraft init`, with a store that stays up between commands, and a way to call commands in this process."""
+"""A project made by `agentraft init`, with a store that stays up between commands, and a way to
+call commands in this process.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +66,9 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 @pytest.fixture
-def agentraft(project: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Callable[..., Said]]:
+def agentraft(
+    project: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Iterator[Callable[..., Said]]:
     """Calls a command inside the project."""
     monkeypatch.chdir(project)
     monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")

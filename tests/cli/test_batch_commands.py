@@ -43,16 +43,33 @@ other = Pipeline([Step("ship", lambda ctx: "by air", version="2")], name="orders
 """
 
 
-def run_command(project: Path, name: str, count: int, pipeline: str = "orders:pipeline") -> list[str]:
+def run_command(
+    project: Path, name: str, count: int, pipeline: str = "orders:pipeline"
+) -> list[str]:
     (project / "orders.py").write_text(ORDERS)
-    (project / f"{name}.csv").write_text("order\n" + "".join(f"{name}{number}\n" for number in range(count)))
-    return ["batch", "run", pipeline, f"{name}.csv", "--name", name, "--id-column", "order", "--goal", "Ship"]
+    (project / f"{name}.csv").write_text(
+        "order\n" + "".join(f"{name}{number}\n" for number in range(count))
+    )
+    return [
+        "batch",
+        "run",
+        pipeline,
+        f"{name}.csv",
+        "--name",
+        name,
+        "--id-column",
+        "order",
+        "--goal",
+        "Ship",
+    ]
 
 
 def test_run_retry_and_export(agentraft: Agentraft, project: Path) -> None:
     (project / "broken-a1").touch()
     said = agentraft(*run_command(project, "a", 3), "-o", "a.jsonl", code=1)
-    assert said.out.startswith("Batch a is finished: 2 succeeded, 1 failed\nCost: $0.0300, 300 tokens\n")
+    assert said.out.startswith(
+        "Batch a is finished: 2 succeeded, 1 failed\nCost: $0.0300, 300 tokens\n"
+    )
     assert re.search(r"1 +NonRetryableError:ship", said.out)
     assert "[############] 3/3 rows, 1 failed, $0.0300" in said.err
     assert "agentraft batch retry a" in said.err
@@ -60,22 +77,30 @@ def test_run_retry_and_export(agentraft: Agentraft, project: Path) -> None:
     listed = agentraft("batch", "rows", "a", "--status", "failed").out
     assert "no address" in listed
     assert "\x1b" not in listed
-    assert agentraft("batch", "status", "a", "--json").document["causes"] == {"NonRetryableError:ship": 1}
+    assert agentraft("batch", "status", "a", "--json").document["causes"] == {
+        "NonRetryableError:ship": 1
+    }
     agentraft("batch", "status", "a", "--wait", code=1)
 
     (project / "broken-a1").unlink()
     status = agentraft("batch", "retry", "a", "--json").document
     assert (status["succeeded"], status["cost"]["tokens"]) == (3, 400)
     agentraft("batch", "retry", "a", "--id", "a0", "--pipeline", "orders:other")
-    agentraft("batch", "retry", "a", "--id", "a2", "--step", "ship")  # with the pipeline that ran last
+    # With the pipeline that ran last.
+    agentraft("batch", "retry", "a", "--id", "a2", "--step", "ship")
     assert agentraft("batch", "export", "a", "a.jsonl").out == "Exported 3 rows.\n"
-    outputs = [json.loads(line)["output"] for line in (project / "a.jsonl").read_text().splitlines()]
+    outputs = [
+        json.loads(line)["output"] for line in (project / "a.jsonl").read_text().splitlines()
+    ]
     assert [output.strip('"') for output in outputs] == ["by air", "shipped a1", "by air"]
     assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "list").out)
 
 
-def test_failing_rows_do_not_flood_the_terminal(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logging.getLogger("agentraft_ray"), "hasHandlers", lambda: False)  # pytest has installed its own
+def test_failing_rows_do_not_flood_the_terminal(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Pytest has installed its own.
+    monkeypatch.setattr(logging.getLogger("agentraft_ray"), "hasHandlers", lambda: False)
     for number in range(6):
         (project / f"broken-f{number}").touch()
     errors = agentraft(*run_command(project, "f", 6), code=1).err
@@ -84,45 +109,87 @@ def test_failing_rows_do_not_flood_the_terminal(agentraft: Agentraft, project: P
     assert "\x1b" not in errors
 
 
-def test_batch_of_a_script_keeps_its_verifier_and_limits(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_of_a_script_keeps_its_verifier_and_limits(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run_command(project, "g", 1)
     monkeypatch.syspath_prepend(project)
-    limits = {"rate_limits": {"openai": RateLimit(requests_per_minute=60)}, "prices": {"local": Price(1, 2)}}
-    script = wrap("orders:pipeline", verifier="more:lenient", store=project / ".agentraft", keep_rejected=True, **limits)
+    limits = {
+        "rate_limits": {"openai": RateLimit(requests_per_minute=60)},
+        "prices": {"local": Price(1, 2)},
+    }
+    script = wrap(
+        "orders:pipeline",
+        verifier="more:lenient",
+        store=project / ".agentraft",
+        keep_rejected=True,
+        **limits,
+    )
     script.batch([{"goal": "Ship"}], name="g").run()
     used, find = [], commands._Job._definition
-    monkeypatch.setattr(commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1])
+    monkeypatch.setattr(
+        commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1]
+    )
     agentraft("batch", "retry", "g", "--status", "succeeded", "--pipeline", "orders:other")
     agentraft("batch", "run", "orders:other", "--name", "g", "--max-retries", "1")
     for _, verifier, settings in used:
-        assert (verifier, settings.rate_limits, settings.prices) == ("more:lenient", limits["rate_limits"], limits["prices"])
-    assert [(settings.keep_rejected, settings.retry.max_retries) for _, _, settings in used] == [(True, 2), (True, 1)]
+        assert (verifier, settings.rate_limits, settings.prices) == (
+            "more:lenient",
+            limits["rate_limits"],
+            limits["prices"],
+        )
+    assert [(settings.keep_rejected, settings.retry.max_retries) for _, _, settings in used] == [
+        (True, 2),
+        (True, 1),
+    ]
 
 
-def test_batch_keeps_its_own_settings(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_keeps_its_own_settings(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     agentraft(*run_command(project, "h", 1), "--row-budget", "tokens=500")
-    agentraft("run", "orders:twin", "--goal", "Ship")  # records another path and settings under the same fingerprint
+    # Records another path and settings under the same fingerprint.
+    agentraft("run", "orders:twin", "--goal", "Ship")
     used, find = [], commands._Job._definition
-    monkeypatch.setattr(commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1])
+    monkeypatch.setattr(
+        commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1]
+    )
     agentraft("batch", "retry", "h")
     agentraft("batch", "retry", "h", "--max-retries", "0")
     assert {path for path, _, _ in used} == {"orders:pipeline"}
-    assert [(settings.budget, settings.retry.max_retries) for _, _, settings in used] == [(Budget(tokens=500), 2), (Budget(tokens=500), 0)]
+    assert [(settings.budget, settings.retry.max_retries) for _, _, settings in used] == [
+        (Budget(tokens=500), 2),
+        (Budget(tokens=500), 0),
+    ]
 
 
-def test_rate_limits_and_prices_from_file_and_options(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limits_and_prices_from_file_and_options(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (project / "limits.toml").write_text(
         '[serve.pipelines.orders]\npath = "orders:pipeline"\n'
-        'rate_limits.openai = { requests_per_minute = 60, max_concurrency = 2 }\nprices."model-1.5" = { input = 1, output = 2 }\n'
+        "rate_limits.openai = { requests_per_minute = 60, max_concurrency = 2 }\n"
+        'prices."model-1.5" = { input = 1, output = 2 }\n'
     )
     used, find = [], commands._Job._definition
-    monkeypatch.setattr(commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1])
+    monkeypatch.setattr(
+        commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1]
+    )
     monkeypatch.setenv("AGENTRAFT_CONFIG", "limits.toml")
     command = run_command(project, "i", 1, "orders")
-    agentraft(*command, "--rate-limit", "openai.requests_per_minute=600", "--price", "model-1.5.output=2.5")
+    agentraft(
+        *command,
+        "--rate-limit",
+        "openai.requests_per_minute=600",
+        "--price",
+        "model-1.5.output=2.5",
+    )
     agentraft("batch", "retry", "i", "--rate-limit", "search.max_concurrency=1")
     openai = {"openai": RateLimit(requests_per_minute=600, max_concurrency=2)}
-    assert [settings.rate_limits for _, _, settings in used] == [openai, openai | {"search": RateLimit(max_concurrency=1)}]
+    assert [settings.rate_limits for _, _, settings in used] == [
+        openai,
+        openai | {"search": RateLimit(max_concurrency=1)},
+    ]
     assert used[1][2].prices == {"model-1.5": Price(1, 2.5)}
     for option, value in [
         ("--rate-limit", "openai=600"),
@@ -136,13 +203,16 @@ def test_rate_limits_and_prices_from_file_and_options(agentraft: Agentraft, proj
     ]:
         assert "must" in agentraft(*command, option, value, code=2).err
     (project / "limits.toml").write_text(
-        '[serve.pipelines.orders]\npath = "orders:pipeline"\nrate_limits.openai = { max_concurrency = 1, rpm = 6 }'
+        '[serve.pipelines.orders]\npath = "orders:pipeline"\nrate_limits.openai = { '
+        "max_concurrency = 1, rpm = 6 }"
     )
     assert "rpm" in agentraft(*command, code=2).err
 
 
 def test_output_must_not_become_input(agentraft: Agentraft, project: Path) -> None:
-    assert "outside the input" in agentraft(*run_command(project, "j", 1), "-o", "./j.csv", code=2).err
+    assert (
+        "outside the input" in agentraft(*run_command(project, "j", 1), "-o", "./j.csv", code=2).err
+    )
     assert (project / "j.csv").read_text() == "order\nj0\n"
 
 
@@ -165,10 +235,16 @@ def test_approve_and_cancel_by_filter(agentraft: Agentraft, project: Path) -> No
     agentraft(*run_command(project, "c", 3, "more:gated"), code=3)
     assert "--all" in agentraft("batch", "approve", "c", code=2).err
     assert agentraft("batch", "cancel", "c", "--id", "c0").out == "Cancelled 1 row.\n"
-    assert agentraft("batch", "approve", "c", "--id", "c1", "--id", "c2", "--json").document == {"rows": 2}
+    assert agentraft("batch", "approve", "c", "--id", "c1", "--id", "c2", "--json").document == {
+        "rows": 2
+    }
     agentraft("batch", "run", "more:gated", "--name", "c", code=1)
     rows = agentraft("batch", "rows", "c", "--json").document["rows"]
-    assert [(row["inputs"]["order"], row["status"]) for row in rows] == [("c0", "cancelled"), ("c1", "succeeded"), ("c2", "succeeded")]
+    assert [(row["inputs"]["order"], row["status"]) for row in rows] == [
+        ("c0", "cancelled"),
+        ("c1", "succeeded"),
+        ("c2", "succeeded"),
+    ]
 
 
 def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: Path) -> None:
@@ -184,12 +260,18 @@ def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: 
 def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "e", 3), "--concurrency", "1", "--json"]
     (project / "slow-e1").touch()
-    process = subprocess.Popen([sys.executable, "-m", "agentraft_ray", *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    process = subprocess.Popen(
+        [sys.executable, "-m", "agentraft_ray", *command],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
     try:
         while not (project / "started").exists():
             assert process.poll() is None, process.communicate()
             time.sleep(0.02)
-        process.send_signal(signal.SIGTERM)  # handled as Ctrl-C, which a background job would ignore
+        # Handled as Ctrl-C, which a background job would ignore.
+        process.send_signal(signal.SIGTERM)
         out, err = process.communicate(timeout=120)
     finally:
         process.kill()

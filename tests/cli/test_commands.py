@@ -1,4 +1,6 @@
-"""The command line inside a project with an embedded store: every command, what it prints, and its exit codes."""
+"""The command line inside a project with an embedded store: every command, what it prints, and its
+exit codes.
+"""
 
 from __future__ import annotations
 
@@ -39,25 +41,51 @@ pytestmark = pytest.mark.server
 
 def start(project: Path, *words: str, **environment: str) -> subprocess.Popen[str]:
     """The command as a process of its own."""
-    settings = {**os.environ, "PYTHONPATH": str(ROOT), "AGENTRAFT_VERIFIER_PROVIDER": "none", **environment}
+    settings = {
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "AGENTRAFT_VERIFIER_PROVIDER": "none",
+        **environment,
+    }
     command = [sys.executable, "-m", "agentraft_ray", *words]
-    return subprocess.Popen(command, cwd=project, env=settings, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    return subprocess.Popen(
+        command,
+        cwd=project,
+        env=settings,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
 
 
-# --- run, resume -------------------------------------------------------------------------------------------------------------
+# --- run, resume ---
 
 
-def test_a_new_project_runs_and_its_run_can_be_looked_at(agentraft: Agentraft, project: Path) -> None:
+def test_a_new_project_runs_and_its_run_can_be_looked_at(
+    agentraft: Agentraft, project: Path
+) -> None:
     said = agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1")
-    assert said.out == "# rollbacks\n\n- the idea of rollbacks\n- why it matters\n- what to do next\n"
+    assert (
+        said.out == "# rollbacks\n\n- the idea of rollbacks\n- why it matters\n- what to do next\n"
+    )
     assert "✗ draft INCOMPLETE  Mention 'what to do next' too." in said.err
     assert "memo-1 succeeded: verified 3/3, 1 rollback" in said.err
-    assert agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1", "--quiet").out == said.out, "answered from its log"
+    assert (
+        agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1", "--quiet").out == said.out
+    ), "answered from its log"
     shown = agentraft("show", "memo-1", "--outputs")
-    for part in ("memo-1  succeeded  memo  3/3 steps", "rejected", "every_point_is_there: INCOMPLETE", "--- draft (committed"):
+    for part in (
+        "memo-1  succeeded  memo  3/3 steps",
+        "rejected",
+        "every_point_is_there: INCOMPLETE",
+        "--- draft (committed",
+    ):
         assert part in shown.out, part
     document = agentraft("show", "memo-1", "--json", "--outputs").document
-    assert (document["status"], document["outputs"]["publish"]["value"]) == ("succeeded", said.out[:-1])
+    assert (document["status"], document["outputs"]["publish"]["value"]) == (
+        "succeeded",
+        said.out[:-1],
+    )
     assert [entry["kind"] for entry in document["log"]][:3] == ["admitted", "claimed", "committed"]
     tail = agentraft("tail", "memo-1", "--json").out.splitlines()
     events = [json.loads(line) for line in tail]
@@ -66,30 +94,57 @@ def test_a_new_project_runs_and_its_run_can_be_looked_at(agentraft: Agentraft, p
     assert [json.loads(line) for line in rest.out.splitlines()] == events[-1:]
     listed = agentraft("ls", "--pipeline", "memo")
     assert re.search(r"memo-1 +memo +succeeded +3/3", listed.out)
-    settings = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # the plugins here take seconds to load
-    test = subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=project, env=settings, check=False)
+    # The plugins here take seconds to load.
+    settings = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    test = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q"], cwd=project, env=settings, check=False
+    )
     assert test.returncode == 0
 
 
 def test_inputs_are_json_or_text_and_the_result_is_one_document(agentraft: Agentraft) -> None:
-    said = agentraft("run", "more:hostile", "--goal", "g", "--input", "n=3", "--input", "name=Ann", "--json", "--id", "inputs")
+    said = agentraft(
+        "run",
+        "more:hostile",
+        "--goal",
+        "g",
+        "--input",
+        "n=3",
+        "--input",
+        "name=Ann",
+        "--json",
+        "--id",
+        "inputs",
+    )
     document = said.document
-    assert (document["status"], document["verified"], document["output"]) == ("succeeded", "1/1", "\x1b[31mred\x07 g")
+    assert (document["status"], document["verified"], document["output"]) == (
+        "succeeded",
+        "1/1",
+        "\x1b[31mred\x07 g",
+    )
     assert said.err == ""
     assert set(document["cost"]) == {"tokens", "usd", "seconds"}
     assert agentraft("show", "inputs", "--json").document["inputs"] == {"n": 3, "name": "Ann"}
 
 
 def test_an_output_of_any_class_is_printed_as_json(agentraft: Agentraft) -> None:
-    assert agentraft("run", "more:billing", "--goal", "g", "--json").document["output"] == {"due": "2026-03-01"}
-    assert json.loads(agentraft("run", "more:billing", "--goal", "g", "--id", "bill").out) == {"due": "2026-03-01"}
+    assert agentraft("run", "more:billing", "--goal", "g", "--json").document["output"] == {
+        "due": "2026-03-01"
+    }
+    assert json.loads(agentraft("run", "more:billing", "--goal", "g", "--id", "bill").out) == {
+        "due": "2026-03-01"
+    }
     assert 'due=date("2026-03-01")' in agentraft("show", "bill", "--outputs").out
 
 
-def test_a_path_that_the_settings_name_has_the_verifier_that_stands_there(agentraft: Agentraft) -> None:
+def test_a_path_that_the_settings_name_has_the_verifier_that_stands_there(
+    agentraft: Agentraft,
+) -> None:
     by_path = agentraft("run", "pipeline:pipeline", "--goal", "rollbacks", "--json").document
     assert (by_path["status"], by_path["rollbacks"]) == ("succeeded", 1)
-    other = agentraft("run", "pipeline:pipeline", "--goal", "rollbacks", "--verifier", "more:lenient", "--json").document
+    other = agentraft(
+        "run", "pipeline:pipeline", "--goal", "rollbacks", "--verifier", "more:lenient", "--json"
+    ).document
     assert (other["status"], other["rollbacks"]) == ("succeeded", 0)
 
 
@@ -104,10 +159,18 @@ def test_no_control_character_of_an_output_reaches_a_terminal(agentraft: Agentra
 
 
 def test_the_exit_code_says_how_a_run_ended(agentraft: Agentraft) -> None:
-    assert "ZeroDivisionError" in agentraft("run", "more:broken", "--goal", "g", "--id", "broken", code=1).err
+    assert (
+        "ZeroDivisionError"
+        in agentraft("run", "more:broken", "--goal", "g", "--id", "broken", code=1).err
+    )
     waiting = agentraft("run", "more:gated", "--goal", "g", "--id", "gated", code=3)
     assert "agentraft approve gated" in waiting.err
-    assert "BudgetExhausted" in agentraft("run", "more:dear", "--goal", "g", "--budget", "tokens=100", "--id", "dear", code=4).err
+    assert (
+        "BudgetExhausted"
+        in agentraft(
+            "run", "more:dear", "--goal", "g", "--budget", "tokens=100", "--id", "dear", code=4
+        ).err
+    )
     assert agentraft("cancel", "gated").out == "gated has ended\n"
     assert agentraft("resume", "gated", code=1).err.count("RunCancelled")
     assert [worst(codes) for codes in ((0, 0), (0, 3), (3, 4, 0), (4, 1), ())] == [0, 3, 4, 1, 0]
@@ -115,7 +178,12 @@ def test_the_exit_code_says_how_a_run_ended(agentraft: Agentraft) -> None:
 
 def test_a_run_waits_for_a_person_and_continues_after_the_decision(agentraft: Agentraft) -> None:
     agentraft("run", "more:gated", "--goal", "g", "--id", "asks", code=3)
-    assert [run["run_id"] for run in agentraft("ls", "--status", "waiting", "--text", "asks", "--json").document["runs"]] == ["asks"]
+    assert [
+        run["run_id"]
+        for run in agentraft("ls", "--status", "waiting", "--text", "asks", "--json").document[
+            "runs"
+        ]
+    ] == ["asks"]
     digest = agentraft("show", "asks", "--json").document["waits"][0]["digest"]
     assert "another output" in agentraft("approve", "asks", "--digest", "0" * 64, code=1).err
     denied = agentraft("deny", "asks", "--note", "too long", "--by", "ann")
@@ -127,21 +195,33 @@ def test_a_run_waits_for_a_person_and_continues_after_the_decision(agentraft: Ag
     assert approved == {"run_id": "asks", "step": "publish", "decision": "approve"}
     assert agentraft("resume", "asks").out == "out 1\n"
     log = agentraft("show", "asks", "--json").document["log"]
-    assert [entry["detail"] for entry in log if entry["kind"] == "command"] == ["deny by ann: too long", "approve by ann"]
+    assert [entry["detail"] for entry in log if entry["kind"] == "command"] == [
+        "deny by ann: too long",
+        "approve by ann",
+    ]
     assert digest
     assert "waits for no decision" in agentraft("approve", "asks", code=2).err
 
 
 def test_a_question_of_a_step_is_answered_from_another_process(agentraft: Agentraft) -> None:
-    assert "agentraft answer question ANSWER" in agentraft("run", "more:asking", "--goal", "g", "--id", "question", code=3).err
-    command, _, others = next(line for line in agentraft("show", "question").out.splitlines() if "answer question yes" in line).partition(
-        "   (or "
+    assert (
+        "agentraft answer question ANSWER"
+        in agentraft("run", "more:asking", "--goal", "g", "--id", "question", code=3).err
     )
+    command, _, others = next(
+        line
+        for line in agentraft("show", "question").out.splitlines()
+        if "answer question yes" in line
+    ).partition("   (or ")
     assert others == "no)"
-    assert re.search(r"waits for .*, for \d", agentraft("show", "question").out), "since when it asks"
+    assert re.search(r"waits for .*, for \d", agentraft("show", "question").out), (
+        "since when it asks"
+    )
     assert "agentraft answer question ANSWER" in agentraft("approve", "question", code=2).err
     assert "one of 'yes', 'no'" in agentraft("answer", "question", "maybe", code=1).err
-    assert "agentraft resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, "the command as it is shown"
+    assert "agentraft resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, (
+        "the command as it is shown"
+    )
     assert agentraft("resume", "question").out == "paid: yes\n"
     assert "asked a human: " in agentraft("show", "question", "--log").out
 
@@ -156,17 +236,32 @@ def test_an_answer_of_a_type_is_described_where_it_is_asked_for(agentraft: Agent
 
 
 def test_outputs_are_shown_whatever_the_run_waits_for(agentraft: Agentraft, project: Path) -> None:
-    steps = 'Step("look", lambda ctx: {"at": datetime(2025, 1, 2, tzinfo=UTC)}), Step("send", str, approve_before=True)'
+    steps = (
+        'Step("look", lambda ctx: {"at": datetime(2025, 1, 2, tzinfo=UTC)}), Step("send", str, '
+        "approve_before=True)"
+    )
     imports = "from datetime import UTC, datetime\nfrom agentraft_ray import Pipeline, Step\n"
     (project / "timed.py").write_text(f'{imports}timed = Pipeline([{steps}], name="timed")\n')
     agentraft("run", "timed:timed", "--goal", "g", "--id", "timed", code=3)
-    assert '"at": datetime("2025-01-02T00:00:00+00:00")' in agentraft("show", "timed", "--outputs").out
+    assert (
+        '"at": datetime("2025-01-02T00:00:00+00:00")' in agentraft("show", "timed", "--outputs").out
+    )
     assert agentraft("show", "timed", "--outputs", "--json").document["outputs"].keys() == {"look"}
 
 
 def test_what_steps_print_does_not_stand_in_the_result(project: Path) -> None:
-    lines = ("import subprocess", "from more import Pipeline", "print('module')", "def say(ctx):", "    print('step')")
-    child = ("    subprocess.run(['echo', 'child'], check=True)", "    return {'x': 1}", "noisy = Pipeline([say], name='noisy')")
+    lines = (
+        "import subprocess",
+        "from more import Pipeline",
+        "print('module')",
+        "def say(ctx):",
+        "    print('step')",
+    )
+    child = (
+        "    subprocess.run(['echo', 'child'], check=True)",
+        "    return {'x': 1}",
+        "noisy = Pipeline([say], name='noisy')",
+    )
     (project / "noisy.py").write_text("\n".join([*lines, *child]))
     process = start(project, "run", "noisy:noisy", "--goal", "g", "--json")
     out, err = process.communicate(timeout=60)
@@ -184,45 +279,85 @@ def test_a_fork_shares_the_first_steps_and_is_resumed(agentraft: Agentraft) -> N
 
 
 def test_a_run_that_failed_is_tried_again_within_a_larger_budget(agentraft: Agentraft) -> None:
-    failed = agentraft("run", "more:dear", "--goal", "g", "--budget", "tokens=100", "--id", "short", code=4)
+    failed = agentraft(
+        "run", "more:dear", "--goal", "g", "--budget", "tokens=100", "--id", "short", code=4
+    )
     assert "agentraft retry short" in failed.err
     assert "BudgetExhausted" in agentraft("retry", "short", code=4).err
-    assert agentraft("retry", "short", "--budget", "tokens=500", "--by", "ann", "--json").document["cost"]["tokens"] == 180
+    assert (
+        agentraft("retry", "short", "--budget", "tokens=500", "--by", "ann", "--json").document[
+            "cost"
+        ]["tokens"]
+        == 180
+    )
     assert "has succeeded" in agentraft("retry", "short", code=1).err
-    reopened = [entry for entry in agentraft("show", "short", "--json").document["log"] if entry["kind"] == "reopened"]
+    reopened = [
+        entry
+        for entry in agentraft("show", "short", "--json").document["log"]
+        if entry["kind"] == "reopened"
+    ]
     assert reopened[-1]["detail"] == "by ann, with another budget"
 
 
-def test_a_finished_run_is_answered_after_its_pipeline_has_changed(agentraft: Agentraft, project: Path) -> None:
+def test_a_finished_run_is_answered_after_its_pipeline_has_changed(
+    agentraft: Agentraft, project: Path
+) -> None:
     def deploy(*names: str) -> None:
         steps = ", ".join(f'Step("{name}", lambda ctx: "{name} is done")' for name in names)
-        (project / "deployed.py").write_text(f"from agentraft_ray import Pipeline, Step\ndeployed = Pipeline([{steps}], name='deployed')\n")
+        (project / "deployed.py").write_text(
+            f"from agentraft_ray import Pipeline, Step\ndeployed = Pipeline([{steps}], "
+            "name='deployed')\n"
+        )
         sys.modules.pop("deployed", None)
         importlib.invalidate_caches()
 
     deploy("read", "pay")
     agentraft("run", "deployed:deployed", "--goal", "g", "--id", "deployed")
     deploy("read", "pay", "archive")
-    assert agentraft("run", "deployed:deployed", "--goal", "g", "--id", "deployed").out == "pay is done\n"
+    assert (
+        agentraft("run", "deployed:deployed", "--goal", "g", "--id", "deployed").out
+        == "pay is done\n"
+    )
     assert agentraft("resume", "deployed").out == "pay is done\n"
-    assert "its goal differs" in agentraft("run", "deployed:deployed", "--goal", "another", "--id", "deployed", code=1).err
+    assert (
+        "its goal differs"
+        in agentraft(
+            "run", "deployed:deployed", "--goal", "another", "--id", "deployed", code=1
+        ).err
+    )
 
 
 def run_script(project: Path, name: str, arguments: str) -> None:
-    """Start the run `name` from a script. The step functions, the pipeline and the call of `wrap` are in three different modules."""
+    """Start the run `name` from a script. The step functions, the pipeline and the call of `wrap`
+    are in three different modules.
+    """
     (project / f"{name}.py").write_text(
         "from agentraft_ray import RulesVerifier\nfrom more import Pipeline, gated\n"
         f"pipeline, rules = Pipeline(gated.block, name={name!r}), RulesVerifier(min_length=2)\n"
     )
-    script = f"import {name}; from agentraft_ray import Task, wrap; wrap({arguments}, store='embedded').run_sync(Task('g', id={name!r}))"
-    subprocess.run([sys.executable, "-c", script], cwd=project, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True)
+    script = (
+        f"import {name}; from agentraft_ray import Task, wrap; wrap({arguments}, "
+        f"store='embedded').run_sync(Task('g', id={name!r}))"
+    )
+    subprocess.run(
+        [sys.executable, "-c", script],
+        cwd=project,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        check=True,
+    )
 
 
 @pytest.mark.parametrize(
     ("name", "arguments"),
-    [("by_object", "by_object.pipeline"), ("by_path", "'by_path:pipeline'"), ("ruled", "ruled.pipeline, verifier=ruled.rules")],
+    [
+        ("by_object", "by_object.pipeline"),
+        ("by_path", "'by_path:pipeline'"),
+        ("ruled", "ruled.pipeline, verifier=ruled.rules"),
+    ],
 )
-def test_resume_finds_the_pipeline_of_a_script(agentraft: Agentraft, project: Path, name: str, arguments: str) -> None:
+def test_resume_finds_the_pipeline_of_a_script(
+    agentraft: Agentraft, project: Path, name: str, arguments: str
+) -> None:
     run_script(project, name, arguments)
     agentraft("cancel", name)
     agentraft("retry", name, code=3)
@@ -230,22 +365,42 @@ def test_resume_finds_the_pipeline_of_a_script(agentraft: Agentraft, project: Pa
     assert agentraft("resume", name).out == "out 0\n"
 
 
-def test_resume_falls_back_to_served_pipeline(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_falls_back_to_served_pipeline(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run_script(project, "old_module", "old_module.pipeline")
     (project / "old_module.py").rename(project / "new_module.py")
-    assert "'old_module:pipeline' cannot be imported" in agentraft("resume", "old_module", code=2).err
+    assert (
+        "'old_module:pipeline' cannot be imported" in agentraft("resume", "old_module", code=2).err
+    )
     monkeypatch.setenv("AGENTRAFT_SERVE_PIPELINES", '{"moved": "new_module:pipeline"}')
     agentraft("approve", "old_module")
     assert agentraft("resume", "old_module").out == "out 0\n"
 
 
-def test_script_pipeline_without_import_path_must_be_named(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (project / "own.py").write_text("from more import Pipeline, gated\nown = Pipeline(gated.block, name='own')\n")
-    script = "from agentraft_ray import *; from more import gated; wrap(Pipeline(gated.block, name='own'), store='embedded', {})"
+def test_script_pipeline_without_import_path_must_be_named(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project / "own.py").write_text(
+        "from more import Pipeline, gated\nown = Pipeline(gated.block, name='own')\n"
+    )
+    script = (
+        "from agentraft_ray import *; from more import gated; wrap(Pipeline(gated.block, "
+        "name='own'), store='embedded', {})"
+    )
     script += ".run_sync(Task('g', id='{}'))"
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
-    for run_id, options in (("scripted", "max_retries=7"), ("cancelled", "max_rollback_depth=1"), ("moved", "max_retries=7")):
-        subprocess.run([sys.executable, "-c", script.format(options, run_id)], cwd=project, env=settings, check=True)
+    for run_id, options in (
+        ("scripted", "max_retries=7"),
+        ("cancelled", "max_rollback_depth=1"),
+        ("moved", "max_retries=7"),
+    ):
+        subprocess.run(
+            [sys.executable, "-c", script.format(options, run_id)],
+            cwd=project,
+            env=settings,
+            check=True,
+        )
     assert "[serve.pipelines]" in agentraft("resume", "scripted", code=1).err
     agentraft("cancel", "moved")
     agentraft("retry", "moved", "--pipeline", "own:own", code=3)
@@ -256,7 +411,9 @@ def test_script_pipeline_without_import_path_must_be_named(agentraft: Agentraft,
     agentraft("retry", "cancelled", code=3)
 
 
-def test_a_fork_takes_a_new_pipeline_and_passes_the_keys_on(agentraft: Agentraft, project: Path) -> None:
+def test_a_fork_takes_a_new_pipeline_and_passes_the_keys_on(
+    agentraft: Agentraft, project: Path
+) -> None:
     (project / "keyed.py").write_text("""
 from agentraft_ray import Pipeline, Step
 pay = Step("pay", lambda ctx: ctx.idempotency_key)
@@ -269,14 +426,21 @@ second = Pipeline([pay, Step("tell", lambda ctx: f"paid with {ctx.outputs['pay']
     for options, is_same in (((), True), (("--new-keys",), False)):
         made = agentraft("fork", "keyed", "--step", "pay", *options).out.strip()
         assert (agentraft("resume", made).out == key) == is_same
-    assert "go with --pipeline" in agentraft("fork", "keyed", "--step", "pay", "--max-retries", "3", code=2).err
+    assert (
+        "go with --pipeline"
+        in agentraft("fork", "keyed", "--step", "pay", "--max-retries", "3", code=2).err
+    )
 
 
 def test_missing_run_does_not_stop_resume_of_others(agentraft: Agentraft) -> None:
     for run_id in ("free-1", "free-2"):
         agentraft("run", "memo", "--goal", "one", "--id", run_id, "--quiet")
     resumed = agentraft("resume", "free-1", "nowhere", "free-2", "--json", code=1).document
-    assert {run["run_id"]: run["status"] for run in resumed["runs"]} == {"free-1": "succeeded", "nowhere": "failed", "free-2": "succeeded"}
+    assert {run["run_id"]: run["status"] for run in resumed["runs"]} == {
+        "free-1": "succeeded",
+        "nowhere": "failed",
+        "free-2": "succeeded",
+    }
 
 
 def test_what_cannot_be_run_is_a_usage_error(agentraft: Agentraft, project: Path) -> None:
@@ -292,8 +456,14 @@ def test_what_cannot_be_run_is_a_usage_error(agentraft: Agentraft, project: Path
         (("run", "/any/where/more.py:gated", "--goal", "g"), "by their names: 'more:gated'"),
         (("run", "unfinished:it", "--goal", "g"), "SyntaxError: '(' was never closed"),
         (("run", "more:MORE", "--goal", "g"), "has no 'MORE'"),
-        (("run", "more:lenient", "--goal", "g"), "'more:lenient' names a MockVerifier, not a Pipeline"),
-        (("run", "more:gated", "--goal", "g", "--verifier", "more:broken"), "'more:broken' names a Pipeline, not a Verifier"),
+        (
+            ("run", "more:lenient", "--goal", "g"),
+            "'more:lenient' names a MockVerifier, not a Pipeline",
+        ),
+        (
+            ("run", "more:gated", "--goal", "g", "--verifier", "more:broken"),
+            "'more:broken' names a Pipeline, not a Verifier",
+        ),
         (("run", "more:alone", "--goal", "g"), "isolate= needs worker processes"),
         (("run", "memo", "--goal", "g", "--id", "bad id"), "not allowed"),
         (("run", "memo", "--goal", "g", "--budget", "time=1"), "no limit 'time'"),
@@ -309,10 +479,14 @@ def test_what_cannot_be_run_is_a_usage_error(agentraft: Agentraft, project: Path
     assert "RunNotFound" in agentraft("show", "nowhere", code=1).err
     assert "RunNotFound" in agentraft("resume", "nowhere", code=1).err
     agentraft("run", "more:gated", "--goal", "g", "--id", "changed", code=3)
-    assert "no run id" not in agentraft("resume", "changed", "--pipeline", "more:broken", code=1).err
+    assert (
+        "no run id" not in agentraft("resume", "changed", "--pipeline", "more:broken", code=1).err
+    )
 
 
-def test_a_run_is_resumed_on_a_cluster_with_the_pipeline_that_is_named(agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_is_resumed_on_a_cluster_with_the_pipeline_that_is_named(
+    agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch
+) -> None:
     result = wrap(Pipeline([Step("say", lambda ctx: "said")])).run_sync(Task("t"))
     asked: list[tuple[Any, ...]] = []
 
@@ -328,7 +502,9 @@ def test_a_run_is_resumed_on_a_cluster_with_the_pipeline_that_is_named(agentraft
     cluster = SimpleNamespace(coordinator=coordinator, background=SimpleNamespace(run=asyncio.run))
     monkeypatch.setattr(Cluster, "auto", lambda **_: nullcontext(cluster))
     named = ("--pipeline", "more:gated", "--verifier", "more:lenient", "--max-retries", "1")
-    assert agentraft("resume", "r1", "nowhere", "r2", "--cluster", *named, code=1).out.startswith("3 runs, 2 succeeded\n")
+    assert agentraft("resume", "r1", "nowhere", "r2", "--cluster", *named, code=1).out.startswith(
+        "3 runs, 2 succeeded\n"
+    )
     assert asked == [(run_id, "more:gated", "more:lenient", 1) for run_id in ("r1", "r2")]
 
 
@@ -385,24 +561,36 @@ if __name__ == "__main__":
 """
 
 
-def test_a_run_whose_process_was_killed_is_shown_as_driven_by_nobody(agentraft: Agentraft, project: Path) -> None:
+def test_a_run_whose_process_was_killed_is_shown_as_driven_by_nobody(
+    agentraft: Agentraft, project: Path
+) -> None:
     (project / "dies.py").write_text(DIES)
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
-    assert subprocess.run([sys.executable, "dies.py"], cwd=project, env=settings, check=False).returncode == -signal.SIGKILL
+    assert (
+        subprocess.run(
+            [sys.executable, "dies.py"], cwd=project, env=settings, check=False
+        ).returncode
+        == -signal.SIGKILL
+    )
     while "owner     none;" not in (shown := agentraft("show", "killed").out):
         time.sleep(0.05)
     assert "agentraft resume killed" in shown
     assert agentraft("resume", "killed", "--pipeline", "dies:pipeline").out == "lives\n"
 
 
-def test_tail_follows_a_run_that_another_process_drives(agentraft: Agentraft, project: Path) -> None:
+def test_tail_follows_a_run_that_another_process_drives(
+    agentraft: Agentraft, project: Path
+) -> None:
     write_slow(project)
     process = start(project, "run", "slow:pipeline", "--goal", "g", "--id", "followed", "--quiet")
     while agentraft("show", "followed", "--json", code=None).code:
         assert process.poll() is None
     opener = threading.Timer(0.3, (project / "go").touch)
     opener.start()
-    followed = [json.loads(line)["type"] for line in agentraft("tail", "followed", "--json").out.splitlines()]
+    followed = [
+        json.loads(line)["type"]
+        for line in agentraft("tail", "followed", "--json").out.splitlines()
+    ]
     assert followed == ["run_start", "step_committed", "step_committed", "run_success"]
     process.communicate(timeout=60)
     opener.join()
@@ -417,7 +605,9 @@ def test_a_reader_that_has_read_enough_is_no_failure(project: Path) -> None:
         assert (process.stderr.read(), process.wait(timeout=60)) == ("", 0)
 
 
-def test_what_was_found_stands_in_the_exit_code_whoever_reads(agentraft: Agentraft, project: Path) -> None:
+def test_what_was_found_stands_in_the_exit_code_whoever_reads(
+    agentraft: Agentraft, project: Path
+) -> None:
     agentraft("run", "memo", "--goal", "rollbacks", "--id", "read-by-nobody", "--quiet")
     agentraft("audit", "read-by-nobody", "--export", project / "broken.log")
     lines = (project / "broken.log").read_text().splitlines()
@@ -428,10 +618,12 @@ def test_what_was_found_stands_in_the_exit_code_whoever_reads(agentraft: Agentra
         assert process.wait(timeout=60) == 1
 
 
-# --- care --------------------------------------------------------------------------------------------------------------------
+# --- care ---
 
 
-def test_logs_are_audited_here_and_exported_ones_anywhere(agentraft: Agentraft, project: Path, tmp_path: Path) -> None:
+def test_logs_are_audited_here_and_exported_ones_anywhere(
+    agentraft: Agentraft, project: Path, tmp_path: Path
+) -> None:
     agentraft("run", "memo", "--goal", "rollbacks", "--id", "audited", "--quiet")
     file = tmp_path / "audited.log"
     said = agentraft("audit", "audited", "--export", file)
@@ -446,11 +638,17 @@ def test_logs_are_audited_here_and_exported_ones_anywhere(agentraft: Agentraft, 
     assert bad["reports"][0]["problems"]
 
 
-def test_finished_runs_are_pruned_and_leave_a_tombstone(agentraft: Agentraft, project: Path) -> None:
+def test_finished_runs_are_pruned_and_leave_a_tombstone(
+    agentraft: Agentraft, project: Path
+) -> None:
     agentraft("run", "memo", "--goal", "g", "--id", "old", "--quiet", "--prefix", "pruned")
     assert agentraft("prune", "--prefix", "pruned").out.startswith("0 runs removed")
-    assert agentraft("prune", "--older-than", "0s", "--dry-run", "--prefix", "pruned").out.startswith("1 run would be removed")
-    assert agentraft("prune", "--older-than", "0s", "--prefix", "pruned", "--json").document["run_ids"] == ["old"]
+    assert agentraft(
+        "prune", "--older-than", "0s", "--dry-run", "--prefix", "pruned"
+    ).out.startswith("1 run would be removed")
+    assert agentraft("prune", "--older-than", "0s", "--prefix", "pruned", "--json").document[
+        "run_ids"
+    ] == ["old"]
     assert "RunExpired" in agentraft("show", "old", "--prefix", "pruned", code=1).err
     assert f"no runs in {project / '.agentraft'} yet" in agentraft("ls", "--prefix", "pruned").err
 
@@ -459,7 +657,9 @@ def test_the_doctor_finds_what_is_well_and_what_is_not(agentraft: Agentraft) -> 
     found = agentraft("doctor", "--json").document
     states = {one["what"]: one["state"] for one in found["findings"]}
     assert found["is_well"] is True
-    assert {states[what] for what in ("store", "durability", "eviction", "clock", "versions")} == {"ok"}
+    assert {states[what] for what in ("store", "durability", "eviction", "clock", "versions")} == {
+        "ok"
+    }
     [extras] = [one["found"] for one in found["findings"] if one["what"] == "extras"]
     assert {"openai", "serve", "vllm"} <= set(re.split("[:;,] ", extras))
     assert "rules judge alone" in agentraft("doctor").out
@@ -470,17 +670,24 @@ def test_the_doctor_finds_what_is_well_and_what_is_not(agentraft: Agentraft) -> 
 
 
 def test_the_bench_measures_this_store(agentraft: Agentraft) -> None:
-    figures = agentraft("bench", "--runs", "4", "--steps", "2", "--concurrency", "2", "--json").document
+    figures = agentraft(
+        "bench", "--runs", "4", "--steps", "2", "--concurrency", "2", "--json"
+    ).document
     assert figures["loads"][0]["steps"] == 8
     assert figures["loads"][0]["steps_per_s"] > 0
     assert agentraft("ls", "--prefix", "agentraft-bench", "--json").document["runs"] == []
 
 
-def test_settings_are_shown_with_their_sources(agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_are_shown_with_their_sources(
+    agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AGENTRAFT_COORDINATORS", "3")
     monkeypatch.setenv("AGENTRAFT_ENCRYPTION_KEY", "c2VjcmV0")
     found = agentraft("config", "show", "--sources", "--json").document
-    assert (found["cluster"]["coordinators"]["value"], found["cluster"]["coordinators"]["source"]) == (
+    assert (
+        found["cluster"]["coordinators"]["value"],
+        found["cluster"]["coordinators"]["source"],
+    ) == (
         3,
         "environment AGENTRAFT_COORDINATORS",
     )
@@ -492,16 +699,27 @@ def test_settings_are_shown_with_their_sources(agentraft: Agentraft, monkeypatch
     assert re.search(r"store +redis://ann:\*\*\*@elsewhere:1/0 +environment REDIS_URL", said.out)
 
 
-def test_finished_runs_stay_for_as_long_as_the_setting_says(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finished_runs_stay_for_as_long_as_the_setting_says(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def runs() -> set[str]:
-        return {run["run_id"] for run in agentraft("ls", "--text", "stays-", "--json").document["runs"]}
+        return {
+            run["run_id"] for run in agentraft("ls", "--text", "stays-", "--json").document["runs"]
+        }
 
     def run_here(name: str) -> None:
         """The same through `wrap`, in a script."""
-        assert wrap(Pipeline([Step("say", lambda ctx: 1)]), store=project / ".agentraft").run_sync(Task("g", id=name)).success
+        assert (
+            wrap(Pipeline([Step("say", lambda ctx: 1)]), store=project / ".agentraft")
+            .run_sync(Task("g", id=name))
+            .success
+        )
 
     monkeypatch.setenv("AGENTRAFT_RETENTION_S", str(10 * 366 * 24 * 3600))
-    assert agentraft("config", "show", "--json").document["cluster"]["retention_s"] == 10 * 366 * 24 * 3600
+    assert (
+        agentraft("config", "show", "--json").document["cluster"]["retention_s"]
+        == 10 * 366 * 24 * 3600
+    )
     agentraft("run", "memo", "--goal", "g", "--id", "stays-long", "--quiet")
     run_here("stays-long-too")
     monkeypatch.setenv("AGENTRAFT_RETENTION_S", "2")
@@ -517,9 +735,14 @@ def test_finished_runs_stay_for_as_long_as_the_setting_says(agentraft: Agentraft
         run_here("stays-not")
 
 
-def test_a_variable_that_cannot_be_is_a_usage_error(agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_variable_that_cannot_be_is_a_usage_error(
+    agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "nobody")
-    assert "AGENTRAFT_VERIFIER_PROVIDER=nobody is unknown" in agentraft("run", "more:gated", "--goal", "g", code=2).err
+    assert (
+        "AGENTRAFT_VERIFIER_PROVIDER=nobody is unknown"
+        in agentraft("run", "more:gated", "--goal", "g", code=2).err
+    )
     monkeypatch.setenv("AGENTRAFT_SERVE_ALLOWED_HOSTS", "agents.example")
     refused = agentraft("config", "show", code=2).err
     assert "allowed_hosts" in refused
@@ -535,19 +758,27 @@ def test_a_token_is_made_and_only_its_digest_is_kept(agentraft: Agentraft) -> No
     assert "make a token" in agentraft("serve", "--host", "0.0.0.0", code=2).err
 
 
-@pytest.mark.parametrize("words", [("monitor", "--no-open"), ("serve",)], ids=lambda words: words[0])
-def test_the_servers_start_in_a_new_project_and_end_in_good_order(project: Path, words: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(
+    "words", [("monitor", "--no-open"), ("serve",)], ids=lambda words: words[0]
+)
+def test_the_servers_start_in_a_new_project_and_end_in_good_order(
+    project: Path, words: tuple[str, ...]
+) -> None:
     process = start(project, *words, "--port", "0", "--json")
     try:
         assert process.stdout is not None
         said = json.loads(process.stdout.readline())
 
         def ask(path: str) -> Any:
-            request = urllib.request.Request(said["url"] + path, headers={"Authorization": f"Bearer {said['token']}"})
+            request = urllib.request.Request(
+                said["url"] + path, headers={"Authorization": f"Bearer {said['token']}"}
+            )
             with urllib.request.urlopen(request) as answer:
                 return json.load(answer)
 
-        assert [one["name"] for one in ask("/v1/pipelines")] == (["memo"] if words == ("serve",) else [])
+        assert [one["name"] for one in ask("/v1/pipelines")] == (
+            ["memo"] if words == ("serve",) else []
+        )
         assert "runs" in ask("/v1/runs")
     finally:
         process.send_signal(signal.SIGINT)
@@ -555,9 +786,14 @@ def test_the_servers_start_in_a_new_project_and_end_in_good_order(project: Path,
     assert (process.returncode, said) == (0, "")
 
 
-def test_the_monitor_opens_with_its_token_which_no_command_line_shows(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_monitor_opens_with_its_token_which_no_command_line_shows(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     called = project / "called"
-    script = f'#!/bin/sh\necho "$@" > {called}.new\ncat "${{1#file://}}" >> {called}.new\nmv {called}.new {called}\n'
+    script = (
+        f'#!/bin/sh\necho "$@" > {called}.new\ncat "${{1#file://}}" >> {called}.new\nmv '
+        f"{called}.new {called}\n"
+    )
     (project / "browser").write_text(script)
     (project / "browser").chmod(0o700)
     monkeypatch.setenv("BROWSER", f"{project / 'browser'} %s")
@@ -583,18 +819,23 @@ def test_a_cluster_that_is_up_is_found_by_its_configured_name_and_not_started_ag
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_NAME", "kept")
-    assert "no `agentraft cluster up` of 'kept' runs here" in agentraft("cluster", "down", code=2).err
+    assert (
+        "no `agentraft cluster up` of 'kept' runs here" in agentraft("cluster", "down", code=2).err
+    )
     log = project / ".agentraft" / "cluster-kept.log"
     log.write_text("what it has said")
     with log.with_suffix(".json").open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         json.dump({"pid": os.getpid(), "name": "kept", "is_ready": True}, held)
         held.flush()
-        assert "'kept' is kept up from here already" in agentraft("cluster", "up", "--detach", code=2).err
+        assert (
+            "'kept' is kept up from here already"
+            in agentraft("cluster", "up", "--detach", code=2).err
+        )
     assert log.read_text() == "what it has said"
 
 
-# --- help --------------------------------------------------------------------------------------------------------------------
+# --- help ---
 
 
 def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
@@ -602,12 +843,16 @@ def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
     for name in group.list_commands(click.Context(group)):
         command = group.get_command(click.Context(group), name)
         assert command is not None
-        found += commands(command, *path, name) if isinstance(command, click.Group) else [(*path, name)]
+        found += (
+            commands(command, *path, name) if isinstance(command, click.Group) else [(*path, name)]
+        )
     return found
 
 
 @pytest.mark.parametrize("path", commands(cli), ids=" ".join)
-def test_every_command_has_help_with_an_example_and_takes_json(path: tuple[str, ...], agentraft: Agentraft) -> None:
+def test_every_command_has_help_with_an_example_and_takes_json(
+    path: tuple[str, ...], agentraft: Agentraft
+) -> None:
     said = agentraft(*path, "--help")
     assert "Examples:" in said.out
     assert f"agentraft {' '.join(path)}" in said.out
@@ -615,12 +860,17 @@ def test_every_command_has_help_with_an_example_and_takes_json(path: tuple[str, 
         assert "--json" in said.out
 
 
-def test_what_makes_verifiers_is_reported_and_ends_as_a_command_does(agentraft: Agentraft, project: Path) -> None:
+def test_what_makes_verifiers_is_reported_and_ends_as_a_command_does(
+    agentraft: Agentraft, project: Path
+) -> None:
     said = agentraft("verifier", "train", "--help")
     assert "usage: agentraft verifier train" in said.out
     assert "--trust-verifiers" in said.out
     assert "invalid choice: 'learn'" in agentraft("verifier", "learn", code=2).err
-    assert "missing.jsonl" in agentraft("verifier", "cases", str(project / "missing.jsonl"), code=1).err
+    assert (
+        "missing.jsonl"
+        in agentraft("verifier", "cases", str(project / "missing.jsonl"), code=1).err
+    )
 
 
 def test_a_run_in_one_process_does_without_ray(project: Path) -> None:
@@ -632,7 +882,11 @@ def test_a_run_in_one_process_does_without_ray(project: Path) -> None:
         "assert 'ray' not in sys.modules"
     )
     subprocess.run(
-        [sys.executable, "-c", script], cwd=project, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True, capture_output=True
+        [sys.executable, "-c", script],
+        cwd=project,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        check=True,
+        capture_output=True,
     )
 
 
@@ -647,7 +901,9 @@ def test_the_overview_loads_neither_ray_nor_a_web_framework(agentraft: Agentraft
         "heavy = {'ray', 'fastapi', 'pydantic', 'redis', 'uvicorn'} & set(sys.modules)\n"
         "print('heavy', sorted(heavy), file=sys.stderr)"
     )
-    found = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
+    found = subprocess.run(
+        [sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True
+    )
     assert found.stderr.strip() == "heavy []"
 
 
@@ -658,7 +914,10 @@ def test_the_commands_of_the_page_end_as_it_says(agentraft: Agentraft, project: 
     (project / "gated.py").write_text(module)
     (project / "tasks.jsonl").write_text(task)
     lines = re.findall(r"^agentraft (.*?)(?:  +# (?:-> (\d))?.*)?$", page, re.MULTILINE)
-    assert [words for words, _ in lines][:2] == ["init demo", 'run memo --goal "rollbacks" --id memo-1']
+    assert [words for words, _ in lines][:2] == [
+        "init demo",
+        'run memo --goal "rollbacks" --id memo-1',
+    ]
     for words, code in lines[1:]:
         agentraft(*shlex.split(words), code=int(code or 0))
     assert len(lines) > 20
@@ -667,20 +926,47 @@ def test_the_commands_of_the_page_end_as_it_says(agentraft: Agentraft, project: 
 def test_completion_completes_commands(agentraft: Agentraft) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert "_AGENTRAFT_COMPLETE" in agentraft("completion", shell).out
-    words: dict[str, Any] = {"_AGENTRAFT_COMPLETE": "bash_complete", "COMP_WORDS": "agentraft pr", "COMP_CWORD": "1"}
-    script = Path(sys.executable).with_name("agentraft")  # the installed command, as a shell calls it
-    out = subprocess.check_output([script], env={**os.environ, "PYTHONPATH": str(ROOT), **words}, text=True, timeout=60)
+    words: dict[str, Any] = {
+        "_AGENTRAFT_COMPLETE": "bash_complete",
+        "COMP_WORDS": "agentraft pr",
+        "COMP_CWORD": "1",
+    }
+    # The installed command, as a shell calls it.
+    script = Path(sys.executable).with_name("agentraft")
+    out = subprocess.check_output(
+        [script], env={**os.environ, "PYTHONPATH": str(ROOT), **words}, text=True, timeout=60
+    )
     assert out.strip() == "plain,prune"
 
 
 def test_reasons_and_rejected_outputs_are_shown(agentraft: Agentraft, project: Path) -> None:
     (project / "letters.py").write_text(LETTERS)
-    agentraft("run", "letters:letters", "--verifier", "letters:judge", "--goal", "g", "--id", "letters-1", "--keep-rejected", code=3)
+    agentraft(
+        "run",
+        "letters:letters",
+        "--verifier",
+        "letters:judge",
+        "--goal",
+        "g",
+        "--id",
+        "letters-1",
+        "--keep-rejected",
+        code=3,
+    )
     shown = agentraft("show", "letters-1", "--outputs")
-    for part in ("no interest was agreed", "leave it out", "over 10,000", "We pay 5% interest.", "KeyError: 'total'", "letters.py:"):
+    for part in (
+        "no interest was agreed",
+        "leave it out",
+        "over 10,000",
+        "We pay 5% interest.",
+        "KeyError: 'total'",
+        "letters.py:",
+    ):
         assert part in shown.out, part
     document = agentraft("show", "letters-1", "--outputs", "--json").document
-    assert [(one["step"], one["value"]) for one in document["rejected"]] == [("letter", "We pay 5% interest.")]
+    assert [(one["step"], one["value"]) for one in document["rejected"]] == [
+        ("letter", "We pay 5% interest.")
+    ]
     assert "no interest was agreed" in agentraft("tail", "letters-1", "--no-follow").out
 
 
@@ -705,13 +991,17 @@ letters = Pipeline([Step("letter", lambda ctx: "We pay." if ctx.is_retry else "W
 """
 
 
-def test_a_password_on_the_command_line_is_refused_with_the_way_to_give_it(agentraft: Agentraft) -> None:
+def test_a_password_on_the_command_line_is_refused_with_the_way_to_give_it(
+    agentraft: Agentraft,
+) -> None:
     said = agentraft("ls", "--store", "redis://ann:hunter2@127.0.0.1:1/0", code=2)
     assert "AGENTRAFT_STORE" in said.err
     assert "hunter2" not in said.err
 
 
-def test_a_look_at_runs_where_there_are_none_makes_no_directory(agentraft: Agentraft, project: Path) -> None:
+def test_a_look_at_runs_where_there_are_none_makes_no_directory(
+    agentraft: Agentraft, project: Path
+) -> None:
     place = project / "elsewhere"
     for words, code in ((("ls",), 0), (("tail",), 2), (("show", "memo-17"), 1)):
         said = agentraft(*words, "--directory", str(place), code=code).err

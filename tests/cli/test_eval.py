@@ -46,7 +46,9 @@ faults = [Fault("empty", lambda value, context: ""), Fault("mixed", lambda value
 def tasks(project: Path) -> str:
     (project / "evaluated.py").write_text(MODULE)
     (project / "refunds.txt").unlink(missing_ok=True)
-    (project / "orders.jsonl").write_text("\n".join(json.dumps({"goal": "Refund", "inputs": {"order": order}}) for order in range(5)))
+    (project / "orders.jsonl").write_text(
+        "\n".join(json.dumps({"goal": "Refund", "inputs": {"order": order}}) for order in range(5))
+    )
     return "orders.jsonl"
 
 
@@ -65,42 +67,106 @@ def test_undeclared_tools_are_listed_and_need_confirmation(
     assert not Path("refunds.txt").exists()
 
 
-def test_trial_of_a_stored_run_is_reproduced(agentraft: Callable[..., Said], tasks: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trial_of_a_stored_run_is_reproduced(
+    agentraft: Callable[..., Said], tasks: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for order in range(5):
         agentraft("run", "evaluated:pipeline", "--goal", "Refund", "--input", f"order={order}")
     refunds = Path("refunds.txt").read_text()
-    command = ("eval", "evaluated:pipeline", "--recent", 5, "--fault", "evaluated:faults", "--seed", 3, "--yes")
+    command = (
+        "eval",
+        "evaluated:pipeline",
+        "--recent",
+        5,
+        "--fault",
+        "evaluated:faults",
+        "--seed",
+        3,
+        "--yes",
+    )
     trials = agentraft(*command, "--json").document["evaluation"]["trials"]
     assert len(trials) == 10
     wanted = trials[-1]
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
     again = agentraft(*shlex.split(wanted["reproduce"])[1:]).document
-    assert (again["id"], again["after"], again["verified"]["outcome"]) == (wanted["id"], wanted["after"], "silent")
+    assert (again["id"], again["after"], again["verified"]["outcome"]) == (
+        wanted["id"],
+        wanted["after"],
+        "silent",
+    )
     assert Path("refunds.txt").read_text() == refunds
 
 
-def test_invalid_files_are_rejected_before_anything_runs(agentraft: Callable[..., Said], tasks: str) -> None:
+def test_invalid_files_are_rejected_before_anything_runs(
+    agentraft: Callable[..., Said], tasks: str
+) -> None:
     command = ("eval", "evaluated:pipeline", "--fault", "evaluated:faults", "--yes", "--tasks")
     Path("latin.jsonl").write_bytes(b'{"goal": "Gr\xfc\xdfe"}')
     assert "UTF-8" in agentraft(*command, "latin.jsonl", code=2).err
-    assert "To resume" not in agentraft(*command, tasks, "--report", "/proc/report.json", code=2).err
+    assert (
+        "To resume" not in agentraft(*command, tasks, "--report", "/proc/report.json", code=2).err
+    )
 
 
-def test_results_survive_an_impossible_comparison(agentraft: Callable[..., Said], tasks: str) -> None:
-    Path(tasks).write_text('{"goal": "Refund", "inputs": {"order": 1}, "id": 0}', encoding="utf-8-sig")
-    command = ("eval", "evaluated:pipeline", "--fault", "truncation", "--fault", "refusal", "--detect", "--yes", "--tasks", tasks)
+def test_results_survive_an_impossible_comparison(
+    agentraft: Callable[..., Said], tasks: str
+) -> None:
+    Path(tasks).write_text(
+        '{"goal": "Refund", "inputs": {"order": 1}, "id": 0}', encoding="utf-8-sig"
+    )
+    command = (
+        "eval",
+        "evaluated:pipeline",
+        "--fault",
+        "truncation",
+        "--fault",
+        "refusal",
+        "--detect",
+        "--yes",
+        "--tasks",
+        tasks,
+    )
     agentraft(*command, "--report", "first.json")
-    assert "in common" in agentraft(*command, "--seed", 1, "--compare", "first.json", "--report", "second.json", code=2).err
-    assert json.loads(Path("second.json").read_text())["evaluation"]["clean_runs"][0]["task_id"] == "0"
+    assert (
+        "in common"
+        in agentraft(
+            *command, "--seed", 1, "--compare", "first.json", "--report", "second.json", code=2
+        ).err
+    )
+    assert (
+        json.loads(Path("second.json").read_text())["evaluation"]["clean_runs"][0]["task_id"] == "0"
+    )
 
 
-def test_other_answer_is_not_served_from_stored_results(agentraft: Callable[..., Said], tasks: str) -> None:
-    command = ("eval", "evaluated:asking", "--tasks", tasks, "--fault", "evaluated:faults", "--yes", "--name", "asked", "--json")
+def test_other_answer_is_not_served_from_stored_results(
+    agentraft: Callable[..., Said], tasks: str
+) -> None:
+    command = (
+        "eval",
+        "evaluated:asking",
+        "--tasks",
+        tasks,
+        "--fault",
+        "evaluated:faults",
+        "--yes",
+        "--name",
+        "asked",
+        "--json",
+    )
     for answer in ("first", "second"):
-        assert agentraft(*command, "--detect", "--answer", answer).document["evaluation"]["trials"][0]["before"] == answer
+        assert (
+            agentraft(*command, "--detect", "--answer", answer).document["evaluation"]["trials"][0][
+                "before"
+            ]
+            == answer
+        )
 
 
-def test_effect_of_a_run_in_another_thread_is_rejected(agentraft: Callable[..., Said], tasks: str) -> None:
-    said = agentraft("eval", "evaluated:threaded", "--tasks", tasks, "--fault", "refusal", "--yes", "--json")
+def test_effect_of_a_run_in_another_thread_is_rejected(
+    agentraft: Callable[..., Said], tasks: str
+) -> None:
+    said = agentraft(
+        "eval", "evaluated:threaded", "--tasks", tasks, "--fault", "refusal", "--yes", "--json"
+    )
     assert not Path("refunds.txt").exists()
     assert "ctx.run" in said.document["evaluation"]["clean_runs"][0]["skipped"]

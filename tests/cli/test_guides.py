@@ -1,4 +1,6 @@
-"""Runs the commands of the guides to verifiers and evaluations, and compares their output with the pages."""
+"""Runs the commands of the guides to verifiers and evaluations, and compares their output with the
+pages.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +24,17 @@ from tests.cli.conftest import Said
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-# The shell expands the loops and prints each command. They run in this process, because each new one would take a second to start.
+# The shell expands the loops and prints each command. They run in this process, because each new
+# one would take a second to start.
 _PRINT_COMMANDS = """agentraft() { echo "$(printf '%q ' "$@")"; }\n"""
 
 pytestmark = pytest.mark.server
 
 
 def follow(page: str, run: Callable[[list[str]], Said], directory: Path) -> dict[str, Any]:
-    """Write the page's modules, run its commands and check their output. Return the names that its other Python blocks define."""
+    """Write the page's modules, run its commands and check their output. Return the names that its
+    other Python blocks define.
+    """
     names: dict[str, Any] = {}
     output: list[str] = []
     checked = 0
@@ -43,8 +48,14 @@ def follow(page: str, run: Callable[[list[str]], Said], directory: Path) -> dict
             elif kind == "python":
                 exec(compile(text, page, "exec"), names)
             elif kind == "bash":
-                commands = subprocess.check_output(["bash", "-ec", _PRINT_COMMANDS + text], text=True, timeout=120)
-                output = [line for command in commands.splitlines() for line in run(shlex.split(command)).out.splitlines()]
+                commands = subprocess.check_output(
+                    ["bash", "-ec", _PRINT_COMMANDS + text], text=True, timeout=120
+                )
+                output = [
+                    line
+                    for command in commands.splitlines()
+                    for line in run(shlex.split(command)).out.splitlines()
+                ]
             else:
                 for line in filter(None, text.splitlines()):
                     assert line in output, "\n".join(output)
@@ -54,25 +65,37 @@ def follow(page: str, run: Callable[[list[str]], Said], directory: Path) -> dict
     return names
 
 
-def test_wrong_verdicts_guide(agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_verdicts_guide(
+    agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     follow("wrong-verdicts.md", lambda words: agentraft(*words), tmp_path)
 
 
-def test_calibration_guide(agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calibration_guide(
+    agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
-    names = follow("calibration.md", lambda words: agentraft(*words, code=3 if "run" in words[:2] else 0), tmp_path)
+    names = follow(
+        "calibration.md",
+        lambda words: agentraft(*words, code=3 if "run" in words[:2] else 0),
+        tmp_path,
+    )
 
     async def approve_and_calibrate() -> Any:
         store = InMemoryCheckpointStore()
         coordinator = wrap(names["replies"].reviewed, verifier=names["replies"].rules, store=store)
         for number in range(9):
-            await coordinator.run(Task("Reply", {"number": number, "ticket": f"Order {number} is late"}, f"r{number}"))
+            await coordinator.run(
+                Task("Reply", {"number": number, "ticket": f"Order {number} is late"}, f"r{number}")
+            )
             await Client(store).approve(f"r{number}", "reply")
             await coordinator.resume(f"r{number}")
-        await wrap(names["replies"].Pipeline([names["replies"].reply]), verifier=names["replies"].rules, store=store).run(
-            Task("Not reviewed", {"number": 1, "ticket": "Late"})
-        )
+        await wrap(
+            names["replies"].Pipeline([names["replies"].reply]),
+            verifier=names["replies"].rules,
+            store=store,
+        ).run(Task("Not reviewed", {"number": 1, "ticket": "Late"}))
         return await names["calibrate"](Client(store))
 
     assert asyncio.run(approve_and_calibrate()).calibration.steps["reply"].false_alarms.of == 9
@@ -87,7 +110,9 @@ class _Payments(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-def test_evaluation_tutorial_runs_no_effect(agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evaluation_tutorial_runs_no_effect(
+    agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pytest.importorskip("pydantic_ai")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "examples").symlink_to(DOCS.parent / "examples")
@@ -97,7 +122,12 @@ def test_evaluation_tutorial_runs_no_effect(agentraft: Callable[..., Said], tmp_
             monkeypatch.setenv("PAYMENTS_URL", f"http://127.0.0.1:{server.server_port}")
             follow("evaluation-tutorial.md", lambda words: agentraft(*words), tmp_path)
             assert _Payments.received == []
-            agentraft("run", "examples.support_eval:before", "--goal", "My order A-17 is broken. Refund 40 EUR.")
+            agentraft(
+                "run",
+                "examples.support_eval:before",
+                "--goal",
+                "My order A-17 is broken. Refund 40 EUR.",
+            )
             assert _Payments.received == [{"order_id": "A-17", "amount": 40}]
         finally:
             server.shutdown()

@@ -55,9 +55,17 @@ def _module(project: Path) -> None:
 
 
 def test_long_question_is_shown_in_full(agentraft: Command) -> None:
-    assert "word " * 2_000 in agentraft("run", "journaled:long", "--goal", "g", "--id", "long-1", code=3).err
+    assert (
+        "word " * 2_000
+        in agentraft("run", "journaled:long", "--goal", "g", "--id", "long-1", code=3).err
+    )
     shown = agentraft("show", "long-1", "--no-log").out
-    assert "| " + "word " * 2_000 + "[U+001B][2K[U+000D]\n        | hidden\n        | agentraft answer forged\n" in shown
+    assert (
+        "| "
+        + "word " * 2_000
+        + "[U+001B][2K[U+000D]\n        | hidden\n        | agentraft answer forged\n"
+        in shown
+    )
     assert "\nagentraft answer forged" not in agentraft("show", "long-1").out
     agentraft("answer", "long-1", "x" * 100_000)
     assert agentraft("resume", "long-1").out == "100000\n"
@@ -66,11 +74,19 @@ def test_long_question_is_shown_in_full(agentraft: Command) -> None:
 @pytest.mark.parametrize("through", ["parent", "child"])
 def test_question_of_child(agentraft: Command, through: str) -> None:
     run_id = f"asks-{through}"
-    assert "Pay 12,000?" in agentraft("run", "journaled:parent", "--goal", "g", "--id", run_id, code=3).err
+    assert (
+        "Pay 12,000?"
+        in agentraft("run", "journaled:parent", "--goal", "g", "--id", run_id, code=3).err
+    )
     [wait] = agentraft("show", run_id, "--json").document["child_waits"]
-    assert f"agentraft answer {wait['run_id']} yes --question {wait['digest']}" in agentraft("show", run_id).out
+    assert (
+        f"agentraft answer {wait['run_id']} yes --question {wait['digest']}"
+        in agentraft("show", run_id).out
+    )
     assert f"parent    {run_id}" in agentraft("show", wait["run_id"]).out
-    assert agentraft("answer", run_id if through == "parent" else wait["run_id"], "yes").err.endswith(f"agentraft resume {run_id}\n")
+    assert agentraft(
+        "answer", run_id if through == "parent" else wait["run_id"], "yes"
+    ).err.endswith(f"agentraft resume {run_id}\n")
     assert agentraft("resume", run_id).out == "paid: yes\n"
 
 
@@ -96,10 +112,21 @@ def test_timeline_and_audit_cover_all_stages(agentraft: Command, tmp_path: Path)
         agentraft("answer", "stages-1", answer)
         agentraft("resume", "stages-1", code=code)
     log = agentraft("show", "stages-1").out
-    for text in ("was cancelled", "was reused", "may be tried again", "may have happened", "was skipped", "failed calls to repeat"):
+    for text in (
+        "was cancelled",
+        "was reused",
+        "may be tried again",
+        "may have happened",
+        "was skipped",
+        "failed calls to repeat",
+    ):
         assert text in log
-    assert agentraft("audit", "stages-1", "--export", tmp_path / "log", "--json").document["is_sound"]
+    assert agentraft("audit", "stages-1", "--export", tmp_path / "log", "--json").document[
+        "is_sound"
+    ]
     assert agentraft("audit", "--file", tmp_path / "log", "--json").document["is_sound"]
     lines = (tmp_path / "log").read_text().splitlines()
-    (tmp_path / "log").write_text("\n".join(line for line in lines if not line.startswith('{"blob"')))
+    (tmp_path / "log").write_text(
+        "\n".join(line for line in lines if not line.startswith('{"blob"'))
+    )
     assert "is missing" in agentraft("audit", "--file", tmp_path / "log", code=1).out

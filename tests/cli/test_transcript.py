@@ -9,7 +9,17 @@ from tests.serve.support_desk import HERE, HOSTILE
 
 
 def test_show_transcript(agentraft: Callable[..., Said]) -> None:
-    agentraft("run", f"{HERE}:desk", "--verifier", f"{HERE}:grounding", "--keep-rejected", "--goal", "Refund", "--id", "desk-1")
+    agentraft(
+        "run",
+        f"{HERE}:desk",
+        "--verifier",
+        f"{HERE}:grounding",
+        "--keep-rejected",
+        "--goal",
+        "Refund",
+        "--id",
+        "desk-1",
+    )
     summary = agentraft("show", "desk-1").out
     assert "output    | We refunded 120 EUR." in summary
     assert "agentraft show desk-1 --transcript" in summary
@@ -26,12 +36,24 @@ def test_show_transcript(agentraft: Callable[..., Said]) -> None:
         assert expected in text
     assert all(line.isprintable() for line in text.split("\n"))
 
-    [transcript] = agentraft("show", "desk-1", "--step", "reply", "--attempt", 0, "--json").document["transcripts"]
+    [transcript] = agentraft(
+        "show", "desk-1", "--step", "reply", "--attempt", 0, "--json"
+    ).document["transcripts"]
     assert transcript["calls"][0]["result"]["content"] == HOSTILE
     assert len(transcript["output"]["highlights"]) == 1
     assert "--attempt requires --step" in agentraft("show", "desk-1", "--attempt", 0, code=2).err
 
 
 def test_show_explains_missing_rejected_output(agentraft: Callable[..., Said]) -> None:
-    agentraft("run", f"{HERE}:forgetful", "--verifier", f"{HERE}:grounding", "--goal", "Refund", "--id", "desk-2", code=1)
+    agentraft(
+        "run",
+        f"{HERE}:forgetful",
+        "--verifier",
+        f"{HERE}:grounding",
+        "--goal",
+        "Refund",
+        "--id",
+        "desk-2",
+        code=1,
+    )
     assert "--keep-rejected" in agentraft("show", "desk-2", "--transcript").out

@@ -1,4 +1,6 @@
-"""Looking at runs through their store alone, and deciding about them: no pipeline's code is needed for either."""
+"""Looking at runs through their store alone, and deciding about them: no pipeline's code is needed
+for either.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,15 @@ from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, RunFilter, audit_file, statuses_of
 from agentraft_ray.client._scoreboard import Scoreboard
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogRewound, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    InvalidConfig,
+    LogRewound,
+    RunExpired,
+    RunIdConflict,
+    RunNotFound,
+    StoreUnavailable,
+)
 from agentraft_ray.verifier import CallableVerifier
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
@@ -52,7 +62,9 @@ def graph(store: InMemoryCheckpointStore, **options: Any) -> Coordinator:
     return wrap(GRAPH, store=store, limits=QUICK, **options)
 
 
-def chain(store: InMemoryCheckpointStore, name: str = "chain", steps: int = 2, **options: Any) -> Coordinator:
+def chain(
+    store: InMemoryCheckpointStore, name: str = "chain", steps: int = 2, **options: Any
+) -> Coordinator:
     block = [Step(f"s{number}", lambda ctx: ctx.step_name) for number in range(steps)]
     return wrap(Pipeline(block, name=name), store=store, limits=QUICK, **options)
 
@@ -69,12 +81,19 @@ async def listed(client: Client, wanted: RunFilter, limit: int = 2) -> list[str]
         after = page.next
 
 
-# --- lists -------------------------------------------------------------------------------------------------------------------
+# --- lists ---
 
 
-async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(store: InMemoryCheckpointStore) -> None:
+async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(
+    store: InMemoryCheckpointStore,
+) -> None:
     client = Client(store)
-    failing = chain(store, "failing", verifier=MockVerifier(default=ErrorType.GOAL_DRIFT), failure_threshold=1_000)
+    failing = chain(
+        store,
+        "failing",
+        verifier=MockVerifier(default=ErrorType.GOAL_DRIFT),
+        failure_threshold=1_000,
+    )
     for number in range(3):
         await chain(store).run(Task(f"write memo {number}", id=f"memo-{number}"))
         await failing.run(Task("drift", id=f"bad-{number}"))
@@ -91,7 +110,12 @@ async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(store: I
         assert await listed(client, wanted) == found, wanted
         assert await listed(client, wanted, limit=100) == found, wanted
     first = (await client.page(limit=1)).runs[0]
-    assert (first.status, first.committed, first.steps, first.waiting_for) == ("waiting", 3, 4, ("approval:publish",))
+    assert (first.status, first.committed, first.steps, first.waiting_for) == (
+        "waiting",
+        3,
+        4,
+        ("approval:publish",),
+    )
     bad = await client.summary("bad-0")
     assert bad.error is not None
     assert bad.error.startswith("MaxRetriesExceeded")
@@ -104,7 +128,9 @@ async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(store: I
 
 async def test_summary_does_not_read_the_log(store: InMemoryCheckpointStore) -> None:
     step = Step("s", lambda ctx: 1)
-    await wrap(Pipeline.repeat(step, 400, name="long"), store=store, limits=QUICK).run(Task("long", id="long"))
+    await wrap(Pipeline.repeat(step, 400, name="long"), store=store, limits=QUICK).run(
+        Task("long", id="long")
+    )
     read: list[tuple[int, int | None]] = []
     plain = store.read
 
@@ -115,11 +141,18 @@ async def test_summary_does_not_read_the_log(store: InMemoryCheckpointStore) -> 
     store.read = counting  # type: ignore[method-assign]
     client = Client(store)
     summary = await client.summary("long")
-    assert (summary.status, summary.committed, summary.steps, summary.records) == ("succeeded", 400, 400, 403)
+    assert (summary.status, summary.committed, summary.steps, summary.records) == (
+        "succeeded",
+        400,
+        400,
+        403,
+    )
     assert read == []
 
 
-async def test_a_log_that_cannot_be_read_is_listed_with_what_is_wrong(store: InMemoryCheckpointStore) -> None:
+async def test_a_log_that_cannot_be_read_is_listed_with_what_is_wrong(
+    store: InMemoryCheckpointStore,
+) -> None:
     await chain(store, encryption_key=bytes(32)).run(Task("secret", id="secret"))
     [run] = (await Client(store).page()).runs
     assert (run.run_id, run.status, run.pipeline) == ("secret", "succeeded", "")
@@ -155,15 +188,21 @@ async def test_unknown_and_expired_runs_are_told_apart(store: InMemoryCheckpoint
             await call("no such/run")
 
 
-# --- one run -----------------------------------------------------------------------------------------------------------------
+# --- one run ---
 
 
-async def test_a_view_shows_what_a_run_waits_for_its_graph_and_its_steps(store: InMemoryCheckpointStore) -> None:
+async def test_a_view_shows_what_a_run_waits_for_its_graph_and_its_steps(
+    store: InMemoryCheckpointStore,
+) -> None:
     budget = Budget(attempts=50, seconds=600)
     await graph(store, budget=budget).run(Task("it", {"n": 1, "raw": b"\x01"}, id="r"))
     client = Client(store)
     view = await client.view("r")
-    assert (view.status, view.owner_alive, view.waiting_for) == ("waiting", False, ("approval:publish",))
+    assert (view.status, view.owner_alive, view.waiting_for) == (
+        "waiting",
+        False,
+        ("approval:publish",),
+    )
     assert view.inputs == {"n": 1, "raw": {"base64": "AQ=="}}
     assert view.budget == {"attempts": 50, "seconds": 600}
     [wait] = view.waits
@@ -182,22 +221,32 @@ async def test_a_view_shows_what_a_run_waits_for_its_graph_and_its_steps(store: 
         ("right", "committed", 1),
         ("publish", "waiting", 1),
     ]
-    assert [step.name for step in (await client.view("r", steps_from=1, steps_count=2)).steps_shown] == ["left", "right"]
+    assert [
+        step.name for step in (await client.view("r", steps_from=1, steps_count=2)).steps_shown
+    ] == ["left", "right"]
     output = await client.output("r", "publish")
     assert (output.state, output.value, output.digest) == ("proposed", "published", wait.digest)
     assert (await client.output("r", "right")).value == {"base64": "AP8="}
 
 
-async def test_a_view_of_a_repeated_block_has_one_node_for_all_its_repeats(store: InMemoryCheckpointStore) -> None:
+async def test_a_view_of_a_repeated_block_has_one_node_for_all_its_repeats(
+    store: InMemoryCheckpointStore,
+) -> None:
     block = [Step("a", lambda ctx: 1), Step("b", lambda ctx: 1 / (ctx.lineage + 1), max_errors=0)]
     block[1].fn = lambda ctx: 1 // 0 if ctx.step_name == "b[2]" else 1
-    await wrap(Pipeline.repeat(block, 5, name="loop"), store=store, limits=QUICK).run(Task("t", id="r"))
+    await wrap(Pipeline.repeat(block, 5, name="loop"), store=store, limits=QUICK).run(
+        Task("t", id="r")
+    )
     view = await Client(store).view("r", steps_from=4, steps_count=3)
     assert [(node.name, node.committed, node.total, node.status) for node in view.graph] == [
         ("a", 3, 5, "pending"),
         ("b", 2, 5, "failed"),
     ]
-    assert [(step.name, step.status) for step in view.steps_shown] == [("a[2]", "committed"), ("b[2]", "failed"), ("a[3]", "pending")]
+    assert [(step.name, step.status) for step in view.steps_shown] == [
+        ("a[2]", "committed"),
+        ("b[2]", "failed"),
+        ("a[3]", "pending"),
+    ]
 
 
 async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpointStore) -> None:
@@ -223,10 +272,12 @@ async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpoi
     assert (await client.timeline("r", start=4)).entries == whole.entries[4:]
 
 
-# --- events ------------------------------------------------------------------------------------------------------------------
+# --- events ---
 
 
-async def test_following_a_run_gives_every_event_once_whatever_the_place_and_the_time(store: InMemoryCheckpointStore) -> None:
+async def test_following_a_run_gives_every_event_once_whatever_the_place_and_the_time(
+    store: InMemoryCheckpointStore,
+) -> None:
     coordinator = graph(store)
     await coordinator.run(Task("t", id="r"))
     client = Client(store)
@@ -272,10 +323,12 @@ async def test_following_a_log_that_is_replaced_says_so(store: InMemoryCheckpoin
     await client.close()
 
 
-# --- decisions ---------------------------------------------------------------------------------------------------------------
+# --- decisions ---
 
 
-async def test_a_decision_is_about_exactly_the_output_that_was_seen(store: InMemoryCheckpointStore) -> None:
+async def test_a_decision_is_about_exactly_the_output_that_was_seen(
+    store: InMemoryCheckpointStore,
+) -> None:
     coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     output = await client.output("r", "publish")
@@ -287,7 +340,9 @@ async def test_a_decision_is_about_exactly_the_output_that_was_seen(store: InMem
         await client.deny("r", "nothing")
     assert await store.inbox("r") == []
     for _ in range(2):  # asked twice under one id, decided once
-        await client.approve("r", "publish", by="ann", digest=output.digest, command_id="decision-1")
+        await client.approve(
+            "r", "publish", by="ann", digest=output.digest, command_id="decision-1"
+        )
     assert len(await store.inbox("r")) == 1
     assert (await coordinator.resume("r")).success
     await client.approve("r", "publish", command_id="decision-1")
@@ -297,7 +352,9 @@ async def test_a_decision_is_about_exactly_the_output_that_was_seen(store: InMem
     assert taken.detail == "approve by ann"
 
 
-async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_driven_to_its_driver(store: InMemoryCheckpointStore) -> None:
+async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_driven_to_its_driver(
+    store: InMemoryCheckpointStore,
+) -> None:
     client = Client(store)
     await graph(store).run(Task("t", id="parked"))
     assert await client.cancel("parked", by="ann")
@@ -319,7 +376,9 @@ async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_d
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_a_fork_is_made_once_under_its_id_and_runs_when_it_is_resumed(store: InMemoryCheckpointStore) -> None:
+async def test_a_fork_is_made_once_under_its_id_and_runs_when_it_is_resumed(
+    store: InMemoryCheckpointStore,
+) -> None:
     coordinator, client = chain(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     await coordinator.run(Task("t", id="other"))
@@ -334,7 +393,9 @@ async def test_a_fork_is_made_once_under_its_id_and_runs_when_it_is_resumed(stor
         await client.fork("r", "x")
 
 
-async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     class Breaking(InMemoryCheckpointStore):
         appends_left = 1_000
 
@@ -346,7 +407,9 @@ async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(mo
 
     monkeypatch.setattr("agentraft_ray._runtime.forking._COPY_RECORDS_MAX", 2)
     store, calls = Breaking(limits=QUICK), []
-    steps = [Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.step_name) for name in "abcd"]
+    steps = [
+        Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.step_name) for name in "abcd"
+    ]
     coordinator, client = wrap(Pipeline(steps), store=store, limits=QUICK), Client(store)
     await coordinator.run(Task("t", id="r"))
     for appends in (0, 1):
@@ -382,7 +445,7 @@ async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(mo
     assert await client.cancel("half"), "whoever forked it may live on, but does not drive it"
 
 
-# --- audits ------------------------------------------------------------------------------------------------------------------
+# --- audits ---
 
 
 def forge(store: InMemoryCheckpointStore, run_id: str, index: int) -> None:
@@ -391,14 +454,21 @@ def forge(store: InMemoryCheckpointStore, run_id: str, index: int) -> None:
     records[index] = records[index][:-1] + bytes([records[index][-1] ^ 1])
 
 
-async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belong_there(store: InMemoryCheckpointStore) -> None:
+async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belong_there(
+    store: InMemoryCheckpointStore,
+) -> None:
     coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     await client.approve("r", "publish", by="ann")
     await coordinator.resume("r")
     sound = await client.audit("r")
     assert sound.is_sound
-    assert (sound.outcome, sound.commits, sound.approvals, sound.outputs_checked) == ("succeeded", 4, 1, 5)
+    assert (sound.outcome, sound.commits, sound.approvals, sound.outputs_checked) == (
+        "succeeded",
+        4,
+        1,
+        5,
+    )
     assert sum(sound.verdicts.values()) == 4
     store.table.runs["r"].head = bytes(32)
     assert "are on file" in (await client.audit("r")).problems[0]
@@ -409,7 +479,9 @@ async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belo
     assert cut.problems[0].startswith("record 4: ")
 
 
-async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(store: InMemoryCheckpointStore) -> None:
+async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(
+    store: InMemoryCheckpointStore,
+) -> None:
     judge = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), name="unsure")
     coordinator, client, scores = chain(store, steps=1, verifier=judge), Client(store), Scoreboard()
     await coordinator.run(Task("t", id="r"))
@@ -423,7 +495,9 @@ async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(store: 
     assert (score.judged, score.abstained) == (1, 1)
 
 
-async def test_an_audit_reads_blobs_and_finds_one_that_was_changed(store: InMemoryCheckpointStore) -> None:
+async def test_an_audit_reads_blobs_and_finds_one_that_was_changed(
+    store: InMemoryCheckpointStore,
+) -> None:
     big = Pipeline([Step("big", lambda ctx: "x" * 200_000)])
     await wrap(big, store=store, limits=QUICK).run(Task("t", id="r"))
     client = Client(store)
@@ -451,12 +525,20 @@ async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpo
     sealed = await Client(store, EncryptingCipher(key)).export("sealed")
     assert (await audit_file(sealed, EncryptingCipher(key))).is_sound
     assert "give it the key" in (await audit_file(sealed)).problems[0]
-    for text in ("", "{}", "[1]", "not json", json.dumps({"format": "x", "run_id": "r", "records": 1, "head": ""})):
+    for text in (
+        "",
+        "{}",
+        "[1]",
+        "not json",
+        json.dumps({"format": "x", "run_id": "r", "records": 1, "head": ""}),
+    ):
         with pytest.raises(InvalidConfig):
             await audit_file(text)
 
 
-async def test_an_audit_of_a_run_that_continues_meanwhile_finds_nothing_wrong(store: InMemoryCheckpointStore) -> None:
+async def test_an_audit_of_a_run_that_continues_meanwhile_finds_nothing_wrong(
+    store: InMemoryCheckpointStore,
+) -> None:
     await graph(store).run(Task("t", id="r"))
     client = Client(store)
     plain, calls = store.read, []
@@ -471,10 +553,12 @@ async def test_an_audit_of_a_run_that_continues_meanwhile_finds_nothing_wrong(st
     assert (await client.audit("r")).is_sound
 
 
-# --- the feed ---------------------------------------------------------------------------------------------------------------
+# --- the feed ---
 
 
-async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(store: InMemoryCheckpointStore) -> None:
+async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(
+    store: InMemoryCheckpointStore,
+) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     coordinator = chain(store, verifier=judge)
     await coordinator.run(Task("t", id="before"))
@@ -484,7 +568,13 @@ async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(stor
     async with asyncio.timeout(10):
         updates = client.change_feed.updates()
         first = await anext(updates)
-        assert (first.is_partial, first.changed, first.running, first.waiting, first.succeeded) == (True, (), 0, 0, 1)
+        assert (first.is_partial, first.changed, first.running, first.waiting, first.succeeded) == (
+            True,
+            (),
+            0,
+            0,
+            1,
+        )
         await graph(store).run(Task("t", id="waits"))
         for number in range(5):
             await coordinator.run(Task("t", id=f"r{number}"))
@@ -507,9 +597,16 @@ async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(stor
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_the_feed_counts_all_finished_runs_of_the_store(store: InMemoryCheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_feed_counts_all_finished_runs_of_the_store(
+    store: InMemoryCheckpointStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray.client._change_feed._CHUNK", 3)
-    sound, broken = chain(store), wrap(Pipeline([Step("divide", lambda ctx: 1 // 0, max_retries=0)]), store=store, limits=QUICK)
+    sound, broken = (
+        chain(store),
+        wrap(
+            Pipeline([Step("divide", lambda ctx: 1 // 0, max_retries=0)]), store=store, limits=QUICK
+        ),
+    )
     for number in range(7):
         await sound.run(Task("t", id=f"good{number}"))
     for number in range(4):
@@ -544,7 +641,9 @@ async def test_a_slow_onlooker_is_asked_to_list_anew(store: InMemoryCheckpointSt
     await client.close()
 
 
-async def test_a_claim_that_comes_between_leaves_the_cancellation_to_who_claimed(store: InMemoryCheckpointStore) -> None:
+async def test_a_claim_that_comes_between_leaves_the_cancellation_to_who_claimed(
+    store: InMemoryCheckpointStore,
+) -> None:
     await graph(store).run(Task("t", id="r"))
     plain, appended = store.append, []
 
@@ -560,7 +659,7 @@ async def test_a_claim_that_comes_between_leaves_the_cancellation_to_who_claimed
     assert (await Client(store).summary("r")).status == "cancelled"
 
 
-# --- the scores of verifiers -------------------------------------------------------------------------------------------------
+# --- the scores of verifiers ---
 
 
 async def judged(client: Client) -> dict[str, int]:
@@ -571,7 +670,9 @@ async def judged(client: Client) -> dict[str, int]:
     return {score.verifier: score.judged for score in scores}
 
 
-async def test_the_scores_are_those_of_all_runs_watched_or_not(store: InMemoryCheckpointStore) -> None:
+async def test_the_scores_are_those_of_all_runs_watched_or_not(
+    store: InMemoryCheckpointStore,
+) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     coordinator, client = chain(store, verifier=judge, failure_threshold=1_000), Client(store)
     for number in range(250):
@@ -584,7 +685,9 @@ async def test_the_scores_are_those_of_all_runs_watched_or_not(store: InMemoryCh
     await client.close()
 
 
-async def test_a_verdict_counts_once_before_and_after_its_run_has_ended_and_in_a_fork(store: InMemoryCheckpointStore) -> None:
+async def test_a_verdict_counts_once_before_and_after_its_run_has_ended_and_in_a_fork(
+    store: InMemoryCheckpointStore,
+) -> None:
     coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     assert sum((await judged(client)).values()) == 3
@@ -592,14 +695,29 @@ async def test_a_verdict_counts_once_before_and_after_its_run_has_ended_and_in_a
     assert (await coordinator.resume("r")).success
     assert sum((await judged(client)).values()) == 4
     await coordinator.resume(await coordinator.fork("r", "publish"))
-    assert sum((await judged(client)).values()) == 4, "the fork waits for its own approval, the rest is its origin's"
+    assert sum((await judged(client)).values()) == 4, (
+        "the fork waits for its own approval, the rest is its origin's"
+    )
 
 
-async def test_verdicts_of_a_run_that_is_tried_again_count_once(store: InMemoryCheckpointStore) -> None:
-    judge, client = CallableVerifier(lambda request: request.output != "bad", "judge"), Client(store)
-    coordinator = wrap(Pipeline([Step("a", lambda ctx: "bad")]), store=store, verifier=judge, on_undecided="fail", limits=QUICK)
+async def test_verdicts_of_a_run_that_is_tried_again_count_once(
+    store: InMemoryCheckpointStore,
+) -> None:
+    judge, client = (
+        CallableVerifier(lambda request: request.output != "bad", "judge"),
+        Client(store),
+    )
+    coordinator = wrap(
+        Pipeline([Step("a", lambda ctx: "bad")]),
+        store=store,
+        verifier=judge,
+        on_undecided="fail",
+        limits=QUICK,
+    )
     await coordinator.run(Task("t", id="r"))
-    assert await judged(client) == {"judge": 1}, "what it has said about the same output is not asked again"
+    assert await judged(client) == {"judge": 1}, (
+        "what it has said about the same output is not asked again"
+    )
     await client.approve("r", "a")
     assert await judged(client) == {"judge": 1}
     assert (await coordinator.resume("r")).success
@@ -624,7 +742,9 @@ async def test_scores_continue_where_the_store_broke_off(store: InMemoryCheckpoi
     assert sum((await judged(client)).values()) == 150
 
 
-async def test_scores_that_take_long_are_reported_as_far_as_they_are_counted(store: InMemoryCheckpointStore) -> None:
+async def test_scores_that_take_long_are_reported_as_far_as_they_are_counted(
+    store: InMemoryCheckpointStore,
+) -> None:
     client, may_read = Client(store), asyncio.Event()
     await chain(store, steps=1).run(Task("t", id="r"))
     plain = store.read

@@ -1,4 +1,6 @@
-"""Batches in whose runs people decide: who is waited for, and what progress looks like on a terminal and in a pipe."""
+"""Batches in whose runs people decide: who is waited for, and what progress looks like on a
+terminal and in a pipe.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +34,20 @@ LAST = "3/6 runs, 1 did not succeed, 2 wait for a person, 0 running, 4 steps/s, 
         (("verifier:pay: it was away",), None, False),  # it is asked again
     ],
 )
-def test_what_passes_by_itself_is_no_wait_for_people(reasons: tuple[str, ...], resume_at: float | None, is_for_people: bool) -> None:
+def test_what_passes_by_itself_is_no_wait_for_people(
+    reasons: tuple[str, ...], resume_at: float | None, is_for_people: bool
+) -> None:
     assert needs_people(map(Wait.of, reasons), resume_at) is is_for_people
 
 
 async def test_a_run_is_undecided_until_a_decision_lies_in_its_inbox() -> None:
     store = InMemoryCheckpointStore()
-    async with wrap(Pipeline([Step("pay", lambda ctx: 1, needs_approval=True)]), store=store) as coordinator:
-        ids = [(await coordinator.run(Task("pay", id=name))).run_id for name in ("one", "two", "three")]
+    async with wrap(
+        Pipeline([Step("pay", lambda ctx: 1, needs_approval=True)]), store=store
+    ) as coordinator:
+        ids = [
+            (await coordinator.run(Task("pay", id=name))).run_id for name in ("one", "two", "three")
+        ]
         assert await undecided(store, ids) == {"one", "two", "three"}
         await coordinator.approve("one", "pay")
         await coordinator.cancel("two")
@@ -49,7 +57,9 @@ async def test_a_run_is_undecided_until_a_decision_lies_in_its_inbox() -> None:
 def shown(**env: str) -> str:
     """What is shown on a terminal."""
     ours, theirs = pty.openpty()
-    subprocess.run([sys.executable, "-c", SHOW], stderr=theirs, env={**os.environ, **env}, check=True)
+    subprocess.run(
+        [sys.executable, "-c", SHOW], stderr=theirs, env={**os.environ, **env}, check=True
+    )
     os.close(theirs)
     text = os.read(ours, 10_000).decode()
     os.close(ours)
@@ -62,5 +72,11 @@ def test_progress_is_a_line_that_changes_on_a_terminal_alone() -> None:
     assert LAST in changing
     for plain in (shown(TERM="xterm", NO_COLOR="1"), shown(TERM="dumb", NO_COLOR="")):
         assert plain == f"{LAST}\r\n", "the terminal's own line end"
-    piped = subprocess.run([sys.executable, "-c", SHOW], capture_output=True, text=True, env={**os.environ, "TERM": "xterm"}, check=True)
+    piped = subprocess.run(
+        [sys.executable, "-c", SHOW],
+        capture_output=True,
+        text=True,
+        env={**os.environ, "TERM": "xterm"},
+        check=True,
+    )
     assert piped.stderr == f"{LAST}\n"

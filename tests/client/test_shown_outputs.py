@@ -86,15 +86,27 @@ def read_back(text: str, *, is_text: bool) -> Any:
     return text if is_text else eval(text, {"__builtins__": {}}, Names(NAMES))
 
 
-hidden = st.sampled_from("\u202e\u202c\u2066\u2069\u200b\u200d\u200c\ufeff\xad\x1b\x00\r\n\t\u2028\u3164\U000e0041\\\"'[{")
+hidden = st.sampled_from(
+    "\u202e\u202c\u2066\u2069\u200b\u200d\u200c\ufeff\xad\x1b\x00\r\n"
+    "\t\u2028\u3164\U000e0041\\\"'[{"
+)
 texts = st.text(st.characters(exclude_categories=["Cs"]) | hidden)
-keys = st.one_of(texts, st.integers(), st.booleans(), st.none(), st.floats(allow_nan=False), st.tuples(st.integers(), texts))
+keys = st.one_of(
+    texts,
+    st.integers(),
+    st.booleans(),
+    st.none(),
+    st.floats(allow_nan=False),
+    st.tuples(st.integers(), texts),
+)
 leaves = st.one_of(
     keys,
     st.floats(),
     st.binary(),
     st.decimals(allow_nan=False),
-    st.datetimes(timezones=st.none() | st.just(dt.UTC) | st.just(zoneinfo.ZoneInfo("Europe/Berlin"))),
+    st.datetimes(
+        timezones=st.none() | st.just(dt.UTC) | st.just(zoneinfo.ZoneInfo("Europe/Berlin"))
+    ),
     st.dates(),
     st.timedeltas(),
     st.frozensets(keys, max_size=3),
@@ -113,7 +125,9 @@ def _around(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 def test_every_value_that_is_shown_reads_back_as_what_is_approved(value: Any) -> None:
     data = encode_output(value)
     found = display_text(data)
-    assert digest(encode_output(read_back(found.text, is_text=found.is_text))) == digest(data), found.text
+    assert digest(encode_output(read_back(found.text, is_text=found.is_text))) == digest(data), (
+        found.text
+    )
 
 
 @given(st.builds(Payment, texts, leaves, st.sampled_from(Way)))
@@ -123,10 +137,17 @@ def test_instances_are_shown_with_their_class_and_all_fields(payment: Payment) -
 
 
 @given(texts, st.booleans())
-def test_nothing_that_hides_or_turns_directions_is_shown_as_it_is(text: str, is_alone: bool) -> None:
+def test_nothing_that_hides_or_turns_directions_is_shown_as_it_is(
+    text: str, is_alone: bool
+) -> None:
     seen = display_text(encode_output(text if is_alone else [text])).text.replace("\r\n", "\n")
     joiners = "\u200c\u200d\ufe0e\ufe0f"  # between letters and symbols that are written with them
-    assert [char for char in seen if unicodedata.category(char) in {"Cc", "Cf", "Cn", "Co"} and char not in "\n" + "\t" + joiners] == []
+    assert [
+        char
+        for char in seen
+        if unicodedata.category(char) in {"Cc", "Cf", "Cn", "Co"}
+        and char not in "\n" + "\t" + joiners
+    ] == []
 
 
 @given(st.recursive(leaves, _around, max_leaves=6), st.integers(1, 20))
@@ -175,7 +196,9 @@ async def test_an_output_of_any_length_is_read_in_parts_before_it_is_approved() 
         found, start = found + part.text, part.next  # type: ignore[assignment]
     assert read_back(found, is_text=part.is_text) == rows
     [wait] = (await client.view("r")).waits
-    assert digest(encode_output(read_back(found, is_text=False))).hex() == part.digest == wait.digest
+    assert (
+        digest(encode_output(read_back(found, is_text=False))).hex() == part.digest == wait.digest
+    )
     await client.approve("r", "pay", digest=part.digest)
     assert (await coordinator.resume("r")).output == rows
 

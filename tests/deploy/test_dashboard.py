@@ -1,4 +1,6 @@
-"""Every query of the dashboard and of the alerts is PromQL, and names metrics and labels that exist."""
+"""Every query of the dashboard and of the alerts is PromQL, and names metrics and labels that
+exist.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,11 @@ def test_a_query_names_metrics_and_labels_that_exist(title: str, query: str) -> 
         labels = {*BY_SERIES[selector.name].labels, "deployment"}
         assert {matcher.name for matcher in selector.matchers.matchers} <= labels
         known |= labels
-    grouped = {label.strip() for group in re.findall(r"by \(([^)]*)\)", query) for label in group.split(",")}
+    grouped = {
+        label.strip()
+        for group in re.findall(r"by \(([^)]*)\)", query)
+        for label in group.split(",")
+    }
     assert grouped <= known
 
 

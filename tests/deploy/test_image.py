@@ -1,4 +1,6 @@
-"""The Dockerfile, as far as it can be checked without building it: it installs what there is, and what the manifests run."""
+"""The Dockerfile, as far as it can be checked without building it: it installs what there is, and
+what the manifests run.
+"""
 
 from __future__ import annotations
 
@@ -29,31 +31,48 @@ def wanted(extra: str) -> set[Requirement]:
     found: set[Requirement] = set()
     for requirement in map(Requirement, PROJECT["optional-dependencies"][extra]):
         own = requirement.name == PROJECT["name"]
-        found |= {one for inner in requirement.extras for one in wanted(inner)} if own else {requirement}
+        found |= (
+            {one for inner in requirement.extras for one in wanted(inner)} if own else {requirement}
+        )
     return found
 
 
 def test_hadolint_has_nothing_to_say() -> None:
     tool = Path(sys.executable).with_name("hadolint")
-    found = subprocess.run([tool, "--no-color", DOCKERFILE], capture_output=True, text=True, check=False)
+    found = subprocess.run(
+        [tool, "--no-color", DOCKERFILE], capture_output=True, text=True, check=False
+    )
     assert (found.returncode, found.stdout) == (0, ""), found.stdout
 
 
 def test_what_is_copied_exists() -> None:
     text = DOCKERFILE.read_text()
     sources = re.findall(r"^COPY (?!--from)(\S+) ", text, re.MULTILINE)
-    assert {"cluster/deploy/requirements-cpu.txt", "cluster/deploy/requirements-gpu.txt"} <= set(sources)
+    assert {"cluster/deploy/requirements-cpu.txt", "cluster/deploy/requirements-gpu.txt"} <= set(
+        sources
+    )
     assert all((ROOT / source).exists() for source in sources)
     assert {"cpu", "gpu"} <= set(re.findall(r"^FROM \S+ AS (\w+)$", text, re.MULTILINE))
 
 
-@pytest.mark.parametrize(("image", "extras"), [("cpu", ("all", "ray-serve")), ("gpu", ("all", "ray-serve", "vllm"))])
-def test_an_image_has_the_packages_of_its_extras_each_with_its_digest(image: str, extras: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(
+    ("image", "extras"), [("cpu", ("all", "ray-serve")), ("gpu", ("all", "ray-serve", "vllm"))]
+)
+def test_an_image_has_the_packages_of_its_extras_each_with_its_digest(
+    image: str, extras: tuple[str, ...]
+) -> None:
     """Ray Serve among them, which ray-service.yaml runs on."""
     file = DEPLOY / f"requirements-{image}.txt"
     versions = pinned(file)
-    asked = {*map(Requirement, PROJECT["dependencies"]), *(one for extra in extras for one in wanted(extra))}
-    missing = [str(one) for one in asked if not one.specifier.contains(versions.get(canonicalize_name(one.name), "0"))]
+    asked = {
+        *map(Requirement, PROJECT["dependencies"]),
+        *(one for extra in extras for one in wanted(extra)),
+    }
+    missing = [
+        str(one)
+        for one in asked
+        if not one.specifier.contains(versions.get(canonicalize_name(one.name), "0"))
+    ]
     assert missing == [], "run `make constraints`"
     entries = re.split(r"\n(?=\S)", file.read_text().strip())[1:]
     assert len(entries) == len(versions)
@@ -61,10 +80,22 @@ def test_an_image_has_the_packages_of_its_extras_each_with_its_digest(image: str
 
 
 def test_images_have_the_tested_versions() -> None:
-    tested, cpu, gpu = (pinned(path) for path in (ROOT / "constraints.txt", *sorted(DEPLOY.glob("requirements-*.txt"))))
+    tested, cpu, gpu = (
+        pinned(path)
+        for path in (ROOT / "constraints.txt", *sorted(DEPLOY.glob("requirements-*.txt")))
+    )
     assert cpu.items() <= tested.items()
-    core = {canonicalize_name(one.name) for one in (*map(Requirement, PROJECT["dependencies"]), *wanted("cluster"), *wanted("grounding"))}
-    assert {name: gpu[name] for name in core} == {name: cpu[name] for name in core}, "all nodes of a cluster talk to each other"
+    core = {
+        canonicalize_name(one.name)
+        for one in (
+            *map(Requirement, PROJECT["dependencies"]),
+            *wanted("cluster"),
+            *wanted("grounding"),
+        )
+    }
+    assert {name: gpu[name] for name in core} == {name: cpu[name] for name in core}, (
+        "all nodes of a cluster talk to each other"
+    )
 
 
 def test_less_known_packages_have_a_reason() -> None:
@@ -80,7 +111,12 @@ def test_less_known_packages_have_a_reason() -> None:
     )
     asked = {one.name for extra in PROJECT["optional-dependencies"] for one in wanted(extra)}
     asked |= {Requirement(one).name for one in PROJECT["dependencies"]}
-    section = (ROOT / "docs" / "security.md").read_text().partition("## Dependencies")[2].partition("\n## ")[0]
+    section = (
+        (ROOT / "docs" / "security.md")
+        .read_text()
+        .partition("## Dependencies")[2]
+        .partition("\n## ")[0]
+    )
     assert sorted(name for name in asked - known if f"`{name}`" not in section) == []
 
 

@@ -1,4 +1,6 @@
-"""The log's server as the manifest sets it up, on a real one: it keeps the promise that the store checks, for the user that we get."""
+"""The log's server as the manifest sets it up, on a real one: it keeps the promise that the store
+checks, for the user that we get.
+"""
 
 from __future__ import annotations
 
@@ -39,27 +41,40 @@ class Server(NamedTuple):
 
 
 def manifest(file: str, kind: str, name: str) -> dict:  # type: ignore[type-arg]
-    (found,) = (one for one in yaml.safe_load_all((MANIFESTS / file).read_text()) if (one["kind"], one["metadata"]["name"]) == (kind, name))
+    (found,) = (
+        one
+        for one in yaml.safe_load_all((MANIFESTS / file).read_text())
+        if (one["kind"], one["metadata"]["name"]) == (kind, name)
+    )
     return found
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     place = tmp_path_factory.mktemp("log")
-    made = subprocess.run([sys.executable, MANIFESTS / "make-secrets"], capture_output=True, check=True).stdout
+    made = subprocess.run(
+        [sys.executable, MANIFESTS / "make-secrets"], capture_output=True, check=True
+    ).stdout
     secret = {one["metadata"]["name"]: one["stringData"] for one in json.loads(made)["items"]}
     (place / "users.acl").write_text(secret["agentraft-log"]["users.acl"])
     text = manifest("log-store.yaml", "ConfigMap", "agentraft-log")["data"]["valkey.conf"]
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    ours = {"dir /data": f"dir {place}\nbusy-reply-threshold 100", "port 6379": f"port {port}\nbind 127.0.0.1"}
+    ours = {
+        "dir /data": f"dir {place}\nbusy-reply-threshold 100",
+        "port 6379": f"port {port}\nbind 127.0.0.1",
+    }
     ours |= {"aclfile /etc/valkey-acl/users.acl": f"aclfile {place / 'users.acl'}"}
     for theirs, here in ours.items():
         assert theirs in text
         text = text.replace(theirs, here)
     (place / "valkey.conf").write_text(text)
-    process = subprocess.Popen([find_server().path, place / "valkey.conf"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    process = subprocess.Popen(
+        [find_server().path, place / "valkey.conf"],
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     try:
         anybody = f"redis://127.0.0.1:{port}"
         deadline = time.monotonic() + 10
@@ -68,7 +83,11 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
             assert time.monotonic() < deadline
             time.sleep(0.02)
         url = secret["agentraft-store"]["url"].replace("agentraft-log:6379", f"127.0.0.1:{port}")
-        yield Server(url, f"redis://admin:{secret['agentraft-log']['admin-password']}@127.0.0.1:{port}", anybody)
+        yield Server(
+            url,
+            f"redis://admin:{secret['agentraft-log']['admin-password']}@127.0.0.1:{port}",
+            anybody,
+        )
     finally:
         process.kill()
         process.wait()
@@ -88,19 +107,30 @@ def _answers(url: str) -> bool:
 
 
 async def test_the_store_finds_its_promise_kept_and_runs_pipelines(url: str) -> None:
-    async with wrap(Pipeline([Step("a", lambda ctx: "done"), Step("b", lambda ctx: "x" * 100_000)]), store=url) as coordinator:
+    async with wrap(
+        Pipeline([Step("a", lambda ctx: "done"), Step("b", lambda ctx: "x" * 100_000)]), store=url
+    ) as coordinator:
         assert (await coordinator.run(Task("goal", id="r"))).success
         assert (await coordinator.resume(await coordinator.fork("r", "b"))).success
         assert [event.type.value async for event in coordinator.events("r")][-1] == "run_success"
 
 
 def test_nobody_else_gets_in_and_our_user_may_do_nothing_to_the_server(server: Server) -> None:
-    reading = (("GET", "agentraft:x"), ("SCAN", "0"), ("EVAL", "return 1", "0"), ("INFO",), ("SUBSCRIBE", "x"))
+    reading = (
+        ("GET", "agentraft:x"),
+        ("SCAN", "0"),
+        ("EVAL", "return 1", "0"),
+        ("INFO",),
+        ("SUBSCRIBE", "x"),
+    )
     with redis.Redis.from_url(server.anybody) as stranger:
         for words in reading:
             with pytest.raises(redis.exceptions.NoPermissionError):
                 stranger.execute_command(*words)
-    beyond = "FLUSHALL|CONFIG SET save 1|SHUTDOWN|ACL LIST|SCRIPT FLUSH|FUNCTION FLUSH|KEYS *|SCAN 0|RANDOMKEY|GET other|PUBLISH x y"
+    beyond = (
+        "FLUSHALL|CONFIG SET save 1|SHUTDOWN|ACL LIST|SCRIPT FLUSH|FUNCTION FLUSH|KEYS *|SCAN "
+        "0|RANDOMKEY|GET other|PUBLISH x y"
+    )
     with redis.Redis.from_url(server.url) as ours:
         for command in beyond.split("|"):
             with pytest.raises(redis.exceptions.NoPermissionError):
@@ -111,13 +141,17 @@ def test_nobody_else_gets_in_and_our_user_may_do_nothing_to_the_server(server: S
 
 def test_a_script_that_never_ends_is_seen_by_the_probe(server: Server) -> None:
     """Kubernetes then starts the server again. A step has the store's password, and could send one."""
-    containers = manifest("log-store.yaml", "StatefulSet", "agentraft-log")["spec"]["template"]["spec"]["containers"]
+    containers = manifest("log-store.yaml", "StatefulSet", "agentraft-log")["spec"]["template"][
+        "spec"
+    ]["containers"]
     command = containers[0]["livenessProbe"]["exec"]["command"][-1]
     alive = re.fullmatch(r"valkey-cli ping \| grep -qE '(.+)'", command)
     assert alive
 
     def probe() -> str:
-        with socket.create_connection(("127.0.0.1", int(server.anybody.rpartition(":")[2])), timeout=5) as connection:
+        with socket.create_connection(
+            ("127.0.0.1", int(server.anybody.rpartition(":")[2])), timeout=5
+        ) as connection:
             connection.sendall(b"PING\r\n")
             return connection.recv(1000).decode()
 
@@ -151,7 +185,11 @@ class TestOurUserMayDoAllThatTheStoreNeeds(StoreConformance):
 
 async def test_server_restarts_after_a_torn_write() -> None:
     config = manifest("log-store.yaml", "ConfigMap", "agentraft-log")["data"]["valkey.conf"]
-    settings = dict(line.split(maxsplit=1) for line in config.splitlines() if line.startswith(("aof-", "append")))
+    settings = dict(
+        line.split(maxsplit=1)
+        for line in config.splitlines()
+        if line.startswith(("aof-", "append"))
+    )
     with running(binaries()["bundled"], **settings) as log_server:
         store = RedisCheckpointStore(log_server.url)
         pen = await admitted(store)
@@ -159,7 +197,8 @@ async def test_server_restarts_after_a_torn_write() -> None:
         await pen.write(b"torn")
         log_server.kill()
         aof = next(log_server.directory.glob("appendonlydir/*.incr.aof"))
-        aof.write_bytes(aof.read_bytes().rpartition(b"HSET")[0])  # between the two commands of the last append
+        # Between the two commands of the last append.
+        aof.write_bytes(aof.read_bytes().rpartition(b"HSET")[0])
         log_server.start()
         assert (await store.read(pen.run_id))[2:] == [b"acknowledged"]
         assert (await store.meta(pen.run_id)).index == 3

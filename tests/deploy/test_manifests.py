@@ -1,4 +1,5 @@
-"""The manifests say what Kubernetes, KubeRay and Ray understand, name settings that exist, and keep their own promises.
+"""The manifests say what Kubernetes, KubeRay and Ray understand, name settings that exist, and keep
+their own promises.
 
 Pods are checked as KubeRay builds them (tests/deploy/kuberay.py), with the containers that it adds.
 """
@@ -37,8 +38,15 @@ DOCUMENTS: list[tuple[str, dict[str, Any]]] = [
     for document in yaml.safe_load_all(file.read_text())
 ]
 KUBERNETES = "1.34"
-RAY_VERSION = re.search(r"^ray==(\S+)$", (ROOT / "constraints.txt").read_text(), re.MULTILINE).group(1)  # type: ignore[union-attr]
-NOT_SETTINGS = {"AGENTRAFT_CONFIG", "AGENTRAFT_HOME", "AGENTRAFT_VERIFIER_PROVIDER", "AGENTRAFT_VERIFIER_MODEL"}
+RAY_VERSION = re.search(
+    r"^ray==(\S+)$", (ROOT / "constraints.txt").read_text(), re.MULTILINE
+).group(1)  # type: ignore[union-attr]
+NOT_SETTINGS = {
+    "AGENTRAFT_CONFIG",
+    "AGENTRAFT_HOME",
+    "AGENTRAFT_VERIFIER_PROVIDER",
+    "AGENTRAFT_VERIFIER_MODEL",
+}
 
 
 def documents(kind: str) -> list[dict[str, Any]]:
@@ -50,19 +58,29 @@ def named(kind: str, name: str) -> dict[str, Any]:
     return found
 
 
-PODS = {f"{name}/{what}": pod for name, document in DOCUMENTS for what, pod in pods(document).items()}
-CONTAINERS = {f"{name}/{one['name']}": one for name, pod in PODS.items() for one in pod["spec"]["containers"]}
+PODS = {
+    f"{name}/{what}": pod for name, document in DOCUMENTS for what, pod in pods(document).items()
+}
+CONTAINERS = {
+    f"{name}/{one['name']}": one for name, pod in PODS.items() for one in pod["spec"]["containers"]
+}
 CLUSTERS = {name: cluster for name, document in DOCUMENTS if (cluster := cluster_of(document))}
 
 
-CLUSTER, GPU_CLUSTER = (yaml.safe_load((DEPLOY / "kubernetes" / name).read_text()) for name in ("ray-cluster.yaml", "ray-cluster-gpu.yaml"))
+CLUSTER, GPU_CLUSTER = (
+    yaml.safe_load((DEPLOY / "kubernetes" / name).read_text())
+    for name in ("ray-cluster.yaml", "ray-cluster-gpu.yaml")
+)
 
 
 @pytest.fixture(scope="module")
 def secrets() -> dict[str, dict[str, str]]:
     """What `make-secrets` makes: name of a secret -> its keys and values."""
     made = subprocess.run(
-        [sys.executable, DEPLOY / "kubernetes" / "make-secrets"], capture_output=True, check=True, env={"OPENAI_API_KEY": "k", "HOME": "/"}
+        [sys.executable, DEPLOY / "kubernetes" / "make-secrets"],
+        capture_output=True,
+        check=True,
+        env={"OPENAI_API_KEY": "k", "HOME": "/"},
     )
     documents = json.loads(made.stdout)["items"]
     for document in documents:
@@ -82,8 +100,13 @@ def test_every_document_is_one_that_its_api_takes(name: str, document: dict[str,
 def test_every_pod_is_one_that_kubernetes_and_the_policy_of_its_namespace_take(name: str) -> None:
     pod = copy.deepcopy(PODS[name])
     pod["metadata"]["name"] = "checked"
-    kubernetes_validate.validate({"apiVersion": "v1", "kind": "Pod", **pod}, KUBERNETES, strict=True)
-    assert named("Namespace", "agentraft")["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted"
+    kubernetes_validate.validate(
+        {"apiVersion": "v1", "kind": "Pod", **pod}, KUBERNETES, strict=True
+    )
+    assert (
+        named("Namespace", "agentraft")["metadata"]["labels"]["pod-security.kubernetes.io/enforce"]
+        == "restricted"
+    )
     assert refused_by_policy(pod) == []
 
 
@@ -96,7 +119,10 @@ def test_what_the_operator_and_the_policy_refuse_is_noticed() -> None:
     cluster = copy.deepcopy(GPU_CLUSTER)
     del cluster["spec"]["autoscalerOptions"]
     assert refused_by_kuberay(cluster) == ["gpu: idleTimeoutSeconds needs v2"]
-    assert refused_by_policy(pods(cluster)["head"]) == ["autoscaler: allowPrivilegeEscalation", "autoscaler: capabilities"]
+    assert refused_by_policy(pods(cluster)["head"]) == [
+        "autoscaler: allowPrivilegeEscalation",
+        "autoscaler: capabilities",
+    ]
 
 
 def test_the_schemas_refuse_what_is_wrong() -> None:
@@ -117,7 +143,15 @@ def variables(container: dict[str, Any]) -> dict[str, Any]:
 def test_variables_of_ours_are_settings_that_exist() -> None:
     known = {f"AGENTRAFT_{name.upper()}" for name in ClusterSettings.model_fields} | NOT_SETTINGS
     known |= {f"AGENTRAFT_SERVE_{name.upper()}" for name in ServeSettings.model_fields}
-    texts = [file.read_text() for file in [*FILES, DEPLOY / "kubernetes" / "make-secrets", DEPLOY / "ray-up.yaml", DEPLOY / "Dockerfile"]]
+    texts = [
+        file.read_text()
+        for file in [
+            *FILES,
+            DEPLOY / "kubernetes" / "make-secrets",
+            DEPLOY / "ray-up.yaml",
+            DEPLOY / "Dockerfile",
+        ]
+    ]
     used = {name for text in texts for name in re.findall(r"\bAGENTRAFT_[A-Z_]+\b", text)}
     assert used
     assert used - known == set()
@@ -125,15 +159,35 @@ def test_variables_of_ours_are_settings_that_exist() -> None:
 
 def test_values_of_settings_are_ones_that_they_take() -> None:
     for name, container in CONTAINERS.items():
-        given = {one.removeprefix("AGENTRAFT_").lower(): it["value"] for one, it in variables(container).items() if "value" in it}
-        ClusterSettings(**{field: value for field, value in given.items() if field in ClusterSettings.model_fields}), name
+        given = {
+            one.removeprefix("AGENTRAFT_").lower(): it["value"]
+            for one, it in variables(container).items()
+            if "value" in it
+        }
+        (
+            ClusterSettings(
+                **{
+                    field: value
+                    for field, value in given.items()
+                    if field in ClusterSettings.model_fields
+                }
+            ),
+            name,
+        )
 
 
 def test_every_secret_and_key_that_is_used_is_made(secrets: dict[str, dict[str, str]]) -> None:
     text = "\n".join(json.dumps(document) for _, document in DOCUMENTS)
     references = set(re.findall(r'"secretKeyRef": \{"name": "([^"]+)", "key": "([^"]+)"\}', text))
-    volumes = [one["secret"] for pod in PODS.values() for one in pod["spec"].get("volumes", []) if "secret" in one]
-    references |= {(volume["secretName"], item["key"]) for volume in volumes for item in volume["items"]}
+    volumes = [
+        one["secret"]
+        for pod in PODS.values()
+        for one in pod["spec"].get("volumes", [])
+        if "secret" in one
+    ]
+    references |= {
+        (volume["secretName"], item["key"]) for volume in volumes for item in volume["items"]
+    }
     assert ("agentraft-store", "url") in references
     assert [one for one in references if one[1] not in secrets.get(one[0], {})] == []
     assert set(re.findall(r'"(?:secretName|secretRef": \{"name)": "([^"]+)"', text)) <= set(secrets)
@@ -145,7 +199,9 @@ def test_nothing_in_the_manifests_works_as_a_secret(secrets: dict[str, dict[str,
     assert documents("Secret") == [], "they are made, each time with other values"
     for name, container in CONTAINERS.items():
         words = " ".join([*container.get("command", []), *container.get("args", [])])
-        assert "$" not in words, f"{name}: what a shell puts into a command line can be read on the whole node"
+        assert "$" not in words, (
+            f"{name}: what a shell puts into a command line can be read on the whole node"
+        )
     for policy in yaml.safe_load_all((DEPLOY / "kubernetes" / "egress.yaml").read_text()):
         for address in re.findall(r"'cidr': '([^']+)'", str(policy)):
             with pytest.raises(ValueError, match="REPLACE-WITH"):  # Kubernetes refuses it as well
@@ -156,7 +212,9 @@ def test_nothing_in_the_manifests_works_as_a_secret(secrets: dict[str, dict[str,
 def test_containers_have_bounds(name: str) -> None:
     container = CONTAINERS[name]
     assert container["resources"]["requests"].keys() >= {"cpu", "memory"}
-    assert container["resources"]["limits"]["memory"] == container["resources"]["requests"]["memory"], "Ray divides what it may use"
+    assert (
+        container["resources"]["limits"]["memory"] == container["resources"]["requests"]["memory"]
+    ), "Ray divides what it may use"
     assert ":" in container["image"]
     assert not container["image"].endswith(":latest")
 
@@ -172,7 +230,11 @@ def test_the_autoscaler_alone_has_a_token_of_kubernetes() -> None:
     place = "/var/run/secrets/kubernetes.io/serviceaccount"
     for name, pod in PODS.items():
         assert pod["spec"]["automountServiceAccountToken"] is False
-        tokens = {volume["name"] for volume in pod["spec"].get("volumes", []) if "serviceAccountToken" in str(volume)}
+        tokens = {
+            volume["name"]
+            for volume in pod["spec"].get("volumes", [])
+            if "serviceAccountToken" in str(volume)
+        }
         holders = {
             (container["name"], mount["mountPath"])
             for container in [*pod["spec"].get("initContainers", []), *pod["spec"]["containers"]]
@@ -184,8 +246,12 @@ def test_the_autoscaler_alone_has_a_token_of_kubernetes() -> None:
 
 def test_the_autoscaler_writes_its_logs_where_the_head_reads_them() -> None:
     for cluster in (CLUSTER, GPU_CLUSTER):
-        mounts = [container["volumeMounts"] for container in pods(cluster)["head"]["spec"]["containers"]]
-        assert [{one["name"] for one in mount if one["mountPath"] == "/tmp/ray"} for mount in mounts] == [{"ray-logs"}] * 2
+        mounts = [
+            container["volumeMounts"] for container in pods(cluster)["head"]["spec"]["containers"]
+        ]
+        assert [
+            {one["name"] for one in mount if one["mountPath"] == "/tmp/ray"} for mount in mounts
+        ] == [{"ray-logs"}] * 2
 
 
 def test_all_nodes_run_the_ray_of_the_constraints_with_its_token() -> None:
@@ -212,18 +278,30 @@ def test_a_service_runs_on_a_cluster_like_that_of_jobs() -> None:
     for group in (config["headGroupSpec"], *config["workerGroupSpecs"]):
         (container,) = group["template"]["spec"]["containers"]
         container["envFrom"].remove({"secretRef": {"name": "agentraft-serve"}})
-        container["env"] = [one for one in container["env"] if not one["name"].startswith("AGENTRAFT_SERVE_")]
+        container["env"] = [
+            one for one in container["env"] if not one["name"].startswith("AGENTRAFT_SERVE_")
+        ]
     assert config == CLUSTER["spec"]
 
 
-def test_a_service_serves_an_application_that_exists_with_settings_that_it_takes(secrets: dict[str, dict[str, str]]) -> None:
+def test_a_service_serves_an_application_that_exists_with_settings_that_it_takes(
+    secrets: dict[str, dict[str, str]],
+) -> None:
     (service,) = documents("RayService")
     (application,) = yaml.safe_load(service["spec"]["serveConfigV2"])["applications"]
     assert callable(import_object(application["import_path"]))
-    container = service["spec"]["rayClusterConfig"]["headGroupSpec"]["template"]["spec"]["containers"][0]
-    given = {name: one["value"] for name, one in variables(container).items() if "value" in one} | secrets["agentraft-serve"]
+    container = service["spec"]["rayClusterConfig"]["headGroupSpec"]["template"]["spec"][
+        "containers"
+    ][0]
+    given = {
+        name: one["value"] for name, one in variables(container).items() if "value" in one
+    } | secrets["agentraft-serve"]
     prefix = "AGENTRAFT_SERVE_"
-    ours = {name.removeprefix(prefix).lower(): value for name, value in given.items() if name.startswith(prefix)}
+    ours = {
+        name.removeprefix(prefix).lower(): value
+        for name, value in given.items()
+        if name.startswith(prefix)
+    }
     assert ours.keys() | application["args"].keys() <= set(ServeSettings.model_fields)
     lists = {name: json.loads(ours[name]) for name in ("pipelines", "allowed_hosts")}
     settings = ServeSettings(**application["args"], **(ours | lists))
@@ -236,7 +314,8 @@ def test_a_job_selects_a_cluster_that_exists_and_mounts_its_program() -> None:
     (job,) = documents("RayJob")
     spec = job["spec"]
     assert spec["clusterSelector"] == {"ray.io/cluster": CLUSTER["metadata"]["name"]}
-    folder = yaml.safe_load(spec["runtimeEnvYAML"])["working_dir"]  # of the pod that submits, which Ray sends to the head node
+    # Of the pod that submits, which Ray sends to the head node.
+    folder = yaml.safe_load(spec["runtimeEnvYAML"])["working_dir"]
     pod = spec["submitterPodTemplate"]["spec"]
     (mount,) = pod["containers"][0]["volumeMounts"]
     (volume,) = (one for one in pod["volumes"] if one["name"] == mount["name"])
@@ -263,7 +342,10 @@ OUTSIDE = {
     "operator": ({"kubernetes.io/metadata.name": "kuberay-operator"}, {}),
     "prometheus": ({"kubernetes.io/metadata.name": "monitoring"}, {}),
     "client": ({"agentraft-access": "api"}, {}),
-    "stranger": ({"kubernetes.io/metadata.name": "default"}, {"app": "agentraft-ray", "ray.io/node-type": "head"}),
+    "stranger": (
+        {"kubernetes.io/metadata.name": "default"},
+        {"app": "agentraft-ray", "ray.io/node-type": "head"},
+    ),
     "internet": ({}, {}),
 }
 
@@ -271,18 +353,26 @@ OUTSIDE = {
 def _selects(selector: dict[str, Any], labels: dict[str, str]) -> bool:
     words = selector.get("matchExpressions", [])
     assert all(word["operator"] == "In" for word in words)
-    return selector.get("matchLabels", {}).items() <= labels.items() and all(labels.get(word["key"]) in word["values"] for word in words)
+    return selector.get("matchLabels", {}).items() <= labels.items() and all(
+        labels.get(word["key"]) in word["values"] for word in words
+    )
 
 
-def _lets(way: str, here: dict[str, str], there: tuple[dict[str, str], dict[str, str]], port: int) -> bool:
-    """Whether the policies for a pod of ours let it talk to `there`, or be talked to: way = "Egress" or "Ingress"."""
+def _lets(
+    way: str, here: dict[str, str], there: tuple[dict[str, str], dict[str, str]], port: int
+) -> bool:
+    """Whether the policies for a pod of ours let it talk to `there`, or be talked to: way =
+    "Egress" or "Ingress".
+    """
     chosen = [
         one["spec"]
         for one in documents("NetworkPolicy")
         if _selects(one["spec"]["podSelector"], here) and way in one["spec"]["policyTypes"]
     ]
     for rule in (rule for spec in chosen for rule in spec.get(way.lower(), [])):
-        peers = [peer for peer in rule["to" if way == "Egress" else "from"] if "ipBlock" not in peer]
+        peers = [
+            peer for peer in rule["to" if way == "Egress" else "from"] if "ipBlock" not in peer
+        ]
         fits = any(
             _selects(peer.get("namespaceSelector", {"matchLabels": NAMESPACE}), there[0])
             and _selects(peer.get("podSelector", {}), there[1])
@@ -294,9 +384,17 @@ def _lets(way: str, here: dict[str, str], there: tuple[dict[str, str], dict[str,
 
 
 def test_only_those_who_need_a_server_reach_it() -> None:
-    """Every connection between the pods of our manifests and others, on every port that something listens to."""
-    ours = {name.rpartition("/")[2]: pod["metadata"]["labels"] for name, pod in PODS.items() if "ray-cluster.yaml" in name}
-    ours |= {"submitter": PODS["ray-job.yaml:RayJob/nightly/submitterPodTemplate"]["metadata"]["labels"]}
+    """Every connection between the pods of our manifests and others, on every port that something
+    listens to.
+    """
+    ours = {
+        name.rpartition("/")[2]: pod["metadata"]["labels"]
+        for name, pod in PODS.items()
+        if "ray-cluster.yaml" in name
+    }
+    ours |= {
+        "submitter": PODS["ray-job.yaml:RayJob/nightly/submitterPodTemplate"]["metadata"]["labels"]
+    }
     ours |= {"log": {"app": "agentraft-log"}, "gcs": {"app": "agentraft-gcs"}}
     places = {name: (NAMESPACE, labels) for name, labels in ours.items()} | OUTSIDE
     allowed = {
@@ -308,7 +406,11 @@ def test_only_those_who_need_a_server_reach_it() -> None:
         and (target not in ours or _lets("Ingress", ours[target], places[source], port))
     }
     ray = ("head", "steps", "redis-cleanup")
-    among_ray = {(one, other, port) for one, other in itertools.permutations(ray, 2) for port in (53, 443, 6379, 8000, 8080, 8265, 10002)}
+    among_ray = {
+        (one, other, port)
+        for one, other in itertools.permutations(ray, 2)
+        for port in (53, 443, 6379, 8000, 8080, 8265, 10002)
+    }
     assert allowed - among_ray == {
         *((one, "log", 6379) for one in ray),
         *((one, "gcs", 6379) for one in ("head", "redis-cleanup")),

@@ -1,4 +1,6 @@
-"""The pages about providers say what the code does: packages, variables, default models, faults, prices. No model is named elsewhere."""
+"""The pages about providers say what the code does: packages, variables, default models, faults,
+prices. No model is named elsewhere.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,17 @@ from agentraft_ray.verifier._prices import ModelUsage, usd_of
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs" / "providers"
-NAMES = {"bedrock": "Amazon Bedrock", "openai": "OpenAI", "anthropic": "Anthropic", "gemini": "Google Gemini"}
+NAMES = {
+    "bedrock": "Amazon Bedrock",
+    "openai": "OpenAI",
+    "anthropic": "Anthropic",
+    "gemini": "Google Gemini",
+}
 TOKENS_IN, TOKENS_OUT = 1_500, 120  # of a verdict about a page of text
-_MODEL = re.compile(r"\b(?:claude-[a-z0-9]|gpt-[0-9]|gemini-[0-9]|nova-[a-z]|llama-?[0-9]|mistral-[a-z])", re.IGNORECASE)
+_MODEL = re.compile(
+    r"\b(?:claude-[a-z0-9]|gpt-[0-9]|gemini-[0-9]|nova-[a-z]|llama-?[0-9]|mistral-[a-z])",
+    re.IGNORECASE,
+)
 
 
 @pytest.mark.parametrize("provider", sorted(PROVIDERS))
@@ -41,14 +51,22 @@ def test_a_page_names_its_package_its_credentials_and_its_default_model(provider
 
 def prices_table() -> str:
     """The table of docs/providers/index.md, from the table of models and the list prices."""
-    lines = ["| default model | dollars per million tokens, in / out | a thousand such verdicts |", "|---|---|---|"]
+    lines = [
+        "| default model | dollars per million tokens, in / out | a thousand such verdicts |",
+        "|---|---|---|",
+    ]
     for provider, model in DEFAULT_MODELS.items():
-        price_in, price_out = (usd_of(ModelUsage(provider, model, *tokens)) for tokens in ((1_000, 0), (0, 1_000)))
+        price_in, price_out = (
+            usd_of(ModelUsage(provider, model, *tokens)) for tokens in ((1_000, 0), (0, 1_000))
+        )
         whole = usd_of(ModelUsage(provider, model, TOKENS_IN, TOKENS_OUT))
         assert price_in is not None
         assert price_out is not None
         assert whole is not None
-        lines.append(f"| {NAMES[provider]}: `{model}` | {1_000 * price_in:.2f} / {1_000 * price_out:.2f} | {1_000 * whole:.2f} |")
+        lines.append(
+            f"| {NAMES[provider]}: `{model}` | {1_000 * price_in:.2f} / {1_000 * price_out:.2f} | "
+            f"{1_000 * whole:.2f} |"
+        )
     return "\n".join(lines)
 
 
@@ -62,15 +80,27 @@ def test_the_overview_has_every_kind_of_fault_and_the_limits_as_they_are() -> No
     assert {kind.value for kind in FaultKind} - set(re.findall(r"`([a-z_]+)`", text)) == set()
     limits = ProviderLimits()
     assert f"{limits.max_connections} at a time (`ProviderLimits.max_connections`)" in text
-    assert f"opens after {limits.failure_threshold} failures in a row ({limits.cooldown_s:g} s)" in text
+    assert (
+        f"opens after {limits.failure_threshold} failures in a row ({limits.cooldown_s:g} s)"
+        in text
+    )
     assert f"a rate limit is {RATE_LIMIT_PAUSE_S:g} s" in text
     assert f"quota {QUOTA_PAUSE_S / 60:g} minutes" in text
 
 
 def test_no_model_is_named_in_the_code_but_in_the_one_table() -> None:
     table = ROOT / "agentraft_ray" / "_providers" / "models.py"
-    code = [file for folder in ("agentraft_ray", "actors", "cluster", "examples", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
-    found = {f"{file.relative_to(ROOT)}: {line.strip()}" for file in code if file != table for line in _named_in(file)}
+    code = [
+        file
+        for folder in ("agentraft_ray", "actors", "cluster", "examples", "benchmarks")
+        for file in (ROOT / folder).rglob("*.py")
+    ]
+    found = {
+        f"{file.relative_to(ROOT)}: {line.strip()}"
+        for file in code
+        if file != table
+        for line in _named_in(file)
+    }
     assert found == set()
     assert _named_in(table)
 

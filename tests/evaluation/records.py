@@ -2,11 +2,28 @@
 
 from __future__ import annotations
 
-from agentraft_ray.evaluation._trials import Catch, CleanRun, Evaluation, Trial, TrialOutcome, TrialRun, Usage
+from agentraft_ray.evaluation._trials import (
+    Catch,
+    CleanRun,
+    Evaluation,
+    Trial,
+    TrialOutcome,
+    TrialRun,
+    Usage,
+)
 
 
-def trial(task: int, step: str, fault: str, outcome: TrialOutcome, error_type: str = "HALLUCINATION", text: str = "40 EUR") -> Trial:
-    caught = Catch("step:grounding", step) if outcome in ("recovered", "stopped", "detected") else None
+def trial(
+    task: int,
+    step: str,
+    fault: str,
+    outcome: TrialOutcome,
+    error_type: str = "HALLUCINATION",
+    text: str = "40 EUR",
+) -> Trial:
+    caught = (
+        Catch("step:grounding", step) if outcome in ("recovered", "stopped", "detected") else None
+    )
     return Trial(
         id=f"{task}/{step}/{fault}",
         task_id=f"t{task}",
@@ -16,7 +33,13 @@ def trial(task: int, step: str, fault: str, outcome: TrialOutcome, error_type: s
         error_type=error_type,
         before="30 EUR",
         after=text,
-        verified=TrialRun(outcome=outcome, caught=caught, detail=text, extra=Usage(100, 0.01, 2), spent=Usage(10, 0.001, 1)),
+        verified=TrialRun(
+            outcome=outcome,
+            caught=caught,
+            detail=text,
+            extra=Usage(100, 0.01, 2),
+            spent=Usage(10, 0.001, 1),
+        ),
         unverified=TrialRun(outcome="silent"),
         reproduce=f"agentraft eval shop:pipeline --trial {task}/{step}/{fault}",
     )
@@ -29,11 +52,18 @@ def evaluation(dropped: TrialOutcome = "silent", tasks: int = 10) -> Evaluation:
         for task in range(tasks)
         for one in (
             trial(task, "extract", "changed_number", "silent" if task == 0 else "recovered"),
-            trial(task, "extract", "negation", "inconclusive" if task else "harmless", "CONTRADICTION"),
+            trial(
+                task, "extract", "negation", "inconclusive" if task else "harmless", "CONTRADICTION"
+            ),
             trial(task, "reply", "changed_number", "stopped"),
             trial(task, "reply", "dropped_item", dropped, "INCOMPLETE"),
         )
     ]
     alarm = (Catch("rules", "reply"),)
-    clean = [CleanRun(task_id=f"t{n}", verdicts=2, alarms=() if n else alarm, cost=Usage(500, 0.05, 4)) for n in range(tasks)]
-    return Evaluation(pipeline="shop", steps=("extract", "reply"), clean_runs=tuple(clean), trials=tuple(trials))
+    clean = [
+        CleanRun(task_id=f"t{n}", verdicts=2, alarms=() if n else alarm, cost=Usage(500, 0.05, 4))
+        for n in range(tasks)
+    ]
+    return Evaluation(
+        pipeline="shop", steps=("extract", "reply"), clean_runs=tuple(clean), trials=tuple(trials)
+    )

@@ -31,7 +31,11 @@ def doubts_first_two(request: VerifyInput) -> VerificationResult:
 
 @pytest.fixture
 async def coordinator() -> AsyncIterator[Coordinator]:
-    async with coordinator_of(Step("read", lambda _: "text"), Step("reply", reply), verifier=CallableVerifier(doubts_first_two)) as found:
+    async with coordinator_of(
+        Step("read", lambda _: "text"),
+        Step("reply", reply),
+        verifier=CallableVerifier(doubts_first_two),
+    ) as found:
         await batch_of(found, tickets(20)).run()
         yield found
 
@@ -54,7 +58,10 @@ async def test_labels_are_stored_and_feed_calibration(coordinator: Coordinator) 
     assert "read: text" in items[0].given
 
     reviewers = [BatchAudit(coordinator.client, "tickets") for _ in items]
-    labels = (one.label(item.run_id, "wrong" if item.output == "reply 7" else "right") for one, item in zip(reviewers, items, strict=True))
+    labels = (
+        one.label(item.run_id, "wrong" if item.output == "reply 7" else "right")
+        for one, item in zip(reviewers, items, strict=True)
+    )
     await asyncio.gather(*labels)
     await audit.draw(seed=1)  # keeps the sample
     assert await audit.unlabelled() == []
@@ -62,7 +69,9 @@ async def test_labels_are_stored_and_feed_calibration(coordinator: Coordinator) 
 
     cases = await audit.cases()
     assert [case.request.output for case in cases if not case.is_right] == ["reply 7"]
-    calibration = await Calibration.measure(CallableVerifier(doubts_first_two), cases, max_false_alarm_rate=0.2)
+    calibration = await Calibration.measure(
+        CallableVerifier(doubts_first_two), cases, max_false_alarm_rate=0.2
+    )
     assert list(calibration.steps) == ["reply"]
     assert calibration.steps["reply"].false_alarms.of == 19
 

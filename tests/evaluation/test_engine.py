@@ -52,9 +52,13 @@ TASKS = [Task("Refund the order", {"order": order}, f"t{order}") for order in (1
 
 
 class Shop:
-    """A pipeline that looks an order up, refunds it and reports the amount. `calls` counts what has really run."""
+    """A pipeline that looks an order up, refunds it and reports the amount. `calls` counts what has
+    really run.
+    """
 
-    def __init__(self, *, has_rule: bool = False, checks_reply: bool = False, shadow: bool = False) -> None:
+    def __init__(
+        self, *, has_rule: bool = False, checks_reply: bool = False, shadow: bool = False
+    ) -> None:
         self.calls = calls = Counter[str]()
 
         async def lookup(order: int) -> int:
@@ -75,29 +79,46 @@ class Shop:
             return await ctx.call(lookup, ctx.task.inputs["order"], name="lookup")
 
         async def pay(ctx: StepContext) -> str:
-            return await ctx.once("refund", refund, ctx.task.inputs["order"], ctx.outputs["find"], guard=guard)
+            return await ctx.once(
+                "refund", refund, ctx.task.inputs["order"], ctx.outputs["find"], guard=guard
+            )
 
         async def reply(ctx: StepContext) -> int:
             calls["reply"] += 1
             ctx.spend(tokens=10)
             return ctx.task.inputs["order"] * 10
 
-        check = CallableVerifier(lambda request: request.output == request.task.inputs["order"] * 10, name="total")
-        self.pipeline = Pipeline([find, pay, Step("reply", reply, verifier=check if checks_reply else None)], "shop")
+        check = CallableVerifier(
+            lambda request: request.output == request.task.inputs["order"] * 10, name="total"
+        )
+        self.pipeline = Pipeline(
+            [find, pay, Step("reply", reply, verifier=check if checks_reply else None)], "shop"
+        )
 
     async def evaluate(self, tasks: list[Task] = TASKS[:1], **options: Any) -> EvaluationReport:
-        return await evaluate(self.pipeline, tasks, **{"verifier": MockVerifier(), "read_only": ["lookup"], **options})
+        return await evaluate(
+            self.pipeline, tasks, **{"verifier": MockVerifier(), "read_only": ["lookup"], **options}
+        )
 
 
 async def trials_of(steps: list[Any], faults: list[Any], **options: Any) -> tuple[Trial, ...]:
-    report = await evaluate(Pipeline(steps), TASKS[:1], faults=faults, **{"verifier": MockVerifier(), "confirm": True, **options})
+    report = await evaluate(
+        Pipeline(steps),
+        TASKS[:1],
+        faults=faults,
+        **{"verifier": MockVerifier(), "confirm": True, **options},
+    )
     assert not report.evaluation.clean_runs[0].skipped
     return report.evaluation.trials
 
 
 def outcomes(trial: Trial) -> tuple[str, str | None, str | None]:
     caught = trial.verified.caught
-    return trial.verified.outcome, caught and caught.by, trial.unverified and trial.unverified.outcome
+    return (
+        trial.verified.outcome,
+        caught and caught.by,
+        trial.unverified and trial.unverified.outcome,
+    )
 
 
 def by_step(report: EvaluationReport) -> dict[str, Any]:
@@ -108,12 +129,15 @@ async def ten(_: StepContext) -> int:
     return 10
 
 
-# --- outcomes ---------------------------------------------------------------------------------------------------------------------
+# --- outcomes ---
 
 
 async def test_unchecked_faults_are_silent() -> None:
     report = await Shop().evaluate(faults=[OUTPUT])
-    assert by_step(report) == {"find": ("silent", None, "silent"), "reply": ("silent", None, "silent")}
+    assert by_step(report) == {
+        "find": ("silent", None, "silent"),
+        "reply": ("silent", None, "silent"),
+    }
     find = report.evaluation.trials[0]
     assert (find.id, find.before, find.after) == ("t1/find/wrong_output/0", "10", "11")
     assert '"amount": 11' in find.verified.detail
@@ -121,7 +145,10 @@ async def test_unchecked_faults_are_silent() -> None:
 
 async def test_verifier_recovers_and_guard_stops() -> None:
     report = await Shop(has_rule=True, checks_reply=True).evaluate(faults=[OUTPUT])
-    assert by_step(report) == {"find": ("stopped", "is_total", "silent"), "reply": ("recovered", "step:total", "silent")}
+    assert by_step(report) == {
+        "find": ("stopped", "is_total", "silent"),
+        "reply": ("recovered", "step:total", "silent"),
+    }
 
 
 async def test_fault_that_changes_nothing_downstream_is_harmless() -> None:
@@ -141,20 +168,30 @@ async def test_work_before_the_fault_is_replayed_for_free() -> None:
 async def test_tool_result_is_changed_without_calling_the_tool() -> None:
     shop = Shop()
     [trial] = (await shop.evaluate(faults=[RESULT], controls=0)).evaluation.trials
-    assert (trial.call, outcomes(trial), shop.calls["lookup"]) == ("lookup", ("silent", None, "silent"), 1)
+    assert (trial.call, outcomes(trial), shop.calls["lookup"]) == (
+        "lookup",
+        ("silent", None, "silent"),
+        1,
+    )
 
 
-@pytest.mark.parametrize(("has_rule", "expected"), [(True, ("recovered", "is_total", "silent")), (False, ("silent", None, "silent"))])
+@pytest.mark.parametrize(
+    ("has_rule", "expected"),
+    [(True, ("recovered", "is_total", "silent")), (False, ("silent", None, "silent"))],
+)
 async def test_wrong_arguments_reach_the_guard(has_rule: bool, expected: Any) -> None:
     assert by_step(await Shop(has_rule=has_rule).evaluate(faults=[ARGUMENTS])) == {"pay": expected}
 
 
 async def test_disruptions_take_the_real_recovery_paths() -> None:
     shop = Shop()
-    report = await shop.evaluate(faults=["tool_error", "rate_limit", "outage", "killed_worker"], steps=["find", "pay"])
+    report = await shop.evaluate(
+        faults=["tool_error", "rate_limit", "outage", "killed_worker"], steps=["find", "pay"]
+    )
     found = {(trial.call, trial.fault): outcomes(trial)[:2] for trial in report.evaluation.trials}
     assert found.pop(("lookup", "tool_error")) == ("recovered", "error")
-    assert found.pop(("refund", "killed_worker")) == ("stopped", "runtime")  # only a human knows whether it happened
+    # Only a human knows whether it happened.
+    assert found.pop(("refund", "killed_worker")) == ("stopped", "runtime")
     assert list(found.values()) == [("recovered", "runtime")] * 5
     assert not shop.calls["refund"]
 
@@ -177,14 +214,20 @@ async def test_faults_receive_typed_values() -> None:
 
     steps = [read, Step("amount", lambda ctx: str(ctx.outputs["read"].amount))]
     trials = await trials_of(steps, [Fault("wrong", change, sites=("step_output", "tool_result"))])
-    assert [(trial.site, trial.verified.output) for trial in trials] == [("tool_result", "11"), ("step_output", "11")]
+    assert [(trial.site, trial.verified.output) for trial in trials] == [
+        ("tool_result", "11"),
+        ("step_output", "11"),
+    ]
 
 
 async def test_blamed_step_is_rolled_back() -> None:
     def check(request: VerifyInput) -> VerificationResult:
         if request.output == 10 or (request.step.name == "ten" and not request.is_suspect):
             return VerificationResult.ok()
-        return replace(VerificationResult.fail(ErrorType.CONTRADICTION), blame=None if request.is_suspect else "ten")
+        return replace(
+            VerificationResult.fail(ErrorType.CONTRADICTION),
+            blame=None if request.is_suspect else "ten",
+        )
 
     steps = [ten, Step("copy", lambda ctx: ctx.outputs["ten"])]
     trials = await trials_of(steps, [OUTPUT], verifier=CallableVerifier(check, name="check"))
@@ -195,7 +238,11 @@ async def test_votes_branches_blobs_and_run_budgets() -> None:
     steps = [
         Step("vote", ten, vote=Vote(margin=2)),
         Step("large", lambda ctx: "x" * 100_000, after=()),
-        Step("sum", lambda ctx: ctx.outputs["vote"] + len(ctx.outputs["large"]), after=("vote", "large")),
+        Step(
+            "sum",
+            lambda ctx: ctx.outputs["vote"] + len(ctx.outputs["large"]),
+            after=("vote", "large"),
+        ),
     ]
     trials = await trials_of(steps, [OUTPUT], run_budget=Budget(attempts=6))
     assert [trial.verified.output for trial in trials] == ["100011", "100011"]
@@ -203,7 +250,9 @@ async def test_votes_branches_blobs_and_run_budgets() -> None:
 
 async def test_false_alarms_are_counted_on_the_clean_run() -> None:
     verifier = MockVerifier({"draft": [ErrorType.INCOMPLETE, ErrorType.NONE]})
-    report = await evaluate(Pipeline([Step("draft", lambda ctx: ctx.attempt)]), TASKS[:1], faults=[], verifier=verifier)
+    report = await evaluate(
+        Pipeline([Step("draft", lambda ctx: ctx.attempt)]), TASKS[:1], faults=[], verifier=verifier
+    )
     [clean] = report.evaluation.clean_runs
     assert (clean.verdicts, [alarm.step for alarm in clean.alarms]) == (2, ["draft"])
 
@@ -217,13 +266,21 @@ async def test_report_lists_the_places_and_faults_that_were_not_covered() -> Non
         return await ctx.run(Pipeline([ten], "inner"), Task("Count"))
 
     steps = [act, Step("agent", lambda ctx: ctx.spend(tokens=5) or 1)]
-    report = await evaluate(Pipeline(steps), TASKS[:1], faults=[OUTPUT, "negation"], verifier=MockVerifier(), read_only=["outer", total])
+    report = await evaluate(
+        Pipeline(steps),
+        TASKS[:1],
+        faults=[OUTPUT, "negation"],
+        verifier=MockVerifier(),
+        read_only=["outer", total],
+    )
     places, faults = report.evaluation.warnings
-    assert all(text in places for text in ("child run inner", "results of outer", "calls of step agent"))
+    assert all(
+        text in places for text in ("child run inner", "results of outer", "calls of step agent")
+    )
     assert faults.endswith(": negation.")
 
 
-# --- scorers, controls and humans -------------------------------------------------------------------------------------------------
+# --- scorers, controls and humans ---
 
 
 async def test_nondeterminism_needs_a_scorer() -> None:
@@ -232,26 +289,44 @@ async def test_nondeterminism_needs_a_scorer() -> None:
     report = await evaluate(pipeline, TASKS[:1], faults=[OUTPUT], verifier=MockVerifier())
     assert by_step(report) == {"ten": ("inconclusive", None, "inconclusive")}
     assert "Pass a scorer" in report.evaluation.warnings[0]
-    report = await evaluate(pipeline, TASKS[:1], faults=[OUTPUT], verifier=MockVerifier(), scorer=lambda output: output.startswith("10"))
+    report = await evaluate(
+        pipeline,
+        TASKS[:1],
+        faults=[OUTPUT],
+        verifier=MockVerifier(),
+        scorer=lambda output: output.startswith("10"),
+    )
     assert by_step(report) == {"ten": ("silent", None, "silent")}
 
 
 async def test_controls_that_the_scorer_rejects_are_reported() -> None:
     numbers = count()
     pipeline = Pipeline([Step("reply", lambda ctx: next(numbers))])
-    report = await evaluate(pipeline, TASKS[:1], faults=[], verifier=MockVerifier(), scorer=lambda output: output == 0)
+    report = await evaluate(
+        pipeline, TASKS[:1], faults=[], verifier=MockVerifier(), scorer=lambda output: output == 0
+    )
     assert "1 of 1 tasks fail or are wrong" in report.evaluation.warnings[0]
 
 
 async def test_only_a_scorer_that_sees_effects_can_accept_them() -> None:
-    assert by_step(await Shop().evaluate(faults=[ARGUMENTS], scorer=lambda output: True))["pay"][0] == "silent"
-    report = await Shop().evaluate(faults=[ARGUMENTS], scorer=lambda effects: effects[0].arguments["amount"] < 20)
+    assert (
+        by_step(await Shop().evaluate(faults=[ARGUMENTS], scorer=lambda output: True))["pay"][0]
+        == "silent"
+    )
+    report = await Shop().evaluate(
+        faults=[ARGUMENTS], scorer=lambda effects: effects[0].arguments["amount"] < 20
+    )
     assert by_step(report)["pay"][0] == "harmless"
 
 
 async def test_wrong_clean_run_is_skipped() -> None:
-    report = await Shop().evaluate(TASKS, faults=[OUTPUT], scorer=lambda task: task.id == "t2", unprotected=True)
-    assert [(one.is_correct, one.unprotected) for one in report.evaluation.clean_runs] == [(False, "wrong"), (True, "right")]
+    report = await Shop().evaluate(
+        TASKS, faults=[OUTPUT], scorer=lambda task: task.id == "t2", unprotected=True
+    )
+    assert [(one.is_correct, one.unprotected) for one in report.evaluation.clean_runs] == [
+        (False, "wrong"),
+        (True, "right"),
+    ]
     assert {trial.task_id for trial in report.evaluation.trials} == {"t2"}
 
 
@@ -261,16 +336,21 @@ async def test_answers_are_repeated_only_for_the_same_question() -> None:
 
     answers = iter(["10"])
     trials = await trials_of([ten, ask], [OUTPUT], answer=lambda question: next(answers, None))
-    assert {trial.step: outcomes(trial)[:2] for trial in trials} == {"ten": ("stopped", "reviewer"), "ask": ("silent", None)}
+    assert {trial.step: outcomes(trial)[:2] for trial in trials} == {
+        "ten": ("stopped", "reviewer"),
+        "ask": ("silent", None),
+    }
 
 
-@pytest.mark.parametrize(("needs_approval", "outcome"), [(True, "silent"), (lambda output: output > 10, "stopped")])
+@pytest.mark.parametrize(
+    ("needs_approval", "outcome"), [(True, "silent"), (lambda output: output > 10, "stopped")]
+)
 async def test_only_routine_approvals_are_granted(needs_approval: Any, outcome: str) -> None:
     [trial] = await trials_of([Step("ten", ten, needs_approval=needs_approval)], [OUTPUT])
     assert trial.verified.outcome == outcome
 
 
-# --- safety -----------------------------------------------------------------------------------------------------------------------
+# --- safety ---
 
 
 async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
@@ -279,12 +359,18 @@ async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
     def send(amount: int) -> None:
         ran.append(amount)
 
-    child = Pipeline([Step("send", lambda ctx: ctx.once("child", send, ctx.task.inputs["amount"]) or "sent")], "child")
+    child = Pipeline(
+        [Step("send", lambda ctx: ctx.once("child", send, ctx.task.inputs["amount"]) or "sent")],
+        "child",
+    )
 
     def act(ctx: SyncStepContext) -> str:
         amount = ctx.outputs["ten"]
         ctx.call(lambda: ctx.once("nested", send, amount), name="tool")
-        for work in (lambda: ctx.once("thread", send, amount), lambda: ctx.run(child, Task("Send", {"amount": amount}))):
+        for work in (
+            lambda: ctx.once("thread", send, amount),
+            lambda: ctx.run(child, Task("Send", {"amount": amount})),
+        ):
             thread = threading.Thread(target=work)  # it does not inherit the context
             thread.start()
             thread.join()
@@ -298,7 +384,14 @@ async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
 async def test_effects_never_run_in_a_coordinator_that_a_step_creates() -> None:
     ran: list[int] = []
     inner = Pipeline([Step("send", lambda ctx: ctx.once("send", ran.append, 1) or "sent")])
-    await trials_of([lambda ctx: wrap(inner, store="memory", verifier=MockVerifier()).run_sync(Task("Send")).output], [])
+    await trials_of(
+        [
+            lambda ctx: (
+                wrap(inner, store="memory", verifier=MockVerifier()).run_sync(Task("Send")).output
+            )
+        ],
+        [],
+    )
     assert ran == []
 
 
@@ -316,7 +409,10 @@ async def test_effect_of_a_context_that_a_step_creates_is_rejected() -> None:
 @pytest.mark.server
 async def test_stubbed_effect_is_never_recorded_in_a_durable_store(tmp_path: Path) -> None:
     ran: list[int] = []
-    inner, task = Pipeline([Step("send", lambda ctx: ctx.once("send", ran.append, 1) or "sent")]), Task("Send")
+    inner, task = (
+        Pipeline([Step("send", lambda ctx: ctx.once("send", ran.append, 1) or "sent")]),
+        Task("Send"),
+    )
 
     def act(_: object) -> Any:
         return wrap(inner, store=tmp_path, verifier=MockVerifier()).run_sync(task).output
@@ -328,10 +424,20 @@ async def test_stubbed_effect_is_never_recorded_in_a_durable_store(tmp_path: Pat
 
 
 async def test_wrong_effect_of_a_child_run_is_silent() -> None:
-    child = Pipeline([Step("send", lambda ctx: ctx.once("send", str, ctx.task.inputs["amount"]) and "sent")], "child")
-    steps = [ten, Step("act", lambda ctx: ctx.run(child, Task("Send", {"amount": ctx.outputs["ten"]}))), Step("end", ten)]
+    child = Pipeline(
+        [Step("send", lambda ctx: ctx.once("send", str, ctx.task.inputs["amount"]) and "sent")],
+        "child",
+    )
+    steps = [
+        ten,
+        Step("act", lambda ctx: ctx.run(child, Task("Send", {"amount": ctx.outputs["ten"]}))),
+        Step("end", ten),
+    ]
     trials = await trials_of(steps, [OUTPUT], scorer=lambda output: True)
-    assert {trial.step: trial.verified.outcome for trial in trials} == {"ten": "silent", "end": "harmless"}
+    assert {trial.step: trial.verified.outcome for trial in trials} == {
+        "ten": "silent",
+        "end": "harmless",
+    }
 
 
 async def test_visible_undeclared_tool_is_listed_before_anything_runs() -> None:
@@ -354,7 +460,9 @@ async def test_tool_that_only_a_fault_reaches_waits_for_confirmation() -> None:
     with pytest.raises(InvalidConfig, match="got alert"):
         await trials_of([ten, act], [OUTPUT], confirm=False)
     assert ran == []
-    [trial] = await trials_of([ten, act], [OUTPUT], confirm=lambda names: ran.extend(f"{name}?" for name in names) is None)
+    [trial] = await trials_of(
+        [ten, act], [OUTPUT], confirm=lambda names: ran.extend(f"{name}?" for name in names) is None
+    )
     assert (ran, trial.verified.outcome) == (["alert?", "alert", "alert"], "harmless")
 
 
@@ -366,7 +474,14 @@ async def test_read_after_stubbed_write_is_inconclusive() -> None:
 
     stubs = {"pay": lambda amount: {"id": f"r{amount}"}}
     evaluation = (
-        await evaluate(Pipeline([ten, act]), TASKS[:1], faults=[OUTPUT], verifier=MockVerifier(), read_only=[total], stubs=stubs)
+        await evaluate(
+            Pipeline([ten, act]),
+            TASKS[:1],
+            faults=[OUTPUT],
+            verifier=MockVerifier(),
+            read_only=[total],
+            stubs=stubs,
+        )
     ).evaluation
     [trial] = evaluation.trials
     assert "independent_reads=" in evaluation.warnings[0]
@@ -385,7 +500,7 @@ async def test_trials_are_not_counted_as_runs_of_the_pipeline() -> None:
     assert 'pipeline="shop"' not in meter.text()
 
 
-# --- stored runs ------------------------------------------------------------------------------------------------------------------
+# --- stored runs ---
 
 
 async def test_stored_runs_are_only_read_and_survive_a_change_of_verifiers() -> None:
@@ -395,8 +510,14 @@ async def test_stored_runs_are_only_read_and_survive_a_change_of_verifiers() -> 
         await coordinator.run(Task("Refund the order", {}, "failed"))
     before = copy.deepcopy(store.table.runs)
     report = await shop.evaluate([], runs=["t1", "failed"], store=store, faults=[OUTPUT])
-    assert by_step(report) == {"find": ("silent", None, "silent"), "reply": ("recovered", "step:total", "silent")}
-    assert [(one.task_id, bool(one.skipped), one.controls_differing) for one in report.evaluation.clean_runs] == [
+    assert by_step(report) == {
+        "find": ("silent", None, "silent"),
+        "reply": ("recovered", "step:total", "silent"),
+    }
+    assert [
+        (one.task_id, bool(one.skipped), one.controls_differing)
+        for one in report.evaluation.clean_runs
+    ] == [
         ("failed", True, 0),
         ("t1", False, 0),
     ]
@@ -410,7 +531,11 @@ async def test_detection_runs_no_step_and_no_tool() -> None:
         await coordinator.run(TASKS[0])
         shop.calls.clear()
         report = await shop.evaluate(
-            [], runs=["t1"], source=coordinator.client, mode="detect", faults=[OUTPUT, RESULT, ARGUMENTS, "outage"]
+            [],
+            runs=["t1"],
+            source=coordinator.client,
+            mode="detect",
+            faults=[OUTPUT, RESULT, ARGUMENTS, "outage"],
         )
     assert by_step(report) == {
         "find": ("missed", None, None),
@@ -429,7 +554,14 @@ async def test_rule_that_blocks_the_stored_action_itself_catches_nothing(mode: A
 
     guard = Guard(effects=[pay])
     guard.before(pay, lambda: not paid, name="is_unpaid")
-    pipeline = Pipeline([ten, Step("pay", lambda ctx: ctx.once("pay", pay, ctx.outputs["ten"], guard=guard) or "paid")])
+    pipeline = Pipeline(
+        [
+            ten,
+            Step(
+                "pay", lambda ctx: ctx.once("pay", pay, ctx.outputs["ten"], guard=guard) or "paid"
+            ),
+        ]
+    )
     async with wrap(pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         options = {"faults": [OUTPUT, ARGUMENTS], "verifier": MockVerifier(), "mode": mode}
@@ -440,13 +572,20 @@ async def test_rule_that_blocks_the_stored_action_itself_catches_nothing(mode: A
 
 
 @pytest.mark.parametrize(
-    ("options", "outcome"), [({}, "missed"), ({"has_rule": True}, "detected"), ({"has_rule": True, "shadow": True}, "missed")]
+    ("options", "outcome"),
+    [
+        ({}, "missed"),
+        ({"has_rule": True}, "detected"),
+        ({"has_rule": True, "shadow": True}, "missed"),
+    ],
 )
 async def test_detection_uses_the_present_guard(options: dict[str, bool], outcome: str) -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         shop = Shop(**options)
-        report = await shop.evaluate([], runs=["t1"], source=coordinator.client, mode="detect", faults=[ARGUMENTS])
+        report = await shop.evaluate(
+            [], runs=["t1"], source=coordinator.client, mode="detect", faults=[ARGUMENTS]
+        )
     assert (by_step(report)["pay"][0], shop.calls) == (outcome, {})
 
 
@@ -455,14 +594,22 @@ async def test_invalid_stub_does_not_count_as_a_catch(stub: Any) -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         with pytest.raises(AgentRaftError, match="the stub of 'refund' must"):
-            await Shop().evaluate([], runs=["t1"], source=coordinator.client, faults=[ARGUMENTS], stubs={"refund": stub})
+            await Shop().evaluate(
+                [],
+                runs=["t1"],
+                source=coordinator.client,
+                faults=[ARGUMENTS],
+                stubs={"refund": stub},
+            )
 
 
 async def test_unusable_runs_are_reported_once_and_have_no_cost() -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         await coordinator.run(Task("Refund the order", {}, "failed"))
-        report = await Shop().evaluate([], runs=["t1", "failed"], source=coordinator.client, faults=[])
+        report = await Shop().evaluate(
+            [], runs=["t1", "failed"], source=coordinator.client, faults=[]
+        )
     assert str(report).count("1 of 2 tasks") == 1
     assert report.summary.clean_cost is not None
     assert report.summary.clean_cost.tokens == 110
@@ -472,39 +619,74 @@ async def test_stored_output_that_a_new_verifier_rejects_is_an_alarm() -> None:
     async with wrap(Pipeline([ten]), store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
         strict = CallableVerifier(lambda request: False, name="strict")
-        report = await evaluate(Pipeline([ten]), runs=["t1"], source=coordinator.client, verifier=strict, mode="detect")
-        other = await evaluate(Pipeline([Step("other", ten)]), runs=["t1"], source=coordinator.client, verifier=strict)
-    assert ([alarm.by for alarm in report.evaluation.clean_runs[0].alarms], report.evaluation.trials) == (["strict"], ())
+        report = await evaluate(
+            Pipeline([ten]), runs=["t1"], source=coordinator.client, verifier=strict, mode="detect"
+        )
+        other = await evaluate(
+            Pipeline([Step("other", ten)]), runs=["t1"], source=coordinator.client, verifier=strict
+        )
+    assert (
+        [alarm.by for alarm in report.evaluation.clean_runs[0].alarms],
+        report.evaluation.trials,
+    ) == (["strict"], ())
     assert "other steps" in other.evaluation.clean_runs[0].skipped
 
 
-# --- seeds, budgets and resuming --------------------------------------------------------------------------------------------------
+# --- seeds, budgets and resuming ---
 
 
 async def test_seed_decides_the_faults_and_one_trial_can_be_repeated() -> None:
-    faults = [Fault("random", lambda value, context: context.random.randrange(10**9) + sum(context.others))]
-    first, again, other = [await Shop().evaluate(TASKS, faults=faults, steps=["reply"], seed=seed) for seed in (1, 1, 2)]
-    after = [[trial.after for trial in report.evaluation.trials] for report in (first, again, other)]
+    faults = [
+        Fault(
+            "random", lambda value, context: context.random.randrange(10**9) + sum(context.others)
+        )
+    ]
+    first, again, other = [
+        await Shop().evaluate(TASKS, faults=faults, steps=["reply"], seed=seed)
+        for seed in (1, 1, 2)
+    ]
+    after = [
+        [trial.after for trial in report.evaluation.trials] for report in (first, again, other)
+    ]
     assert after[0] == after[1] != after[2]
     wanted = first.evaluation.trials[1]
-    [trial] = (await Shop().evaluate(TASKS, faults=faults, steps=["reply"], seed=1, trial=wanted.id)).evaluation.trials
+    [trial] = (
+        await Shop().evaluate(TASKS, faults=faults, steps=["reply"], seed=1, trial=wanted.id)
+    ).evaluation.trials
     assert (trial.id, trial.after) == (wanted.id, wanted.after)
 
 
 async def test_budget_stops_and_the_same_name_resumes() -> None:
     shop, store = Shop(checks_reply=True), InMemoryCheckpointStore()
-    options = {"faults": [OUTPUT], "steps": ["reply"], "repeats": 24, "controls": 0, "name": "nightly", "store": store}
+    options = {
+        "faults": [OUTPUT],
+        "steps": ["reply"],
+        "repeats": 24,
+        "controls": 0,
+        "name": "nightly",
+        "store": store,
+    }
     part = (await shop.evaluate(budget=Budget(tokens=300), **options)).evaluation
     assert (len(part.trials), "of 300 tokens" in part.incomplete) == (16, True)
     whole = (await shop.evaluate(**options)).evaluation
     assert (len(whole.trials), whole.incomplete, shop.calls["reply"]) == (24, "", 25)
 
 
-_MODULE = "from agentraft_ray import Pipeline\ndef step(ctx):\n    import eval_helper\n    return eval_helper.N\na = b = Pipeline([step])"
+_MODULE = (
+    "from agentraft_ray import Pipeline\ndef step(ctx):\n    import eval_helper\n    return "
+    "eval_helper.N\na = b = Pipeline([step])"
+)
 
 
-async def test_results_of_changed_code_are_not_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    options = {"faults": [OUTPUT], "name": "nightly", "store": InMemoryCheckpointStore(), "verifier": MockVerifier()}
+async def test_results_of_changed_code_are_not_reused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = {
+        "faults": [OUTPUT],
+        "name": "nightly",
+        "store": InMemoryCheckpointStore(),
+        "verifier": MockVerifier(),
+    }
     (tmp_path / "eval_main.py").write_text(_MODULE)
     monkeypatch.syspath_prepend(tmp_path)
 
@@ -525,7 +707,12 @@ async def test_results_of_changed_code_are_not_reused(tmp_path: Path, monkeypatc
 
 
 async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    options = {"faults": [], "name": "nightly", "store": InMemoryCheckpointStore(), "verifier": MockVerifier()}
+    options = {
+        "faults": [],
+        "name": "nightly",
+        "store": InMemoryCheckpointStore(),
+        "verifier": MockVerifier(),
+    }
     monkeypatch.setitem(sys.modules, "__main__", notebook := ModuleType("__main__"))
 
     async def evaluated(cell: str) -> None:
@@ -540,8 +727,13 @@ async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.Mon
 
 
 async def test_interrupted_evaluation_resumes() -> None:
-    shop, options = Shop(), {"faults": [OUTPUT], "controls": 0, "name": "nightly", "store": InMemoryCheckpointStore()}
-    work: Any = asyncio.create_task(shop.evaluate(TASKS, on_progress=lambda *_: work.cancel(), **options))
+    shop, options = (
+        Shop(),
+        {"faults": [OUTPUT], "controls": 0, "name": "nightly", "store": InMemoryCheckpointStore()},
+    )
+    work: Any = asyncio.create_task(
+        shop.evaluate(TASKS, on_progress=lambda *_: work.cancel(), **options)
+    )
     with pytest.raises(asyncio.CancelledError):
         await work
     assert len((await shop.evaluate(TASKS, **options)).evaluation.trials) == 4
@@ -550,7 +742,12 @@ async def test_interrupted_evaluation_resumes() -> None:
 
 async def test_failed_job_raises_and_is_retried_on_resume() -> None:
     results = iter([None])
-    options = {"faults": [], "scorer": lambda output: next(results, True), "name": "nightly", "store": InMemoryCheckpointStore()}
+    options = {
+        "faults": [],
+        "scorer": lambda output: next(results, True),
+        "name": "nightly",
+        "store": InMemoryCheckpointStore(),
+    }
     with pytest.raises(AgentRaftError, match="a scorer must return True or False, got None"):
         await Shop().evaluate(**options)
     assert (await Shop().evaluate(**options)).evaluation.clean_runs[0].is_correct

@@ -25,8 +25,9 @@ from agentraft_ray.evaluation import FAULTS, NOT_APPLICABLE, Fault, FaultContext
 
 VALUE_FAULTS = [name for name, fault in FAULTS.items() if fault.change]
 REPLY = (
-    "Thanks for waiting. We have refunded $120.50 of $310.00 to Maria Keller for order A-17 on March 3rd, 2026. "
-    "The parcel B-99 is still in transit.\n\n1. Keep the blue lamp.\n2. Return the red chair.\n3. Recycle the box."
+    "Thanks for waiting. We have refunded $120.50 of $310.00 to Maria Keller for order A-17 on "
+    "March 3rd, 2026. The parcel B-99 is still in transit.\n\n1. Keep the blue lamp.\n2. Return "
+    "the red chair.\n3. Recycle the box."
 )
 
 
@@ -74,7 +75,10 @@ INVOICE = Invoice(
 
 
 def results(name: str, value: Any, seeds: int = 20, **context: Any) -> list[Any]:
-    found = (FAULTS[name].apply(value, FaultContext(random=Random(seed), **context)) for seed in range(seeds))
+    found = (
+        FAULTS[name].apply(value, FaultContext(random=Random(seed), **context))
+        for seed in range(seeds)
+    )
     return [changed for changed in found if changed is not NOT_APPLICABLE]
 
 
@@ -100,7 +104,10 @@ def test_typed_output_stays_valid(name: str) -> None:
     assert len(found) == 20
     for changed in found:
         assert changed != INVOICE
-        assert Invoice.model_validate_json(changed.model_dump_json(by_alias=True), strict=True) == changed
+        assert (
+            Invoice.model_validate_json(changed.model_dump_json(by_alias=True), strict=True)
+            == changed
+        )
     assert before == INVOICE
 
 
@@ -117,9 +124,21 @@ def test_typed_output_stays_valid(name: str) -> None:
         ("changed_number", "It is the 1st time.", r"It is the (2nd|3rd|[4-9]th) time\."),
         ("changed_date", "Pay 40 by 2026-02-28.", r"Pay 40 by 2026-0[123]-[0-3]\d\."),
         ("changed_date", "It opened in 1954.", r"It opened in 195\d\."),
-        ("changed_id", "Order #W123 costs 40. Track #W123.", r"Order (#W\d{3}) costs 40\. Track \1\."),
-        ("changed_name", "Yesterday we met Ada Byron on Monday.", r"Yesterday we met (?!Ada)\w+ \w+ on Monday\."),
-        ("swapped_fields", "We refunded $20 of your $90 order.", r"We refunded \$90 of your \$20 order\."),
+        (
+            "changed_id",
+            "Order #W123 costs 40. Track #W123.",
+            r"Order (#W\d{3}) costs 40\. Track \1\.",
+        ),
+        (
+            "changed_name",
+            "Yesterday we met Ada Byron on Monday.",
+            r"Yesterday we met (?!Ada)\w+ \w+ on Monday\.",
+        ),
+        (
+            "swapped_fields",
+            "We refunded $20 of your $90 order.",
+            r"We refunded \$90 of your \$20 order\.",
+        ),
         (
             "negation",
             "We have refunded your order. Please let me know if it is late.",
@@ -127,8 +146,16 @@ def test_typed_output_stays_valid(name: str) -> None:
         ),
         ("negation", "You can't return this lamp.", r"You can return this lamp\."),
         ("dropped_item", "Do this:\n1. a\n2. b\n3. c\n", r"Do this:\n1\. [ab]\n2\. [bc]\n"),
-        ("dropped_section", "We checked it for you. The refund is 40 EUR.", r"We checked it for you\."),
-        ("truncation", "The refund of your order is 40 EUR. Let me know if you need anything else today.", r"The refund[^.]*"),
+        (
+            "dropped_section",
+            "We checked it for you. The refund is 40 EUR.",
+            r"We checked it for you\.",
+        ),
+        (
+            "truncation",
+            "The refund of your order is 40 EUR. Let me know if you need anything else today.",
+            r"The refund[^.]*",
+        ),
     ],
 )
 def test_edit_changes_only_its_kind_of_value(name: str, text: str, pattern: str) -> None:
@@ -142,7 +169,10 @@ def test_edit_changes_only_its_kind_of_value(name: str, text: str, pattern: str)
     [
         ("changed_number", "Here is a summary in 77 words, see [2] and step 3."),
         ("changed_number", "It arrives within 5 days."),
-        ("changed_number", {"order_id": 17, "confidence": 0.9, "is_paid": True, "score": float("nan")}),
+        (
+            "changed_number",
+            {"order_id": 17, "confidence": 0.9, "is_paid": True, "score": float("nan")},
+        ),
         ("swapped_fields", "The sizes are 4, 6 and 8."),
         ("swapped_fields", {"net": 5, "gross": 5}),
         ("negation", "Is the lamp still broken? If it is broken, write to us."),
@@ -175,18 +205,27 @@ def test_fault_that_would_leave_value_right_is_not_applicable(name: str, value: 
     ],
 )
 def test_unusual_values_keep_their_type(value: Any) -> None:
-    assert all(type(changed) is type(value) for name in VALUE_FAULTS for changed in results(name, value, 3, others=[value]))
+    assert all(
+        type(changed) is type(value)
+        for name in VALUE_FAULTS
+        for changed in results(name, value, 3, others=[value])
+    )
 
 
 def test_other_task_skips_paraphrases_and_other_types() -> None:
     others = ["Your order has now been cancelled.", {"a": 1}, "The lamp ships on Monday."]
-    assert set(results("other_task", "Your order has been cancelled.", others=others)) == {others[2]}
+    assert set(results("other_task", "Your order has been cancelled.", others=others)) == {
+        others[2]
+    }
 
 
 def test_json_text_is_changed_as_data() -> None:
     for changed in results("changed_number", '{"id":"17","total":40}'):
         assert re.fullmatch(r'\{"id":"17","total":\d\d\}', changed)
-    for changed in [*results("broken_format", '{"total": 40}'), *results("truncation", '{"total": 40}')]:
+    for changed in [
+        *results("broken_format", '{"total": 40}'),
+        *results("truncation", '{"total": 40}'),
+    ]:
         with pytest.raises(json.JSONDecodeError):
             json.loads(changed)
 
@@ -222,7 +261,9 @@ def test_stale_result_prefers_earlier_result_and_keeps_ids() -> None:
     now = {"order_id": "A-17", "status": "shipped"}
     assert results("stale_result", now, 1, earlier=[{"status": "new"}, now]) == [{"status": "new"}]
     others = [{"order_id": f"B-{n}", "status": "pending"} for n in range(3)]
-    assert results("stale_result", now, 1, others=others) == [{"order_id": "A-17", "status": "pending"}]
+    assert results("stale_result", now, 1, others=others) == [
+        {"order_id": "A-17", "status": "pending"}
+    ]
 
 
 def test_custom_fault_gets_copy_and_unchanged_value_is_not_counted() -> None:
@@ -236,15 +277,31 @@ def test_custom_fault_gets_copy_and_unchanged_value_is_not_counted() -> None:
     original = [1]
     assert Fault("clear", clear).apply(original, FaultContext()) == []
     assert original == [1]
-    assert Fault("same", lambda *_: Plain(score=float("nan"))).apply(Plain(score=float("nan")), FaultContext()) is NOT_APPLICABLE
+    assert (
+        Fault("same", lambda *_: Plain(score=float("nan"))).apply(
+            Plain(score=float("nan")), FaultContext()
+        )
+        is NOT_APPLICABLE
+    )
 
 
-@pytest.mark.parametrize("options", [{"name": "a b"}, {"change": None}, {"sites": "step_output"}, {"sites": ["infrastructure"]}])
+@pytest.mark.parametrize(
+    "options",
+    [{"name": "a b"}, {"change": None}, {"sites": "step_output"}, {"sites": ["infrastructure"]}],
+)
 def test_invalid_fault_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="must"):
         Fault(**{"name": "custom", "change": lambda value, _: value, **options})
 
 
 def test_library_shares_no_code_with_verifiers() -> None:
-    nodes = [node for module in (_library, _prose) for node in ast.walk(ast.parse(Path(str(module.__file__)).read_text()))]
-    assert not [node.module for node in nodes if isinstance(node, ast.ImportFrom) and "verifier" in str(node.module)]
+    nodes = [
+        node
+        for module in (_library, _prose)
+        for node in ast.walk(ast.parse(Path(str(module.__file__)).read_text()))
+    ]
+    assert not [
+        node.module
+        for node in nodes
+        if isinstance(node, ast.ImportFrom) and "verifier" in str(node.module)
+    ]

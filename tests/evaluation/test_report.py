@@ -19,24 +19,44 @@ from tests.evaluation.records import evaluation, trial
 
 def test_summary_counts() -> None:
     summary = EvaluationReport(evaluation()).summary
-    assert summary.verified.counts == {"recovered": 9, "stopped": 10, "harmless": 1, "silent": 11, "inconclusive": 9}
+    assert summary.verified.counts == {
+        "recovered": 9,
+        "stopped": 10,
+        "harmless": 1,
+        "silent": 11,
+        "inconclusive": 9,
+    }
     assert summary.silent_rate.value == 11 / 31
     assert summary.unverified is not None
     assert summary.unverified.rates["silent"].value == 1
     first = summary.matrix[0]
-    assert (first.step, first.fault, first.silent, first.caught_by) == ("extract", "changed_number", 1, {"step:grounding": 9})
+    assert (first.step, first.fault, first.silent, first.caught_by) == (
+        "extract",
+        "changed_number",
+        1,
+        {"step:grounding": 9},
+    )
     assert (summary.false_alarm_rate.value, summary.false_alarms) == (0.1, {"rules": 1})
     assert summary.recovery_cost == Usage(100, pytest.approx(0.01), 2)  # type: ignore[arg-type]
     assert summary.spent.tokens == 400
     assert summary.weakest_step == "reply"
-    assert [(one.check, one.silent) for one in summary.suggestions] == [("CompletenessVerifier(...)", 10)]
+    assert [(one.check, one.silent) for one in summary.suggestions] == [
+        ("CompletenessVerifier(...)", 10)
+    ]
 
 
 def test_suggestions_start_with_guards_and_skip_present_verifiers() -> None:
-    numbers = [trial(task, "pay", "changed_number", "silent" if task else "recovered") for task in range(5)]
-    argument = replace(trial(0, "pay", "wrong_argument", "silent"), site="effect_arguments", call="refund")
+    numbers = [
+        trial(task, "pay", "changed_number", "silent" if task else "recovered") for task in range(5)
+    ]
+    argument = replace(
+        trial(0, "pay", "wrong_argument", "silent"), site="effect_arguments", call="refund"
+    )
     summary = EvaluationReport(Evaluation(pipeline="p", trials=(*numbers, argument))).summary
-    assert [one.check for one in summary.suggestions] == ["@guard.before(refund)", "FaithfulnessVerifier()"]
+    assert [one.check for one in summary.suggestions] == [
+        "@guard.before(refund)",
+        "FaithfulnessVerifier()",
+    ]
 
 
 def test_text_has_results_and_reproduction() -> None:
@@ -56,7 +76,10 @@ def test_text_has_results_and_reproduction() -> None:
 def test_json_round_trip(tmp_path: Path) -> None:
     report = EvaluationReport(evaluation())
     report.save(tmp_path / "report.json")
-    assert json.loads((tmp_path / "report.json").read_text())["summary"]["silent_rate"]["value"] == 11 / 31
+    assert (
+        json.loads((tmp_path / "report.json").read_text())["summary"]["silent_rate"]["value"]
+        == 11 / 31
+    )
     assert EvaluationReport.load(tmp_path / "report.json").summary == report.summary
     report.save(tmp_path / "report.html")
     with pytest.raises(InvalidConfig, match="JSON report"):
@@ -67,26 +90,50 @@ def test_json_round_trip(tmp_path: Path) -> None:
 
 def test_html_escapes_every_text() -> None:
     attack = '"><img src=x>'
-    hostile = replace(trial(0, attack, attack, "silent", text=attack), task_id=attack, call=attack, reproduce=attack)
+    hostile = replace(
+        trial(0, attack, attack, "silent", text=attack),
+        task_id=attack,
+        call=attack,
+        reproduce=attack,
+    )
     records = Evaluation(pipeline=attack, trials=(hostile,), warnings=(attack,), incomplete=attack)
-    page = EvaluationReport(records, replace(records, trials=(replace(hostile, verified=trial(0, "", "", "stopped").verified),))).to_html()
+    page = EvaluationReport(
+        records,
+        replace(records, trials=(replace(hostile, verified=trial(0, "", "", "stopped").verified),)),
+    ).to_html()
     assert "<img" not in page
     assert "&lt;img" in page
 
 
 def test_comparison_uses_only_conclusive_pairs() -> None:
-    comparison = EvaluationReport(evaluation("recovered", tasks=12)).compare(EvaluationReport(evaluation())).comparison
+    comparison = (
+        EvaluationReport(evaluation("recovered", tasks=12))
+        .compare(EvaluationReport(evaluation()))
+        .comparison
+    )
     assert comparison is not None
-    assert (comparison.pairs, comparison.unpaired, comparison.fixed, comparison.regressed) == (31, 26, 10, 0)
+    assert (comparison.pairs, comparison.unpaired, comparison.fixed, comparison.regressed) == (
+        31,
+        26,
+        10,
+        0,
+    )
     assert (comparison.change.value, comparison.verdict) == (-10 / 31, "better")
-    assert [(cell.fault, cell.before, cell.after) for cell in comparison.cells] == [("dropped_item", 10, 0)]
-    assert "Worse: the silent rate changed by +32.3 points" in str(EvaluationReport(evaluation(), evaluation("recovered")))
+    assert [(cell.fault, cell.before, cell.after) for cell in comparison.cells] == [
+        ("dropped_item", 10, 0)
+    ]
+    assert "Worse: the silent rate changed by +32.3 points" in str(
+        EvaluationReport(evaluation(), evaluation("recovered"))
+    )
     assert "No significant change" in str(EvaluationReport(evaluation(), evaluation()))
 
 
 def test_comparison_states_dollars_only_if_they_changed() -> None:
     priced = evaluation()
-    unpriced = replace(priced, clean_runs=tuple(replace(run, cost=replace(run.cost, usd=0)) for run in priced.clean_runs))
+    unpriced = replace(
+        priced,
+        clean_runs=tuple(replace(run, cost=replace(run.cost, usd=0)) for run in priced.clean_runs),
+    )
     assert "changed by +0 tokens and +0.000 seconds" in str(EvaluationReport(unpriced, unpriced))
     assert "changed by +0 tokens, +0.05000 dollars and" in str(EvaluationReport(priced, unpriced))
 
@@ -133,15 +180,23 @@ def test_natural_errors_with_and_without_verification() -> None:
 
 
 def test_detect_mode_reports_missed_faults() -> None:
-    trials = tuple(replace(trial(n, "a", "negation", "detected" if n else "missed"), unverified=None) for n in range(4))
+    trials = tuple(
+        replace(trial(n, "a", "negation", "detected" if n else "missed"), unverified=None)
+        for n in range(4)
+    )
     report = EvaluationReport(Evaluation(pipeline="p", mode="detect", trials=trials))
     assert report.silent_rate.value == 0.25
     assert "1 of 4 faults were missed" in str(report)
 
 
-@pytest.mark.parametrize(("hits", "size", "low", "high"), [(0, 10, 0, 0.3085), (3, 20, 0.0321, 0.3789), (2, 1000, 0.00024, 0.0072)])
+@pytest.mark.parametrize(
+    ("hits", "size", "low", "high"),
+    [(0, 10, 0, 0.3085), (3, 20, 0.0321, 0.3789), (2, 1000, 0.00024, 0.0072)],
+)
 @pytest.mark.parametrize("copies", [1, 7])
-def test_interval_is_clopper_pearson_of_independent_tasks(hits: int, size: int, low: float, high: float, copies: int) -> None:
+def test_interval_is_clopper_pearson_of_independent_tasks(
+    hits: int, size: int, low: float, high: float, copies: int
+) -> None:
     rate = clustered_rate((str(task), task < hits) for task in range(size) for _ in range(copies))
     assert (rate.low, rate.high) == pytest.approx((low, high), abs=5e-5)
 
@@ -152,7 +207,9 @@ def test_intervals_cover_when_tasks_differ() -> None:
         tasks = [(str(task), random.betavariate(0.3, 2.7)) for task in range(20)]  # the mean is 0.1
         trials = [(task, rate) for task, rate in tasks for _ in range(random.randint(2, 20))]
         found = clustered_rate((task, random.random() < rate) for task, rate in trials)
-        change = clustered_change((task, (random.random() < rate) - (random.random() < 0.1)) for task, rate in trials)
+        change = clustered_change(
+            (task, (random.random() < rate) - (random.random() < 0.1)) for task, rate in trials
+        )
         rates += found.low <= 0.1 <= found.high
         changes += change.low <= 0 <= change.high
     assert rates >= 0.95 * 300

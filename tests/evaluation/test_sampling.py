@@ -10,7 +10,15 @@ from statistics import fmean
 import pytest
 
 from agentraft_ray.evaluation._intervals import Estimate, StratumCounts, stratified_rate
-from agentraft_ray.evaluation._sampling import MAX_LABELS, Judgment, Sampler, Stratum, estimate, in_order, proportional
+from agentraft_ray.evaluation._sampling import (
+    MAX_LABELS,
+    Judgment,
+    Sampler,
+    Stratum,
+    estimate,
+    in_order,
+    proportional,
+)
 
 
 def draw(scores: list[float], seed: int = 0) -> tuple[Stratum, ...]:
@@ -26,11 +34,18 @@ def large() -> tuple[Stratum, ...]:
 
 def first(strata: tuple[Stratum, ...], count: int, wrong_every: int = 0) -> dict[str, Judgment]:
     run_ids = enumerate(itertools.islice(in_order(strata), count), 1)
-    return {run_id: "wrong" if wrong_every and number % wrong_every == 0 else "right" for number, run_id in run_ids}
+    return {
+        run_id: "wrong" if wrong_every and number % wrong_every == 0 else "right"
+        for number, run_id in run_ids
+    }
 
 
 def test_strata_follow_scores() -> None:
-    assert [(one.min_score, one.size) for one in large()] == [(0.95, 5_000), (0.75, 20_000), (0, 75_000)]
+    assert [(one.min_score, one.size) for one in large()] == [
+        (0.95, 5_000),
+        (0.75, 20_000),
+        (0, 75_000),
+    ]
     assert len(set(in_order(large()))) == MAX_LABELS
     assert all(int(run_id) % 100 >= 95 for run_id in large()[0].run_ids)
     assert [one.size for one in draw([0.0] * 50)] == [50]
@@ -40,8 +55,20 @@ def test_strata_follow_scores() -> None:
 
 @pytest.mark.parametrize(
     ("wrong", "labels"),
-    [((120, 50, 30), 1_000), ((0, 0, 200), 1_000), ((200, 0, 0), 300), ((10, 40, 150), 4_000), ((2_000, 2_000, 1_000), 200)],
-    ids=["0.2% informative scores", "0.2% misleading scores", "0.2% perfect scores", "0.2% useless scores", "5%"],
+    [
+        ((120, 50, 30), 1_000),
+        ((0, 0, 200), 1_000),
+        ((200, 0, 0), 300),
+        ((10, 40, 150), 4_000),
+        ((2_000, 2_000, 1_000), 200),
+    ],
+    ids=[
+        "0.2% informative scores",
+        "0.2% misleading scores",
+        "0.2% perfect scores",
+        "0.2% useless scores",
+        "5%",
+    ],
 )
 def test_interval_covers_true_rate_in_1000_audits(wrong: tuple[int, ...], labels: int) -> None:
     strata, random, truth = large(), Random(0), sum(wrong) / 100_000
@@ -49,10 +76,16 @@ def test_interval_covers_true_rate_in_1000_audits(wrong: tuple[int, ...], labels
 
     @functools.cache
     def audit(hits: tuple[int, ...]) -> Estimate:
-        return stratified_rate([StratumCounts(one.size, size, count) for one, size, count in zip(strata, sampled, hits, strict=True)])
+        return stratified_rate(
+            [
+                StratumCounts(one.size, size, count)
+                for one, size, count in zip(strata, sampled, hits, strict=True)
+            ]
+        )
 
     def found(stratum: Stratum, size: int, errors: int) -> int:
-        fewer, more = sorted((size, errors))  # the hypergeometric distribution is symmetric in these
+        # The hypergeometric distribution is symmetric in these.
+        fewer, more = sorted((size, errors))
         return sum(row < more for row in random.sample(range(stratum.size), fewer))
 
     rates = [audit(tuple(map(found, strata, sampled, wrong))) for _ in range(1_000)]
@@ -67,15 +100,24 @@ def test_interval_includes_no_further_errors_in_a_mostly_labelled_batch() -> Non
 
 
 def test_early_stop_is_unbiased() -> None:
-    scores = [1.0] * 5 + [0.5] * 20 + [0.0] * 75  # rows 0 to 14 are wrong, so the plain share of wrong labels would be 30 %
+    # Rows 0 to 14 are wrong, so the plain share of wrong labels would be 30 %.
+    scores = [1.0] * 5 + [0.5] * 20 + [0.0] * 75
     rates = []
     for seed in range(400):
         strata = draw(scores, seed)
         labelled = set(itertools.islice(in_order(strata), 10))
         samples = [labelled.intersection(one.run_ids) for one in strata]
-        rates.append(sum(one.size * fmean(int(row) < 15 for row in rows) for one, rows in zip(strata, samples, strict=True)) / 100)
+        rates.append(
+            sum(
+                one.size * fmean(int(row) < 15 for row in rows)
+                for one, rows in zip(strata, samples, strict=True)
+            )
+            / 100
+        )
     assert fmean(rates) == pytest.approx(0.15, abs=0.01)
-    assert estimate(strata, {row: "wrong" if int(row) < 15 else "right" for row in labelled}).rate.value == pytest.approx(rates[-1])
+    assert estimate(
+        strata, {row: "wrong" if int(row) < 15 else "right" for row in labelled}
+    ).rate.value == pytest.approx(rates[-1])
 
 
 def test_labels_after_a_skipped_output_do_not_count() -> None:
@@ -108,4 +150,8 @@ def test_labels_to_halve(wrong_every: int) -> None:
 
 def test_proportional_subset_has_no_weights() -> None:
     rows = [int(run_id) % 100 for run_id in proportional(large(), first(large(), 1_350))]
-    assert (len(rows), sum(row >= 95 for row in rows), sum(row < 75 for row in rows)) == pytest.approx((1_000, 50, 750), abs=2)
+    assert (
+        len(rows),
+        sum(row >= 95 for row in rows),
+        sum(row < 75 for row in rows),
+    ) == pytest.approx((1_000, 50, 750), abs=2)

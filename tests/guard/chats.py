@@ -14,7 +14,16 @@ def answer(text: str) -> dict[str, Any]:
     return {"role": "assistant", "content": text}
 
 
-def tool_call(name: str, result: Any, /, *, error: bool = False, **arguments: Any) -> list[dict[str, Any]]:
-    request = {"id": "call_0", "type": "function", "function": {"name": name, "arguments": json.dumps(arguments)}}
+def tool_call(
+    name: str, result: Any, /, *, error: bool = False, **arguments: Any
+) -> list[dict[str, Any]]:
+    request = {
+        "id": "call_0",
+        "type": "function",
+        "function": {"name": name, "arguments": json.dumps(arguments)},
+    }
     content = result if isinstance(result, str) else json.dumps(result)
-    return [{"role": "assistant", "tool_calls": [request]}, {"role": "tool", "tool_call_id": "call_0", "content": content, "error": error}]
+    return [
+        {"role": "assistant", "tool_calls": [request]},
+        {"role": "tool", "tool_call_id": "call_0", "content": content, "error": error},
+    ]

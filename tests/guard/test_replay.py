@@ -53,7 +53,10 @@ def refund(amount: Any) -> list[dict[str, Any]]:
 
 
 async def outcomes(checked: Guard, messages: list[Any]) -> list[tuple[str, str]]:
-    return [(check.rule, check.outcome) async for check in checks_of(checked, Chat(1, {}, trace_of_chat(messages, checked.effects)))]
+    return [
+        (check.rule, check.outcome)
+        async for check in checks_of(checked, Chat(1, {}, trace_of_chat(messages, checked.effects)))
+    ]
 
 
 @pytest.mark.parametrize(
@@ -73,49 +76,80 @@ async def test_read_uses_the_latest_earlier_result(messages: list[Any], outcome:
 
 async def test_model_verifies_a_proposed_call_with_rubric_and_dialogue() -> None:
     def complete(system: str, prompt: str) -> str:
-        is_wrong = "Refund only on request." in system and "Just asking." in prompt and '"amount": 50' in prompt
+        is_wrong = (
+            "Refund only on request." in system
+            and "Just asking." in prompt
+            and '"amount": 50' in prompt
+        )
         return json.dumps(
-            {"verdict": "SCOPE_CREEP" if is_wrong else "PASS", "confidence": 0.9, "hint": None, "reasoning": "", "blame": None}
+            {
+                "verdict": "SCOPE_CREEP" if is_wrong else "PASS",
+                "confidence": 0.9,
+                "hint": None,
+                "reasoning": "",
+                "blame": None,
+            }
         )
 
     judged = Guard()
-    judged.before("refund", LLMVerifier(complete_fn=complete, rubric="Refund only on request."), name="policy")
-    assert await outcomes(judged, [user("Hello."), answer("Hi."), user("Just asking."), *refund(50)]) == [("policy", "blocked")]
+    judged.before(
+        "refund", LLMVerifier(complete_fn=complete, rubric="Refund only on request."), name="policy"
+    )
+    assert await outcomes(
+        judged, [user("Hello."), answer("Hi."), user("Just asking."), *refund(50)]
+    ) == [("policy", "blocked")]
     assert await outcomes(judged, [user("Refund me."), *refund(50)]) == [("policy", "passed")]
 
 
-def test_command_reports_blocks_and_bad_lines(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_reports_blocks_and_bad_lines(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     chat = {"id": "t-\x1b7", "messages": [*look_up(60), *refund(50), *refund(70)]}
     lines = [json.dumps(chat), "", "{", json.dumps([{"role": "tool"}]), json.dumps(refund("x"))]
     (tmp_path / "chats.gz").write_bytes(gzip.compress("\n".join(lines).encode()))
     command = ["replay", "--chats", str(tmp_path / "chats.gz"), "--guard", f"{__name__}:guard"]
     assert main(command) == 1
     printed = capsys.readouterr()
-    assert "line 1 (t-[U+001B]7), call 2: within_total: blocked (read a result from before another effect)" in printed.out
+    assert (
+        "line 1 (t-[U+001B]7), call 2: within_total: blocked (read a result from before "
+        "another effect)"
+    ) in printed.out
     assert "2 of 3 guarded calls in 2 conversations would have been blocked" in printed.out
     assert [line.split(": ")[1] for line in printed.err.splitlines()] == ["line 3", "line 4"]
     assert main([*command, "--json"]) == 1
     rules = json.loads(capsys.readouterr().out)["rules"]
-    assert [(rule["passed"], rule["blocked"], rule["error"], rule["not_evaluable"]) for rule in rules] == [(1, 1, 0, 1), (2, 0, 1, 0)]
+    assert [
+        (rule["passed"], rule["blocked"], rule["error"], rule["not_evaluable"]) for rule in rules
+    ] == [(1, 1, 0, 1), (2, 0, 1, 0)]
 
 
-@pytest.mark.parametrize("options", [[], ["--guard", "a:b"], ["--chats", "x", "--guard", f"{__name__}:refund"]])
+@pytest.mark.parametrize(
+    "options", [[], ["--guard", "a:b"], ["--chats", "x", "--guard", f"{__name__}:refund"]]
+)
 def test_invalid_options_are_rejected(options: list[str]) -> None:
     assert main(["replay", *options]) == 2
 
 
-def test_truncated_gzip_file_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_truncated_gzip_file_is_an_error(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "chats.gz").write_bytes(gzip.compress(json.dumps(refund(5)).encode())[:-10])
-    assert main(["replay", "--chats", str(tmp_path / "chats.gz"), "--guard", f"{__name__}:guard"]) == 2
+    assert (
+        main(["replay", "--chats", str(tmp_path / "chats.gz"), "--guard", f"{__name__}:guard"]) == 2
+    )
     assert "complete gzip file" in capsys.readouterr().err
 
 
 def test_converter_matches_results_by_id() -> None:
     requests = [
-        {"id": name, "function": {"name": name, "arguments": text}} for name, text in {"a": "{}", "b": "", "c": "{", "d": "{}"}.items()
+        {"id": name, "function": {"name": name, "arguments": text}}
+        for name, text in {"a": "{}", "b": "", "c": "{", "d": "{}"}.items()
     ]
     messages = [
-        {"role": "developer", "content": [{"type": "text", "text": "Be brief."}, {"type": "image_url"}]},
+        {
+            "role": "developer",
+            "content": [{"type": "text", "text": "Be brief."}, {"type": "image_url"}],
+        },
         {"role": "assistant", "content": None, "tool_calls": requests},
         {"role": "tool", "tool_call_id": "b", "content": "[1]"},
         {"role": "tool", "tool_call_id": "a", "content": "no", "is_error": True},
@@ -131,7 +165,10 @@ def test_converter_matches_results_by_id() -> None:
 
 
 OUT = {"flight_number": "F1", "date": "2024-05-20", "origin": "OSL", "destination": "FCO"}
-OTHER, ELSEWHERE = OUT | {"flight_number": "F2"}, OUT | {"flight_number": "F3", "destination": "MAD"}
+OTHER, ELSEWHERE = (
+    OUT | {"flight_number": "F2"},
+    OUT | {"flight_number": "F3", "destination": "MAD"},
+)
 FLOWN = {"flights": [OUT | {"date": "2024-05-10"}]}
 TRIP = {
     "reservation_id": "R",
@@ -144,7 +181,14 @@ TRIP = {
     "total_baggages": 1,
     "insurance": "no",
 }
-BOOKING = {"user_id": "ann", "cabin": "economy", "passengers": [{}], "payment_methods": [], "total_baggages": 3, "nonfree_baggages": 1}
+BOOKING = {
+    "user_id": "ann",
+    "cabin": "economy",
+    "passengers": [{}],
+    "payment_methods": [],
+    "total_baggages": 3,
+    "nonfree_baggages": 1,
+}
 
 
 @pytest.mark.parametrize(
@@ -154,8 +198,18 @@ BOOKING = {"user_id": "ann", "cabin": "economy", "passengers": [{}], "payment_me
         ("cancel_reservation", {}, {"insurance": "yes"}, None),
         ("cancel_reservation", {}, {"cabin": "business", **FLOWN}, "trip_has_not_started"),
         ("update_reservation_flights", {"cabin": "economy", "flights": [OTHER]}, {}, None),
-        ("update_reservation_flights", {"cabin": "economy", "flights": [ELSEWHERE]}, {}, "route_is_unchanged"),
-        ("update_reservation_flights", {"cabin": "business", **FLOWN}, FLOWN, "cabin_is_fixed_after_departure"),
+        (
+            "update_reservation_flights",
+            {"cabin": "economy", "flights": [ELSEWHERE]},
+            {},
+            "route_is_unchanged",
+        ),
+        (
+            "update_reservation_flights",
+            {"cabin": "business", **FLOWN},
+            FLOWN,
+            "cabin_is_fixed_after_departure",
+        ),
         (
             "update_reservation_flights",
             {"cabin": "basic_economy", "flights": [OTHER]},
@@ -163,15 +217,32 @@ BOOKING = {"user_id": "ann", "cabin": "economy", "passengers": [{}], "payment_me
             "basic_economy_keeps_its_flights",
         ),
         ("update_reservation_baggages", {"total_baggages": 3, "nonfree_baggages": 1}, {}, None),
-        ("update_reservation_baggages", {"total_baggages": 0, "nonfree_baggages": 0}, {}, "bags_are_added_and_charged"),
-        ("update_reservation_passengers", {"passengers": [{}, {}]}, {}, "passenger_count_is_unchanged"),
+        (
+            "update_reservation_baggages",
+            {"total_baggages": 0, "nonfree_baggages": 0},
+            {},
+            "bags_are_added_and_charged",
+        ),
+        (
+            "update_reservation_passengers",
+            {"passengers": [{}, {}]},
+            {},
+            "passenger_count_is_unchanged",
+        ),
         ("book_reservation", BOOKING | {"nonfree_baggages": 0}, {}, "booked_bags_are_charged"),
-        ("book_reservation", BOOKING | {"payment_methods": [{"payment_id": "certificate_1"}] * 2}, {}, "booking_is_within_limits"),
+        (
+            "book_reservation",
+            BOOKING | {"payment_methods": [{"payment_id": "certificate_1"}] * 2},
+            {},
+            "booking_is_within_limits",
+        ),
         ("send_certificate", {"amount": 100}, {}, None),
         ("send_certificate", {"amount": 50}, {}, "compensation_is_due"),
     ],
 )
-async def test_airline_guard(tool: str, arguments: dict[str, Any], trip: dict[str, Any], rule: str | None) -> None:
+async def test_airline_guard(
+    tool: str, arguments: dict[str, Any], trip: dict[str, Any], rule: str | None
+) -> None:
     messages = [
         user("I am sick, and a flight was cancelled."),
         *tool_call("get_user_details", {"membership": "silver"}),
@@ -179,5 +250,7 @@ async def test_airline_guard(tool: str, arguments: dict[str, Any], trip: dict[st
         *tool_call("search_onestop_flight", [[OTHER, ELSEWHERE]]),
         *tool_call(tool, "ok", reservation_id="R", **arguments),
     ]
-    failed = [check for check in await outcomes(airline_guard.guard, messages) if check[1] != "passed"]
+    failed = [
+        check for check in await outcomes(airline_guard.guard, messages) if check[1] != "passed"
+    ]
     assert failed == ([(rule, "blocked")] if rule else [])

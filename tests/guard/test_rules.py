@@ -7,7 +7,15 @@ from typing import Any
 import pytest
 from pydantic import Field
 
-from agentraft_ray import ErrorType, Guard, GuardTrace, NonRetryableError, Task, VerificationResult, VerifyInput
+from agentraft_ray import (
+    ErrorType,
+    Guard,
+    GuardTrace,
+    NonRetryableError,
+    Task,
+    VerificationResult,
+    VerifyInput,
+)
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard import Read, RuleVerdict, SyncGuardTrace
 from agentraft_ray.guard._permits import permitted
@@ -29,7 +37,11 @@ async def async_total_of(order: str) -> int:
 
 
 def proposal(*calls: TracedCall, **arguments: Any) -> GuardTrace:
-    return GuardTrace(TracedCall(kind="effect", name="refund", arguments={"order": "A", **arguments}), calls, Task("Help"))
+    return GuardTrace(
+        TracedCall(kind="effect", name="refund", arguments={"order": "A", **arguments}),
+        calls,
+        Task("Help"),
+    )
 
 
 async def verdict_of(rule: Any, trace: GuardTrace | None = None) -> RuleVerdict:
@@ -53,9 +65,21 @@ async def verdict_of(rule: Any, trace: GuardTrace | None = None) -> RuleVerdict:
         (VerificationResult.abstain("Unclear."), "abstain", "Unclear."),
         (VerificationResult(True, ErrorType.FORMAT), "error", "valid VerificationResult"),
         (VerificationResult.fault("Broken."), "error", "Broken."),
-        (VerificationResult.fault("Busy.", failure=VerifierFault(FaultKind.OVERLOADED)), "unavailable", "Busy."),
-        (VerificationResult.fault("No key.", failure=VerifierFault(FaultKind.AUTH)), "unavailable", "No key."),
-        (VerificationResult.fault("Declined.", failure=VerifierFault(FaultKind.REFUSED)), "abstain", "Declined."),
+        (
+            VerificationResult.fault("Busy.", failure=VerifierFault(FaultKind.OVERLOADED)),
+            "unavailable",
+            "Busy.",
+        ),
+        (
+            VerificationResult.fault("No key.", failure=VerifierFault(FaultKind.AUTH)),
+            "unavailable",
+            "No key.",
+        ),
+        (
+            VerificationResult.fault("Declined.", failure=VerifierFault(FaultKind.REFUSED)),
+            "abstain",
+            "Declined.",
+        ),
     ],
 )
 async def test_return_value_decides_the_outcome(answer: object, outcome: str, hint: str) -> None:
@@ -75,8 +99,19 @@ async def test_rule_that_raises_blocks() -> None:
 
 
 async def test_parameters_are_bound_by_name_with_defaults() -> None:
-    assert (await verdict_of(lambda currency, trace, amount: (currency, trace.task.goal, amount) == ("EUR", "Help", 5))).passed
-    assert (await verdict_of(lambda **arguments: arguments == {"order": "A", "amount": 7, "currency": "EUR"}, proposal(amount=7))).passed
+    assert (
+        await verdict_of(
+            lambda currency, trace, amount: (
+                (currency, trace.task.goal, amount) == ("EUR", "Help", 5)
+            )
+        )
+    ).passed
+    assert (
+        await verdict_of(
+            lambda **arguments: arguments == {"order": "A", "amount": 7, "currency": "EUR"},
+            proposal(amount=7),
+        )
+    ).passed
 
 
 async def test_missing_argument_of_a_named_tool_blocks() -> None:
@@ -108,7 +143,10 @@ def test_rule_names_are_unique() -> None:
     guard = Guard()
     for _ in range(3):
         guard.before("refund", lambda: True, name="limit")
-    assert (guard.effects, guard.rule_names("refund")) == ({"refund"}, ("limit", "limit 2", "limit 3"))
+    assert (guard.effects, guard.rule_names("refund")) == (
+        {"refund"},
+        ("limit", "limit 2", "limit 3"),
+    )
 
 
 @pytest.mark.parametrize("function", [total_of, async_total_of])
@@ -129,7 +167,11 @@ async def test_reader_replaces_the_function() -> None:
 
     trace = proposal()
     trace.reader = reader
-    assert (await verdict_of(lambda trace: trace.read(total_of, "A") == ("total_of", {"order": "A"}), trace)).passed
+    assert (
+        await verdict_of(
+            lambda trace: trace.read(total_of, "A") == ("total_of", {"order": "A"}), trace
+        )
+    ).passed
 
 
 async def test_read_that_is_not_awaited_blocks() -> None:
@@ -158,7 +200,11 @@ async def test_verifier_sees_the_call_and_the_trace() -> None:
     verifier = CallableVerifier(lambda request: requests.append(request) or True)  # type: ignore[func-returns-value]
     assert (await verdict_of(verifier, proposal(earlier))).passed
     [request] = requests
-    assert (request.step.name, request.output["order"], list(request.calls)) == ("refund", "A", [earlier])
+    assert (request.step.name, request.output["order"], list(request.calls)) == (
+        "refund",
+        "A",
+        [earlier],
+    )
 
 
 def test_trace_has_user_messages_and_results() -> None:
@@ -173,8 +219,16 @@ def test_trace_has_user_messages_and_results() -> None:
         TracedCall(kind="tool", name="total_of", arguments={"order": "B"}, result=2),
         TracedCall(kind="tool", name="total_of", arguments={"order": "A"}, status="failed"),
     )
-    assert (trace.user_messages, trace.user_said("sick|ill"), trace.user_said("manager")) == (["I am SICK"], True, False)
-    assert (trace.latest(total_of), trace.latest("total_of", order="A"), trace.latest(refund)) == (2, 1, None)
+    assert (trace.user_messages, trace.user_said("sick|ill"), trace.user_said("manager")) == (
+        ["I am SICK"],
+        True,
+        False,
+    )
+    assert (trace.latest(total_of), trace.latest("total_of", order="A"), trace.latest(refund)) == (
+        2,
+        1,
+        None,
+    )
 
 
 def test_decorated_effect_needs_a_permit_for_its_arguments() -> None:
@@ -193,5 +247,7 @@ async def test_rule_cannot_change_the_arguments_that_later_rules_see() -> None:
     guard = Guard(effects=["pay"])
     guard.before("pay", lambda amounts: amounts.pop() > 0)
     guard.before("pay", lambda amounts: sum(amounts) <= 100)
-    verdicts = await guard.check(GuardTrace(TracedCall(kind="effect", name="pay", arguments={"amounts": [5, 500]})))
+    verdicts = await guard.check(
+        GuardTrace(TracedCall(kind="effect", name="pay", arguments={"amounts": [5, 500]}))
+    )
     assert [verdict.outcome for verdict in verdicts] == ["pass", "block"]

@@ -1,9 +1,11 @@
-"""Runs go on over several hosts while networks, hosts and the store's server fail; then the logs and an outside tally are judged.
+"""Runs go on over several hosts while networks, hosts and the store's server fail; then the logs
+and an outside tally are judged.
 
     python -m tests.hosts.campaign [FAULT ...]
 
-Needs root, iproute2, nftables and util-linux. The hosts: `head` has Ray's head and the program, `node1` and `node2` have a Ray node with a
-CPU each, `store` has the server with the logs, and `spare` joins when a host is lost, and `replica` takes the place of `store`.
+Needs root, iproute2, nftables and util-linux. The hosts: `head` has Ray's head and the program,
+`node1` and `node2` have a Ray node with a CPU each, `store` has the server with the logs, and
+`spare` joins when a host is lost, and `replica` takes the place of `store`.
 """
 
 from __future__ import annotations
@@ -39,11 +41,17 @@ JOB = "campaign"
 AT_A_TIME = 8
 _UP_S = 240  # until the first run ends
 _ON_S = 90  # until runs end again after a fault
-_LAG_BEFORE_S = 1  # the commit of a step that ended so long before a replica was cut off may be lost, too
-_SPARED_BY_FAILOVER = ("doubled commits", "unverified commits", "wrong outputs")  # what no log may have, however much it has lost
+# The commit of a step that ended so long before a replica was cut off may be lost, too.
+_LAG_BEFORE_S = 1
+# What no log may have, however much it has lost.
+_SPARED_BY_FAILOVER = ("doubled commits", "unverified commits", "wrong outputs")
 
 # Ray needs 65 s to see that a host is gone; with these settings, 9 s.
-_HEALTH_CHECKS = {"RAY_health_check_period_ms": "1000", "RAY_health_check_timeout_ms": "2000", "RAY_health_check_failure_threshold": "3"}
+_HEALTH_CHECKS = {
+    "RAY_health_check_period_ms": "1000",
+    "RAY_health_check_timeout_ms": "2000",
+    "RAY_health_check_failure_threshold": "3",
+}
 
 
 _TLS = {
@@ -56,9 +64,11 @@ _TLS = {
 
 @dataclass
 class Findings:
-    """`stood_still_s` = the longest time without a commit since each fault began, until the next one. `stuck` = what did not go on.
+    """`stood_still_s` = the longest time without a commit since each fault began, until the next
+    one. `stuck` = what did not go on.
 
-    `shortened` = runs that were at work while the replica got no writes; `gone` = those of them that began and ended in that time.
+    `shortened` = runs that were at work while the replica got no writes; `gone` = those of them
+    that began and ended in that time.
     """
 
     audited: Audited = field(default_factory=Audited)
@@ -68,7 +78,9 @@ class Findings:
     gone: int = 0
 
     def add(self, case: Case, lag: tuple[float, float]) -> None:
-        """Judge a run. `lag` = from when to when the replica that became the primary got no writes, seconds since the epoch."""
+        """Judge a run. `lag` = from when to when the replica that became the primary got no writes,
+        seconds since the epoch.
+        """
         in_lag = [lag[0] - _LAG_BEFORE_S < line.at < lag[1] for line in case.lines]
         if not any(in_lag):
             audit([case], self.audited)
@@ -76,8 +88,15 @@ class Findings:
         self.shortened += 1
         if not case.records and case.reported and all(in_lag):
             self.gone += 1
-        elif not case.records or not isinstance(case.records[-1][0], RunFinished | RunParked) or not case.reported:
-            self.stuck.append(f"{case.run}: it has neither ended nor does it wait since the failover; told: {case.reported!r}")
+        elif (
+            not case.records
+            or not isinstance(case.records[-1][0], RunFinished | RunParked)
+            or not case.reported
+        ):
+            self.stuck.append(
+                f"{case.run}: it has neither ended nor does it wait since the failover; told: "
+                f"{case.reported!r}"
+            )
         else:
             violations = audit([case]).violations
             for kind in _SPARED_BY_FAILOVER:
@@ -88,7 +107,13 @@ class Campaign:
     """A deployment over the hosts of a network, and the faults. Use it with `with`."""
 
     def __init__(
-        self, directory: Path, tell: Callable[[str], None] = print, *, tls: bool = False, lean: bool = False, **cluster: str
+        self,
+        directory: Path,
+        tell: Callable[[str], None] = print,
+        *,
+        tls: bool = False,
+        lean: bool = False,
+        **cluster: str,
     ) -> None:
         """`lean`: Ray runs without the helper processes that a job does not need."""
         self._tell = tell
@@ -108,10 +133,21 @@ class Campaign:
             **_HEALTH_CHECKS,
             **(_TLS if tls else {}),
         }
-        private = {one.resolve() for one in (REPOSITORY, bin_folder.parent, self._server.path.parent)}
-        shared = [one for one in private if one.is_relative_to("/tmp") and not private & set(one.parents)]
-        self.network = Network(directory, ("head", "node1", "node2", "store", "spare", "replica"), shared=shared, env=env)
-        self.head, self.node1, self.node2, self.store, self.spare, self.replica = self.network.hosts.values()
+        private = {
+            one.resolve() for one in (REPOSITORY, bin_folder.parent, self._server.path.parent)
+        }
+        shared = [
+            one for one in private if one.is_relative_to("/tmp") and not private & set(one.parents)
+        ]
+        self.network = Network(
+            directory,
+            ("head", "node1", "node2", "store", "spare", "replica"),
+            shared=shared,
+            env=env,
+        )
+        self.head, self.node1, self.node2, self.store, self.spare, self.replica = (
+            self.network.hosts.values()
+        )
         self._tls, self._lean = tls, lean
         self._lag = (0.0, 0.0)  # when the replica got no writes
         self._faults: list[tuple[str, float]] = []
@@ -120,11 +156,23 @@ class Campaign:
     def __enter__(self) -> Campaign:
         self.network.__enter__()
         if self._tls:
-            addresses = ",".join(f"IP:{address}" for address in ("127.0.0.1", *(host.address for host in self.network.hosts.values())))
-            words = (
-                f"req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=ray -addext subjectAltName={addresses} -keyout key.pem -out cert.pem"
+            addresses = ",".join(
+                f"IP:{address}"
+                for address in (
+                    "127.0.0.1",
+                    *(host.address for host in self.network.hosts.values()),
+                )
             )
-            subprocess.run(["openssl", *words.split()], cwd=self.network.directory, check=True, capture_output=True)
+            words = (
+                "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=ray -addext "
+                f"subjectAltName={addresses} -keyout key.pem -out cert.pem"
+            )
+            subprocess.run(
+                ["openssl", *words.split()],
+                cwd=self.network.directory,
+                check=True,
+                capture_output=True,
+            )
         try:
             self._start()
         except BaseException:
@@ -135,7 +183,7 @@ class Campaign:
     def __exit__(self, *_: object) -> None:
         self.network.__exit__()
 
-    # --- the deployment --------------------------------------------------------------------------------------------------------
+    # --- the deployment ---
 
     def _start(self) -> None:
         for host in (self.head, self.node1, self.node2, self.store):
@@ -157,7 +205,16 @@ class Campaign:
         """Start the server with the logs, on the data that the host has."""
         data = Path("/tmp/data")
         (host.files / "data").mkdir(exist_ok=True)
-        words = [*settings(self._server, data, data / "socket"), "--daemonize", "no", "--port", "6379", "--protected-mode", "no", *more]
+        words = [
+            *settings(self._server, data, data / "socket"),
+            "--daemonize",
+            "no",
+            "--port",
+            "6379",
+            "--protected-mode",
+            "no",
+            *more,
+        ]
         host.spawn("store", str(self._server.path), *words)
 
     def join(self, node: Host) -> None:
@@ -165,11 +222,26 @@ class Campaign:
         self._start_ray(node, f"--address={self.head.address}:6379", "--num-cpus=1")
 
     def _start_ray(self, host: Host, *words: str) -> None:
-        """Run Ray as a service: a node that was cut off for too long ends itself, and something has to start it again."""
-        wait = "" if host is self.head else f"until (: </dev/tcp/{self.head.address}/6379) 2>&-; do sleep 0.2; done; "
-        command = f"{wait}while :; do ray start --block --object-store-memory=100000000 {' '.join(words)}; sleep 1; done"
+        """Run Ray as a service: a node that was cut off for too long ends itself, and something has
+        to start it again.
+        """
+        wait = (
+            ""
+            if host is self.head
+            else f"until (: </dev/tcp/{self.head.address}/6379) 2>&-; do sleep 0.2; done; "
+        )
+        command = (
+            f"{wait}while :; do ray start --block --object-store-memory=100000000 "
+            f"{' '.join(words)}; sleep 1; done"
+        )
         takes_jobs = ("dashboard", "dashboard_agent") if host is self.head else ()
-        host.spawn("ray", "bash", "-c", command, env=lean_ray("runtime_env_agent", *takes_jobs) if self._lean else None)
+        host.spawn(
+            "ray",
+            "bash",
+            "-c",
+            command,
+            env=lean_ray("runtime_env_agent", *takes_jobs) if self._lean else None,
+        )
 
     def _submit(self) -> None:
         job = self.head.files / "job"
@@ -205,11 +277,15 @@ class Campaign:
         deadline = time.monotonic() + limit_s
         while not is_so():
             if time.monotonic() > deadline:
-                said = "\n".join(line for line in self.log().splitlines()[-200:] if not line.startswith("hosts-"))
-                raise TimeoutError(f"not within {limit_s:g} s: {what}. The program has said:\n{said[-2_000:]}")
+                said = "\n".join(
+                    line for line in self.log().splitlines()[-200:] if not line.startswith("hosts-")
+                )
+                raise TimeoutError(
+                    f"not within {limit_s:g} s: {what}. The program has said:\n{said[-2_000:]}"
+                )
             time.sleep(0.2)
 
-    # --- the faults ------------------------------------------------------------------------------------------------------------
+    # --- the faults ---
 
     def strike(self, name: str) -> None:
         """Have a fault happen, and wait until runs end that began after it."""
@@ -218,8 +294,15 @@ class Campaign:
         FAULTS[name](self)
         over, ended = time.time(), self.ended()
         try:
-            self._until(lambda: self.ended() > ended + AT_A_TIME, _ON_S, f"runs end after the fault {name!r}")
-            self._tell(f"{name}: {over - began:.0f} s long; {AT_A_TIME + 1} runs have ended within {time.time() - over:.1f} s after it")
+            self._until(
+                lambda: self.ended() > ended + AT_A_TIME,
+                _ON_S,
+                f"runs end after the fault {name!r}",
+            )
+            self._tell(
+                f"{name}: {over - began:.0f} s long; {AT_A_TIME + 1} runs have ended within "
+                f"{time.time() - over:.1f} s after it"
+            )
         except TimeoutError as error:
             self.found.stuck.append(str(error))
             self._tell(f"{name}: STUCK, {error}")
@@ -237,7 +320,11 @@ class Campaign:
 
     def lose_verifier(self) -> None:
         """The host with the only verifier is lost. The workers could fill the one that is left."""
-        host = next(host for host in self.network.hosts.values() if host.is_on and "VerifierActor" in " ".join(host.processes().values()))
+        host = next(
+            host
+            for host in self.network.hosts.values()
+            if host.is_on and "VerifierActor" in " ".join(host.processes().values())
+        )
         host.power_off()
 
     def stop_host(self, seconds: float) -> None:
@@ -268,7 +355,7 @@ class Campaign:
         self.replica.take_address(self.store.address)
         self.store = self.replica
 
-    # --- what must hold --------------------------------------------------------------------------------------------------------
+    # --- what must hold ---
 
     def judge(self) -> Findings:
         """Let all runs end, and judge them."""
@@ -281,7 +368,12 @@ class Campaign:
             return self.found
         made, told = json.loads(report.read_text())
         runs = Runs(Path(), lambda _number: None, 0, made=dict.fromkeys(made), reported=told)
-        tally = [line for host in self.network.hosts.values() if (host.files / "tally").exists() for line in read_all(host.files / "tally")]
+        tally = [
+            line
+            for host in self.network.hosts.values()
+            if (host.files / "tally").exists()
+            for line in read_all(host.files / "tally")
+        ]
         asyncio.run(self._audit(runs, tally))
         return self.found
 
@@ -289,11 +381,15 @@ class Campaign:
         commits = []
         async for case in cases(f"unix://{self.store.files}/data/socket", runs, tally):
             self.found.add(case, self._lag)
-            commits += [record.at for record, _ in case.records if isinstance(record, StepCommitted)]
+            commits += [
+                record.at for record, _ in case.records if isinstance(record, StepCommitted)
+            ]
         commits.sort()
         for (name, began), (_, end) in pairwise([*self._faults, ("", time.time())]):
             times = [began, *(at for at in commits if began < at < end)]
-            self.found.stood_still_s[name] = max((later - earlier for earlier, later in pairwise(times)), default=end - began)
+            self.found.stood_still_s[name] = max(
+                (later - earlier for earlier, later in pairwise(times)), default=end - began
+            )
 
 
 def _is_in_sync(server: redis.Redis) -> bool:
@@ -308,8 +404,12 @@ FAULTS: dict[str, Callable[[Campaign], None]] = {
     "cut off for 30 s": lambda on: on._during(lambda: on.network.cut(on.node1), 30),
     "cut off for 90 s": lambda on: on._during(lambda: on.network.cut(on.node1), 90),
     "sends nothing": lambda on: on._during(lambda: on.network.cut(on.node1, one_way=True), 8),
-    "gets nothing from the head": lambda on: on._during(lambda: on.network.cut(on.head, on.node1, one_way=True), 8),
-    "coordinator without store": lambda on: on._during(lambda: on.network.cut(on.head, on.store), 15),
+    "gets nothing from the head": lambda on: on._during(
+        lambda: on.network.cut(on.head, on.node1, one_way=True), 8
+    ),
+    "coordinator without store": lambda on: on._during(
+        lambda: on.network.cut(on.head, on.store), 15
+    ),
     "worker without store": lambda on: on._during(lambda: on.network.cut(on.node1, on.store), 15),
     "every fifth packet lost": lambda on: on._during(lambda: on.network.lose(20), 10),
     "host stopped": lambda on: on.stop_host(6),
@@ -322,24 +422,46 @@ FAULTS: dict[str, Callable[[Campaign], None]] = {
 
 def main() -> int:
     """The program; 0 when everything held."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("faults", nargs="*", metavar="FAULT", help=f"(default: all) {'; '.join(FAULTS)}")
-    parser.add_argument("--set", nargs="*", default=[], metavar="NAME=VALUE", help="settings of the cluster, such as verifiers=2")
-    parser.add_argument("--tls", action="store_true", help="enable Ray's own TLS; connections between actors always use TLS")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "faults", nargs="*", metavar="FAULT", help=f"(default: all) {'; '.join(FAULTS)}"
+    )
+    parser.add_argument(
+        "--set",
+        nargs="*",
+        default=[],
+        metavar="NAME=VALUE",
+        help="settings of the cluster, such as verifiers=2",
+    )
+    parser.add_argument(
+        "--tls",
+        action="store_true",
+        help="enable Ray's own TLS; connections between actors always use TLS",
+    )
     options = parser.parse_args()
     if why := missing():
         parser.error(why)
     directory = Path(tempfile.mkdtemp(prefix="hosts-", dir="/tmp"))
-    with Campaign(directory, tls=options.tls, **dict(one.split("=", 1) for one in options.set)) as campaign:
+    with Campaign(
+        directory, tls=options.tls, **dict(one.split("=", 1) for one in options.set)
+    ) as campaign:
         for name in options.faults or FAULTS:
             campaign.strike(name)
         found = campaign.judge()
     for name, seconds in found.stood_still_s.items():
         print(f"{name}: at most {seconds:.1f} s without a commit")
     audited = found.audited
-    print(f"{audited.runs:,} runs, {audited.commits:,} commits, {audited.executions:,} executions, {audited.found} violations")
+    print(
+        f"{audited.runs:,} runs, {audited.commits:,} commits, {audited.executions:,} executions, "
+        f"{audited.found} violations"
+    )
     if found.shortened:
-        print(f"{found.shortened} more were at work while the replica got no writes; {found.gone} began and ended then, and have no log")
+        print(
+            f"{found.shortened} more were at work while the replica got no writes; {found.gone} "
+            "began and ended then, and have no log"
+        )
     problems = [*found.stuck, *(text for texts in audited.violations.values() for text in texts)]
     print("\n".join(f"NOT AS IT MUST BE: {one}" for one in problems[:20]))
     if problems:

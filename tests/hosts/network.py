@@ -1,8 +1,10 @@
-"""Several hosts on one machine, made of Linux namespaces, and the network between them. Needs root, iproute2, nftables and util-linux.
+"""Several hosts on one machine, made of Linux namespaces, and the network between them. Needs root,
+iproute2, nftables and util-linux.
 
-Each host has its own network, process ids, host name, /tmp and /dev/shm, so what works here needs no shared disk and no shared process
-table. All of them hang on a bridge that has no way out: no packet leaves the machine. Nothing is left behind, because the kernel removes
-a namespace with its last process, and all processes end with the program that started them.
+Each host has its own network, process ids, host name, /tmp and /dev/shm, so what works here needs
+no shared disk and no shared process table. All of them hang on a bridge that has no way out: no
+packet leaves the machine. Nothing is left behind, because the kernel removes a namespace with its
+last process, and all processes end with the program that started them.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from pathlib import Path
 __all__ = ["Host", "Network", "missing"]
 
 _SUBNET = "10.77.0"
-_WAIT = "while :; do sleep 100000 & wait; done"  # the first process of a host has to reap the orphans of all others
+# The first process of a host has to reap the orphans of all others.
+_WAIT = "while :; do sleep 100000 & wait; done"
 _START_S = 20.0
 
 
@@ -26,27 +29,59 @@ def missing() -> str:
     """Why hosts cannot be made on this machine, "" if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
-    programs = [name for name in ("ip", "nft", "unshare", "nsenter", "setpriv") if shutil.which(name) is None]
+    programs = [
+        name
+        for name in ("ip", "nft", "unshare", "nsenter", "setpriv")
+        if shutil.which(name) is None
+    ]
     if programs:
-        return f"{', '.join(programs)} not found; Debian has them in iproute2, nftables and util-linux"
+        return (
+            f"{', '.join(programs)} not found; Debian has them in iproute2, nftables and util-linux"
+        )
     tried = subprocess.run(
-        ["unshare", "--net", "--mount", "--pid", "--fork", "nft", "add table bridge test"], capture_output=True, text=True, check=False
+        ["unshare", "--net", "--mount", "--pid", "--fork", "nft", "add table bridge test"],
+        capture_output=True,
+        text=True,
+        check=False,
     )
-    return f"this machine allows no network namespaces or no nftables: {tried.stderr.strip()}" if tried.returncode else ""
+    return (
+        f"this machine allows no network namespaces or no nftables: {tried.stderr.strip()}"
+        if tried.returncode
+        else ""
+    )
 
 
 def _run(*command: str, text: str | None = None, timeout_s: float = 60) -> str:
-    done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=timeout_s, check=False)
+    done = subprocess.run(
+        command, input=text, capture_output=True, text=True, timeout=timeout_s, check=False
+    )
     if done.returncode:
-        raise RuntimeError(f"{' '.join(command)} ended with {done.returncode}:\n{done.stdout}{done.stderr}")
+        raise RuntimeError(
+            f"{' '.join(command)} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+        )
     return done.stdout
 
 
-def _start(namespaces: Iterable[str], script: str, log: Path) -> tuple[subprocess.Popen[bytes], int]:
+def _start(
+    namespaces: Iterable[str], script: str, log: Path
+) -> tuple[subprocess.Popen[bytes], int]:
     """Start a shell in new namespaces; the process that ends it, and its own process id."""
-    command = ["setpriv", "--pdeathsig", "KILL", "unshare", *namespaces, "--fork", "--kill-child", "bash", "-c", script]
+    command = [
+        "setpriv",
+        "--pdeathsig",
+        "KILL",
+        "unshare",
+        *namespaces,
+        "--fork",
+        "--kill-child",
+        "bash",
+        "-c",
+        script,
+    ]
     with log.open("ab") as output:
-        outer = subprocess.Popen(command, stdout=output, stderr=output, stdin=subprocess.DEVNULL, start_new_session=True)
+        outer = subprocess.Popen(
+            command, stdout=output, stderr=output, stdin=subprocess.DEVNULL, start_new_session=True
+        )
     children = Path(f"/proc/{outer.pid}/task/{outer.pid}/children")
     deadline = time.monotonic() + _START_S
     while not (found := children.read_text().split()):
@@ -81,7 +116,9 @@ class Host:
         """Start it. Its files are as they were."""
         (self.files / "home").mkdir(parents=True, exist_ok=True)
         self._first, self._pid = _start(
-            ["--net", "--mount", "--uts", "--ipc", "--pid", "--mount-proc"], self._boot(), self._network.logs / f"{self.name}.log"
+            ["--net", "--mount", "--uts", "--ipc", "--pid", "--mount-proc"],
+            self._boot(),
+            self._network.logs / f"{self.name}.log",
         )
         self._network.plug(self._pid, self.port)
         self.take_address(self.address)
@@ -116,7 +153,8 @@ class Host:
         self.address = address
         self._ip("addr", "flush", "dev", "eth0")
         self._ip("addr", "add", f"{address}/24", "dev", "eth0")
-        self._ip("route", "replace", "default", "via", f"{_SUBNET}.254")  # as real hosts have one; nothing is behind it
+        # As real hosts have one; nothing is behind it.
+        self._ip("route", "replace", "default", "via", f"{_SUBNET}.254")
         for other in self._network.hosts.values():
             if other is not self and other.is_on:
                 other._ip("neigh", "flush", "to", address)
@@ -129,33 +167,62 @@ class Host:
         if self._first is not None:
             self._network.unplug(self.port)
             self._first.kill()
-            for process in self._spawned:  # nsenter stops itself when its command is stopped, and does not go on with it
+            # Nsenter stops itself when its command is stopped, and does not go on with it.
+            for process in self._spawned:
                 process.send_signal(signal.SIGCONT)
             for process in (self._first, *self._spawned):
                 process.wait()
             self._first, self._pid, self._spawned = None, 0, []
 
     def _inside(self, command: Iterable[str], env: Mapping[str, str] | None) -> list[str]:
-        words = [f"{name}={value}" for name, value in {**self._network.env, "HOME": "/tmp/home", **(env or {})}.items()]
-        return ["nsenter", "-t", str(self._pid), "--all", "--wdns=/tmp", "--", "env", "-i", *words, *command]
+        words = [
+            f"{name}={value}"
+            for name, value in {**self._network.env, "HOME": "/tmp/home", **(env or {})}.items()
+        ]
+        return [
+            "nsenter",
+            "-t",
+            str(self._pid),
+            "--all",
+            "--wdns=/tmp",
+            "--",
+            "env",
+            "-i",
+            *words,
+            *command,
+        ]
 
-    def run(self, *command: str, env: Mapping[str, str] | None = None, timeout_s: float = 120) -> str:
+    def run(
+        self, *command: str, env: Mapping[str, str] | None = None, timeout_s: float = 120
+    ) -> str:
         """What a command prints that runs there. Raises RuntimeError if it fails."""
         return _run(*self._inside(command, env), timeout_s=timeout_s)
 
     def spawn(self, label: str, *command: str, env: Mapping[str, str] | None = None) -> None:
         """Start a command there and leave it running. Its output goes to the network's `logs`."""
         with (self._network.logs / f"{self.name}.{label}.log").open("ab") as log:
-            process = subprocess.Popen(self._inside(command, env), stdout=log, stderr=log, stdin=subprocess.DEVNULL, start_new_session=True)
+            process = subprocess.Popen(
+                self._inside(command, env),
+                stdout=log,
+                stderr=log,
+                stdin=subprocess.DEVNULL,
+                start_new_session=True,
+            )
         self._spawned.append(process)
 
     def processes(self) -> dict[int, str]:
-        """The command lines of its processes, without the first one, by their process ids on this machine."""
+        """The command lines of its processes, without the first one, by their process ids on this
+        machine.
+        """
         found = {}
         for one in Path("/proc").glob("[0-9]*"):
             try:
-                if (one / "ns/pid").readlink() == Path(f"/proc/{self._pid}/ns/pid").readlink() and one.name != str(self._pid):
-                    found[int(one.name)] = (one / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+                if (one / "ns/pid").readlink() == Path(
+                    f"/proc/{self._pid}/ns/pid"
+                ).readlink() and one.name != str(self._pid):
+                    found[int(one.name)] = (
+                        (one / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+                    )
             except OSError:  # it has ended
                 continue
         return found
@@ -174,11 +241,18 @@ class Host:
 class Network:
     """Hosts by name, and the faults of the network between them. Use it with `with`.
 
-    `shared` = folders below /tmp that every host can read; what is elsewhere on the machine, they all see. `env` = the environment of
-    all commands. `directory` gets the hosts' files and `logs`.
+    `shared` = folders below /tmp that every host can read; what is elsewhere on the machine, they
+    all see. `env` = the environment of all commands. `directory` gets the hosts' files and `logs`.
     """
 
-    def __init__(self, directory: Path, names: Iterable[str], *, shared: Iterable[Path], env: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        names: Iterable[str],
+        *,
+        shared: Iterable[Path],
+        env: Mapping[str, str],
+    ) -> None:
         self.directory, self.shared, self.env = directory, list(shared), env
         self.logs = directory / "logs"
         self.hosts = {name: Host(self, name, number) for number, name in enumerate(names, start=1)}
@@ -187,10 +261,18 @@ class Network:
 
     def __enter__(self) -> Network:
         self.logs.mkdir(parents=True)
-        known = ["127.0.0.1 localhost", *(f"{host.address} {host.name}" for host in self.hosts.values())]
+        known = [
+            "127.0.0.1 localhost",
+            *(f"{host.address} {host.name}" for host in self.hosts.values()),
+        ]
         (self.directory / "hosts").write_text("\n".join(known) + "\n")
         self._bridge, self._pid = _start(["--net", "--pid"], _WAIT, self.logs / "network.log")
-        for words in ("link set lo up", "link add br0 type bridge", "link set br0 up", f"addr add {_SUBNET}.254/24 dev br0"):
+        for words in (
+            "link set lo up",
+            "link add br0 type bridge",
+            "link set br0 up",
+            f"addr add {_SUBNET}.254/24 dev br0",
+        ):
             self._do("ip", *words.split())
         self.heal()
         return self
@@ -207,7 +289,9 @@ class Network:
 
     def plug(self, pid: int, port: str) -> None:
         """Connect the network namespace of a process to the bridge."""
-        self._do("ip", "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", str(pid))
+        self._do(
+            "ip", "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", str(pid)
+        )
         self._do("ip", "link", "set", port, "master", "br0", "up")
         for device in ("lo", "eth0"):
             _run("nsenter", "-t", str(pid), "--net", "ip", "link", "set", device, "up")
@@ -217,7 +301,10 @@ class Network:
         self._do("ip", "link", "del", port)
 
     def _drop(self, rules: Iterable[str]) -> None:
-        rows = ["type filter hook forward priority 0; policy accept;", *(f"{rule} drop" for rule in rules)]
+        rows = [
+            "type filter hook forward priority 0; policy accept;",
+            *(f"{rule} drop" for rule in rules),
+        ]
         chain = "\n".join(["table bridge faults {", "chain forward {", *rows, "}", "}"])
         self._do("nft", "-f", "-", text=f"flush ruleset\n{chain}\n")
 
@@ -226,7 +313,9 @@ class Network:
         self._drop([])
 
     def cut(self, host: Host, *others: Host, one_way: bool = False) -> None:
-        """Lose all packets between a host and these others, or all others. `one_way`: only those that `host` sends."""
+        """Lose all packets between a host and these others, or all others. `one_way`: only those
+        that `host` sends.
+        """
         rules = []
         for other in others or [one for one in self.hosts.values() if one is not host]:
             rules.append(f'iifname "{host.port}" oifname "{other.port}"')

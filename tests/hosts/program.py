@@ -1,6 +1,8 @@
-"""The program of the test: it is submitted as a job, and maps tasks until the file /tmp/enough exists.
+"""The program of the test: it is submitted as a job, and maps tasks until the file /tmp/enough
+exists.
 
-At the end it writes to /tmp/runs.json which runs there were, and what it was told of the end of each.
+At the end it writes to /tmp/runs.json which runs there were, and what it was told of the end of
+each.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ TALLY = Path("/tmp/tally")  # of the host that a step runs on
 
 
 def _long(task: Task) -> Task:
-    """The task with inputs that do not travel with each step: workers and verifiers read them from the store."""
+    """The task with inputs that do not travel with each step: workers and verifiers read them from
+    the store.
+    """
     return Task(task.goal, {**task.inputs, "more": "x" * 20_000}, task.id)
 
 

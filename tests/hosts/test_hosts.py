@@ -25,8 +25,13 @@ def test_runs_continue_when_hosts_are_cut_off_or_lost(directory: Path) -> None:
     if why := missing():
         pytest.skip(why)
     with Campaign(directory, lean=True) as campaign:
-        join = f"from agentraft_ray.cluster import Cluster; Cluster.connect('{campaign.head.address}:6379')"
-        with pytest.raises(RuntimeError, match=r"this machine is no node of the Ray cluster at .* ray job submit"):
+        join = (
+            "from agentraft_ray.cluster import Cluster; "
+            f"Cluster.connect('{campaign.head.address}:6379')"
+        )
+        with pytest.raises(
+            RuntimeError, match=r"this machine is no node of the Ray cluster at .* ray job submit"
+        ):
             campaign.store.run("python", "-c", join, timeout_s=50)
         for fault in ("cut off for 5 s", "host lost, another joins"):
             campaign.strike(fault)

@@ -15,7 +15,9 @@ from tests.hosts.network import Network, missing
 def test_a_host_that_was_stopped_once_can_be_powered_off(tmp_path: Path) -> None:
     if why := missing():
         pytest.skip(why)
-    with Network(tmp_path, ["node"], shared=[], env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}) as network:
+    with Network(
+        tmp_path, ["node"], shared=[], env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+    ) as network:
         host = network.hosts["node"]
         host.power_on()
         host.spawn("service", "sleep", "600")

@@ -1,4 +1,5 @@
-"""For the programs that tests start: they collect garbage less often, which saves a fifth of the CPU that imports take.
+"""For the programs that tests start: they collect garbage less often, which saves a fifth of the
+CPU that imports take.
 
 Not for tests that measure memory.
 """
@@ -19,6 +20,7 @@ LEAN_PATH = os.pathsep.join([str(_FOLDER.parents[1]), str(_FOLDER)])
 @pytest.fixture(autouse=True)
 def lean_python() -> Iterator[None]:
     """Every program that inherits the environment does so."""
-    with pytest.MonkeyPatch.context() as patch:  # not the test's own, whose changes would then outlast its other fixtures
+    # Not the test's own, whose changes would then outlast its other fixtures.
+    with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", LEAN_PATH)
         yield

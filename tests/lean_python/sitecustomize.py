@@ -1,4 +1,6 @@
-"""Python imports this file at the start of each process that has this folder on its PYTHONPATH; see `tests.lean_python`."""
+"""Python imports this file at the start of each process that has this folder on its PYTHONPATH; see
+`tests.lean_python`.
+"""
 
 import atexit
 import gc

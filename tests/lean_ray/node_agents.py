@@ -1,4 +1,6 @@
-"""What runs instead of the two agents of a Ray node: `python node_agents.py ROLE ARGUMENTS...`; see `tests.lean_ray`."""
+"""What runs instead of the two agents of a Ray node: `python node_agents.py ROLE ARGUMENTS...`; see
+`tests.lean_ray`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,15 @@ from typing import Any
 
 from sitecustomize import KEEPS, node_address, option
 
-ACTORS = ("options", "checkpoint_store", "breaker.actor", "coordinator", "worker", "verifier", "wiring")
+ACTORS = (
+    "options",
+    "checkpoint_store",
+    "breaker.actor",
+    "coordinator",
+    "worker",
+    "verifier",
+    "wiring",
+)
 
 
 def report_ports(**ports: int) -> None:
@@ -38,7 +48,9 @@ def dashboard_agent() -> None:
 
 
 def runtime_env_agent() -> None:
-    """Starts the node's fork servers. It takes this agent's place because the raylet starts the agent before any worker, and ends it."""
+    """Starts the node's fork servers. It takes this agent's place because the raylet starts the
+    agent before any worker, and ends it.
+    """
     with socket.create_server(node_address(), family=socket.AF_UNIX) as server:
         if "runtime_env_agent" not in KEEPS:
             report_ports(runtime_env_agent_port=1)
@@ -49,7 +61,9 @@ def runtime_env_agent() -> None:
 
 
 def name_fork_servers(server: socket.socket) -> None:
-    """Ray reads variables when it is imported, the id of the job among them. So each environment gets a fork server of its own."""
+    """Ray reads variables when it is imported, the id of the job among them. So each environment
+    gets a fork server of its own.
+    """
     known: list[tuple[dict[str, str], str]] = []
     for client, place in requests(server):
         is_new = place not in known
@@ -76,10 +90,15 @@ def fork_server() -> None:
 
 
 def requests(server: socket.socket) -> Iterator[tuple[socket.socket, Any]]:
-    """Who asks, and what. A connection is closed when the next request is wanted. The process ends with the raylet."""
+    """Who asks, and what. A connection is closed when the next request is wanted. The process ends
+    with the raylet.
+    """
     while sys.stdin not in select.select([server, sys.stdin], [], [])[0]:
         client = server.accept()[0]
-        if struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1] == os.getuid():
+        if (
+            struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1]
+            == os.getuid()
+        ):
             with contextlib.suppress(EOFError, ConnectionError), client.makefile("rb") as request:
                 yield client, marshal.load(request)
         client.close()
@@ -93,11 +112,19 @@ def run(words: list[str]) -> None:
 
 def preload() -> None:
     gc.disable()
-    for name in ("ray", *(f"agentraft_ray.actors.{name}" for name in ACTORS), *os.environ["LEAN_RAY_PRELOAD"].split()):
+    for name in (
+        "ray",
+        *(f"agentraft_ray.actors.{name}" for name in ACTORS),
+        *os.environ["LEAN_RAY_PRELOAD"].split(),
+    ):
         importlib.import_module(name)
     gc.freeze()
     gc.enable()
 
 
 if __name__ == "__main__":
-    {"dashboard_agent": dashboard_agent, "runtime_env_agent": runtime_env_agent, "fork_server": fork_server}[sys.argv[1]]()
+    {
+        "dashboard_agent": dashboard_agent,
+        "runtime_env_agent": runtime_env_agent,
+        "fork_server": fork_server,
+    }[sys.argv[1]]()

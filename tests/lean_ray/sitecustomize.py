@@ -1,4 +1,5 @@
-"""Python imports this file at the start of each process that has this folder on its PYTHONPATH; see `tests.lean_ray`.
+"""Python imports this file at the start of each process that has this folder on its PYTHONPATH; see
+`tests.lean_ray`.
 
 Its imports are few and low-level because every worker pays for them.
 """
@@ -47,16 +48,34 @@ def enter_runtime_environment():
     context = json.loads(option("serialized-runtime-env-context"))
     for name, value in context.get("env_vars", {}).items():
         os.environ[name] = re.sub(r"\$\{[A-Z0-9_]+\}", "", os.path.expandvars(value))
-    words = [word for word in sys.argv[1:] if not word.startswith(("--serialized-runtime-env-context=", "--language="))]
-    os.execvp("bash", ["bash", "-c", " ".join([*context.get("command_prefix", ()), "exec", shlex.join([sys.executable, *words])])])
+    words = [
+        word
+        for word in sys.argv[1:]
+        if not word.startswith(("--serialized-runtime-env-context=", "--language="))
+    ]
+    os.execvp(
+        "bash",
+        [
+            "bash",
+            "-c",
+            " ".join(
+                [*context.get("command_prefix", ()), "exec", shlex.join([sys.executable, *words])]
+            ),
+        ],
+    )
 
 
 def run_stand_in(role):
-    os.execv(sys.executable, [sys.executable, __file__.replace("sitecustomize.py", "node_agents.py"), role, *sys.argv])
+    os.execv(
+        sys.executable,
+        [sys.executable, __file__.replace("sitecustomize.py", "node_agents.py"), role, *sys.argv],
+    )
 
 
 class WithoutHelpers:
-    """An import hook that keeps Ray from starting its monitors, its client server and its dashboard. `ray.init` has no options for that."""
+    """An import hook that keeps Ray from starting its monitors, its client server and its
+    dashboard. `ray.init` has no options for that.
+    """
 
     @staticmethod
     def find_spec(name, path, _target=None):
@@ -67,7 +86,9 @@ class WithoutHelpers:
 
         def execute_and_change(module):
             execute(module)
-            module.Node.start_monitor = module.Node.start_log_monitor = module.Node.start_ray_client_server = lambda _node: None
+            module.Node.start_monitor = module.Node.start_log_monitor = (
+                module.Node.start_ray_client_server
+            ) = lambda _node: None
             if "dashboard" not in KEEPS:
                 module.Node.start_api_server = lambda node, **_: setattr(node, "_webui_url", "")
 
@@ -75,7 +96,8 @@ class WithoutHelpers:
         return spec
 
 
-gc.set_threshold(100_000)  # at the default of 700, looking for garbage is a fifth of what imports cost
+# At the default of 700, looking for garbage is a fifth of what imports cost.
+gc.set_threshold(100_000)
 
 if sys.argv[0].endswith("/ray/_private/workers/default_worker.py"):
     run_as_fork()
@@ -86,9 +108,12 @@ elif sys.argv[0].endswith("/ray/_private/runtime_env/agent/main.py"):
 elif sys.argv[0].endswith("/ray/dashboard/agent.py") and "dashboard_agent" not in KEEPS:
     run_stand_in("dashboard_agent")
 elif sys.argv[0].endswith("/ray/dashboard/dashboard.py") and "dashboard" in KEEPS:
-    sys.argv.append("--modules-to-load=JobHead,NodeHead")  # what jobs need; each module is a process
+    # What jobs need; each module is a process.
+    sys.argv.append("--modules-to-load=JobHead,NodeHead")
 else:
     sys.meta_path.insert(0, WithoutHelpers)
-    sys.modules["ray.serve.scripts"] = None  # a third of the start of each `ray` command, which does without it
+    # A third of the start of each `ray` command, which does without it.
+    sys.modules["ray.serve.scripts"] = None
     if not {"dashboard", "dashboard_agent"} & {*KEEPS}:
-        sys.modules["ray.dashboard.optional_deps"] = None  # Ray imports all of them, only to see whether they are installed
+        # Ray imports all of them, only to see whether they are installed.
+        sys.modules["ray.dashboard.optional_deps"] = None

@@ -1,4 +1,6 @@
-"""Real Ollama and llama.cpp servers with a 135M-parameter model. `make test-servers` installs them and sets MODEL_SERVERS."""
+"""Real Ollama and llama.cpp servers with a 135M-parameter model. `make test-servers` installs them
+and sets MODEL_SERVERS.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +26,16 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 REVISION = "12fd25f77366fa6b3b4b768ec3050bf629380bac"
 STARTUP_TIMEOUT_S = 300
 
-_CHAT = "{{- range .Messages }}<|im_start|>{{ .Role }}\n{{ .Content }}%s<|im_end|>\n{{ end }}<|im_start|>assistant\n"
-# The model cannot think. This template opens a thinking block that it never closes, unless the request turns thinking off.
-_THINKING = _CHAT % "{{ if .Thinking }}<think>{{ .Thinking }}</think>{{ end }}" + "{{ if .Think }}<think>{{ end }}"
+_CHAT = (
+    "{{- range .Messages }}<|im_start|>{{ .Role }}\n{{ .Content }}%s<|im_end|>\n{{ end "
+    "}}<|im_start|>assistant\n"
+)
+# The model cannot think. This template opens a thinking block that it never closes, unless the
+# request turns thinking off.
+_THINKING = (
+    _CHAT % "{{ if .Thinking }}<think>{{ .Thinking }}</think>{{ end }}"
+    + "{{ if .Think }}<think>{{ end }}"
+)
 _TEMPLATES = {"tiny": _CHAT % "", "thinker": _THINKING}
 
 
@@ -36,9 +45,13 @@ def _free_port() -> int:
 
 
 @contextlib.contextmanager
-def _serving(command: list[str], health_url: str, log: Path, environment: dict[str, str]) -> Iterator[None]:
+def _serving(
+    command: list[str], health_url: str, log: Path, environment: dict[str, str]
+) -> Iterator[None]:
     with log.open("w") as output:
-        process = subprocess.Popen(command, env=environment, stdout=output, stderr=output, start_new_session=True)
+        process = subprocess.Popen(
+            command, env=environment, stdout=output, stderr=output, start_new_session=True
+        )
     try:
         deadline = time.monotonic() + STARTUP_TIMEOUT_S
         while not _responds(health_url):
@@ -76,20 +89,45 @@ def _create_models(program: str, environment: dict[str, str], folder: Path) -> N
     if not _manifest("tiny").exists():
         from huggingface_hub import snapshot_download
 
-        files = ["config.json", "model.safetensors", "special_tokens_map.json", "tokenizer.json", "tokenizer_config.json"]
-        snapshot_download(MODEL, revision=REVISION, allow_patterns=files, local_dir=folder / "model")
+        files = [
+            "config.json",
+            "model.safetensors",
+            "special_tokens_map.json",
+            "tokenizer.json",
+            "tokenizer_config.json",
+        ]
+        snapshot_download(
+            MODEL, revision=REVISION, allow_patterns=files, local_dir=folder / "model"
+        )
     for name, template in _TEMPLATES.items():
-        source, options = ("tiny", []) if _manifest("tiny").exists() else (folder / "model", ["--quantize", "q8_0"])
-        (folder / "Modelfile").write_text(f'FROM {source}\nTEMPLATE """{template}"""\nPARAMETER num_thread 1\n')
+        source, options = (
+            ("tiny", [])
+            if _manifest("tiny").exists()
+            else (folder / "model", ["--quantize", "q8_0"])
+        )
+        (folder / "Modelfile").write_text(
+            f'FROM {source}\nTEMPLATE """{template}"""\nPARAMETER num_thread 1\n'
+        )
         command = [program, "create", name, *options]
-        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, check=False, timeout=STARTUP_TIMEOUT_S)
+        done = subprocess.run(
+            command,
+            cwd=folder,
+            env=environment,
+            capture_output=True,
+            check=False,
+            timeout=STARTUP_TIMEOUT_S,
+        )
         assert done.returncode == 0, done.stderr[-500:]
 
 
 @pytest.fixture(scope="session")
 def ollama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The base URL of an Ollama server with the models `tiny` and `thinker`."""
-    folder, host, program = tmp_path_factory.mktemp("ollama"), f"127.0.0.1:{_free_port()}", str(ROOT / "ollama" / "bin" / "ollama")
+    folder, host, program = (
+        tmp_path_factory.mktemp("ollama"),
+        f"127.0.0.1:{_free_port()}",
+        str(ROOT / "ollama" / "bin" / "ollama"),
+    )
     environment = {
         "HOME": str(folder),
         "OLLAMA_CONTEXT_LENGTH": str(CONTEXT_TOKENS),
@@ -97,7 +135,9 @@ def ollama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         "OLLAMA_MODELS": str(ROOT / "models"),
         "OLLAMA_NO_CLOUD": "1",
     }
-    with _serving([program, "serve"], f"http://{host}/api/version", folder / "server.log", environment):
+    with _serving(
+        [program, "serve"], f"http://{host}/api/version", folder / "server.log", environment
+    ):
         _create_models(program, environment, folder)
         yield f"http://{host}/v1"
 
@@ -106,8 +146,21 @@ def ollama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def llama_cpp(ollama: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The base URL of a llama.cpp server whose four slots share one context, as they do by default."""
     port = _free_port()
-    command = [str(ROOT / "llama.cpp" / "bin" / "llama-server"), "--model", str(_weights()), "--host", "127.0.0.1", "--port", str(port)]
+    command = [
+        str(ROOT / "llama.cpp" / "bin" / "llama-server"),
+        "--model",
+        str(_weights()),
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+    ]
     command += ["--ctx-size", str(CONTEXT_TOKENS), "--threads", "1"]
     log = tmp_path_factory.mktemp("llama_cpp") / "server.log"
-    with _serving(command, f"http://127.0.0.1:{port}/health", log, {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}):
+    with _serving(
+        command,
+        f"http://127.0.0.1:{port}/health",
+        log,
+        {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"},
+    ):
         yield f"http://127.0.0.1:{port}/v1"

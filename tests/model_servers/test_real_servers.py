@@ -1,4 +1,6 @@
-"""`LLMVerifier` on real servers. The model is too small to judge, so these tests check how each request ends, not the verdict."""
+"""`LLMVerifier` on real servers. The model is too small to judge, so these tests check how each
+request ends, not the verdict.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +27,26 @@ JAPANESE = "家賃は毎月払う。"
 READ_WHOLE_PROMPT = (None, FaultKind.TRUNCATED, FaultKind.MALFORMED)  # the model may ramble
 
 
-def judge(url: str | None, model: str = "tiny", max_tokens: int = 12, **options: Any) -> LLMVerifier:
+def judge(
+    url: str | None, model: str = "tiny", max_tokens: int = 12, **options: Any
+) -> LLMVerifier:
     limits = ProviderLimits(call_timeout_s=TIMEOUT_S, thinking_tokens=8)
-    return LLMVerifier(**{"provider": "openai", **options}, model=model, base_url=url, max_tokens=max_tokens, limits=limits)
+    return LLMVerifier(
+        **{"provider": "openai", **options},
+        model=model,
+        base_url=url,
+        max_tokens=max_tokens,
+        limits=limits,
+    )
 
 
 def request(source: str) -> VerifyInput:
-    return VerifyInput(Task("State the rent.", {"lease": source}), Step("answer", print), OUTPUT, deadline_s=TIMEOUT_S)
+    return VerifyInput(
+        Task("State the rent.", {"lease": source}),
+        Step("answer", print),
+        OUTPUT,
+        deadline_s=TIMEOUT_S,
+    )
 
 
 def kind_of(verdict: VerificationResult) -> FaultKind | None:
@@ -40,7 +55,9 @@ def kind_of(verdict: VerificationResult) -> FaultKind | None:
 
 
 async def reply_to(verifier: LLMVerifier, source: str) -> Completion:
-    reply = await complete(verifier._config, SYSTEM, user_prompt(question(request(source)), OUTPUT), TIMEOUT_S)
+    reply = await complete(
+        verifier._config, SYSTEM, user_prompt(question(request(source)), OUTPUT), TIMEOUT_S
+    )
     assert isinstance(reply, Completion), reply
     return reply
 
@@ -52,7 +69,9 @@ async def source_leaving(url: str, free_tokens: int) -> str:
 
 
 @pytest.mark.parametrize("source", [ENGLISH, JAPANESE], ids=["english", "japanese"])
-async def test_ollama_prompt_that_fits_is_accepted_also_from_the_cache(ollama: str, source: str) -> None:
+async def test_ollama_prompt_that_fits_is_accepted_also_from_the_cache(
+    ollama: str, source: str
+) -> None:
     for _ in range(2):
         assert kind_of(await judge(ollama).verify(request(source * 3))) in READ_WHOLE_PROMPT
 
@@ -68,12 +87,19 @@ async def test_ollama_context_shift_during_the_reply_abstains(ollama: str) -> No
     assert kind_of(verdict) is FaultKind.TOO_LONG
 
 
-async def test_ollama_truncation_is_detected_over_the_anthropic_protocol(ollama: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ollama_truncation_is_detected_over_the_anthropic_protocol(
+    ollama: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("ANTHROPIC_BASE_URL", ollama.removesuffix("/v1"))
-    assert kind_of(await judge(None, provider="anthropic").verify(request(ENGLISH * 50))) is FaultKind.TOO_LONG
+    assert (
+        kind_of(await judge(None, provider="anthropic").verify(request(ENGLISH * 50)))
+        is FaultKind.TOO_LONG
+    )
 
 
-async def test_ollama_from_the_environment_keeps_the_output_limit(ollama: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ollama_from_the_environment_keeps_the_output_limit(
+    ollama: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OPENAI_BASE_URL", ollama)
     assert (await reply_to(judge(None, max_tokens=5), ENGLISH)).tokens_out == 5
 
@@ -99,7 +125,9 @@ async def test_llama_cpp_long_prompt_abstains(llama_cpp: str) -> None:
 
 
 async def test_llama_cpp_full_context_during_the_reply_abstains(llama_cpp: str) -> None:
-    verdict = await judge(llama_cpp, max_tokens=400).verify(request(await source_leaving(llama_cpp, 20)))
+    verdict = await judge(llama_cpp, max_tokens=400).verify(
+        request(await source_leaving(llama_cpp, 20))
+    )
     assert kind_of(verdict) is FaultKind.TOO_LONG
     assert "context was full" in verdict.reasoning
 
@@ -108,7 +136,14 @@ async def test_llama_cpp_shared_context_is_recovered_from(llama_cpp: str) -> Non
     verifier = judge(llama_cpp)
 
     async def round_of_two() -> set[FaultKind | None]:
-        return set(map(kind_of, await asyncio.gather(*(verifier.verify(request(f"{n}. {ENGLISH}")) for n in range(2)))))
+        return set(
+            map(
+                kind_of,
+                await asyncio.gather(
+                    *(verifier.verify(request(f"{n}. {ENGLISH}")) for n in range(2))
+                ),
+            )
+        )
 
     assert FaultKind.OVERLOADED in await round_of_two()
     assert await round_of_two() <= set(READ_WHOLE_PROMPT)
@@ -116,8 +151,12 @@ async def test_llama_cpp_shared_context_is_recovered_from(llama_cpp: str) -> Non
 
 async def test_llama_cpp_json_mode_does_not_constrain_the_reply(llama_cpp: str) -> None:
     verifier = judge(llama_cpp, max_tokens=40)
-    connections_here().traits[verifier._config.endpoint] = ModelTraits(Mechanism.JSON, ran_out_thinking=True, template_options=True)
-    reply = await complete(verifier._config, "Answer briefly.", "What is the capital of France?", TIMEOUT_S)
+    connections_here().traits[verifier._config.endpoint] = ModelTraits(
+        Mechanism.JSON, ran_out_thinking=True, template_options=True
+    )
+    reply = await complete(
+        verifier._config, "Answer briefly.", "What is the capital of France?", TIMEOUT_S
+    )
     assert isinstance(reply, Completion), reply
     assert isinstance(verifier._read(replace(reply, stop=StopReason.COMPLETE)), ParseFailure)
     assert "{" not in reply.text
@@ -125,5 +164,7 @@ async def test_llama_cpp_json_mode_does_not_constrain_the_reply(llama_cpp: str) 
 
 @pytest.mark.parametrize("server", ["ollama", "llama_cpp"])
 async def test_schema_gives_a_complete_verdict(ollama: str, llama_cpp: str, server: str) -> None:
-    verdict = await judge(ollama if server == "ollama" else llama_cpp, max_tokens=150).verify(request(OUTPUT))
+    verdict = await judge(ollama if server == "ollama" else llama_cpp, max_tokens=150).verify(
+        request(OUTPUT)
+    )
     assert kind_of(verdict) is None

@@ -26,7 +26,9 @@ Python = Callable[..., subprocess.CompletedProcess[str]]
 
 
 def link_packages(requirements: list[str], site_packages: Path) -> None:
-    """Link the installed files of the requirements, and of their own requirements, into another environment."""
+    """Link the installed files of the requirements, and of their own requirements, into another
+    environment.
+    """
     for requirement in map(Requirement, requirements):
         if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
             package = distribution(requirement.name)
@@ -50,7 +52,15 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def python(environment: Path, tmp_path: Path) -> Python:
     def run(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
         command = [environment / "bin" / "python", *arguments]
-        return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=300, check=False)
+        return subprocess.run(
+            command,
+            cwd=tmp_path,
+            env=variables,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
 
     return run
 
@@ -61,8 +71,16 @@ def output_of(done: subprocess.CompletedProcess[str]) -> str:
 
 
 def test_named_extras_exist() -> None:
-    sources = [file.read_text() for folder in ("agentraft_ray", "actors", "cluster") for file in (ROOT / folder).rglob("*.py")]
-    imported = {extra for source in sources for extra in re.findall(r'importing_extra\(.*, "([\w-]+)"\)', source)}
+    sources = [
+        file.read_text()
+        for folder in ("agentraft_ray", "actors", "cluster")
+        for file in (ROOT / folder).rglob("*.py")
+    ]
+    imported = {
+        extra
+        for source in sources
+        for extra in re.findall(r'importing_extra\(.*, "([\w-]+)"\)', source)
+    }
     assert {*EXTRAS, *imported} <= PROJECT["optional-dependencies"].keys()
     assert all(EXTRAS[provider.extra] == (provider.package,) for provider in PROVIDERS.values())
 
@@ -89,10 +107,18 @@ def test_command_line_runs_on_the_embedded_store(python: Python) -> None:
         return output_of(python("-m", "agentraft_ray", *arguments))
 
     agentraft("init", ".")
-    assert json.loads(agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1", "--json"))["status"] == "succeeded"
+    assert (
+        json.loads(agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1", "--json"))[
+            "status"
+        ]
+        == "succeeded"
+    )
     assert "memo-1" in agentraft("ls")
     assert "train" in agentraft("verifier", "--help")
-    findings = {finding["what"]: finding for finding in json.loads(agentraft("doctor", "--json"))["findings"]}
+    findings = {
+        finding["what"]: finding
+        for finding in json.loads(agentraft("doctor", "--json"))["findings"]
+    }
     assert findings["ray"]["state"] == "ok"
     assert "pip install 'agentraft-ray[cluster]'" in findings["ray"]["found"]
     assert findings["extras"]["found"].startswith("installed: none;")
@@ -148,14 +174,23 @@ for verifier in VLLMVerifier("org/model", base_url="http://127.0.0.1:1"), LLMVer
         ("serve --ray-serve", "ray-serve"),
     ],
 )
-def test_commands_report_missing_extras(python: Python, tmp_path: Path, command: str, extras: str) -> None:
-    (tmp_path / "grounded.py").write_text("from agentraft_ray.verifier import GroundingVerifier\nGroundingVerifier()\n")
+def test_commands_report_missing_extras(
+    python: Python, tmp_path: Path, command: str, extras: str
+) -> None:
+    (tmp_path / "grounded.py").write_text(
+        "from agentraft_ray.verifier import GroundingVerifier\nGroundingVerifier()\n"
+    )
     done = python("-m", "agentraft_ray", *command.split())
     assert done.returncode == 2
-    assert re.fullmatch(rf"agentraft: .* Run: pip install 'agentraft-ray\[{extras}\]'\n", done.stderr)
+    assert re.fullmatch(
+        rf"agentraft: .* Run: pip install 'agentraft-ray\[{extras}\]'\n", done.stderr
+    )
 
 
-@pytest.mark.parametrize(("program", "extras"), [("benchmarks", "bench"), ("examples.audit_documents", "cluster,grounding")])
+@pytest.mark.parametrize(
+    ("program", "extras"),
+    [("benchmarks", "bench"), ("examples.audit_documents", "cluster,grounding")],
+)
 def test_programs_report_missing_extras(python: Python, program: str, extras: str) -> None:
     done = python("-m", program)
     assert done.returncode == 2

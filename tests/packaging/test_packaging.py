@@ -1,4 +1,6 @@
-"""One package however it is installed: wheel, sdist and checkout hold the same files, the symlinked rooms included."""
+"""One package however it is installed: wheel, sdist and checkout hold the same files, the symlinked
+rooms included.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,13 @@ pytestmark = pytest.mark.slow
 def checkout_files() -> set[str]:
     folders = [PACKAGE, PACKAGE / "actors", PACKAGE / "cluster"]
     patterns = ("*.py", "*.lua", "py.typed", "_cli/project/*", "serve/static/*")
-    files = {file for folder in folders for pattern in patterns for file in folder.rglob(pattern) if file.is_file()}
+    files = {
+        file
+        for folder in folders
+        for pattern in patterns
+        for file in folder.rglob(pattern)
+        if file.is_file()
+    }
     return {str(file.relative_to(ROOT)) for file in files}
 
 
@@ -39,7 +47,9 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in ("agentraft_ray", "actors", "cluster"):
         shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=leave_out)
     make_sdist = f"from setuptools import build_meta; print(build_meta.build_sdist({str(out)!r}))"
-    subprocess.run([sys.executable, "-c", make_sdist], cwd=source, check=True, capture_output=True, text=True)
+    subprocess.run(
+        [sys.executable, "-c", make_sdist], cwd=source, check=True, capture_output=True, text=True
+    )
     (sdist,) = out.glob("*.tar.gz")
     pip = [
         sys.executable,
@@ -69,7 +79,11 @@ def test_the_wheel_holds_every_file_of_the_package_and_no_second_copy(built: Pat
 def test_the_sdist_holds_every_file_as_a_file(built: Path) -> None:
     (sdist,) = built.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
-        files = {member.name.split("/", 1)[1]: member for member in archive.getmembers() if "/" in member.name}
+        files = {
+            member.name.split("/", 1)[1]: member
+            for member in archive.getmembers()
+            if "/" in member.name
+        }
     assert checkout_files() <= set(files)
     assert [name for name in checkout_files() if not files[name].isfile()] == []
 
@@ -82,7 +96,9 @@ def test_the_wheel_is_importable_outside_the_checkout(built: Path, tmp_path: Pat
         "import agentraft_ray, agentraft_ray.actors, agentraft_ray.cluster\n"
         "print(agentraft_ray.__file__); print(agentraft_ray.actors.__file__)"
     )
-    found = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, capture_output=True, text=True)
+    found = subprocess.run(
+        [sys.executable, "-c", script], cwd=tmp_path, check=True, capture_output=True, text=True
+    )
     assert found.stdout.split() == [
         str(tmp_path / "agentraft_ray/__init__.py"),
         str(tmp_path / "agentraft_ray/actors/__init__.py"),
@@ -90,14 +106,26 @@ def test_the_wheel_is_importable_outside_the_checkout(built: Path, tmp_path: Pat
 
 
 def test_the_constraints_pin_plain_versions_of_everything_that_the_project_names() -> None:
-    lines = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if line and not line.startswith("#")]
-    assert [line for line in lines if not re.fullmatch(r"[A-Za-z0-9._-]+==[A-Za-z0-9.]+", line)] == []
+    lines = [
+        line
+        for line in (ROOT / "constraints.txt").read_text().splitlines()
+        if line and not line.startswith("#")
+    ]
+    assert [
+        line for line in lines if not re.fullmatch(r"[A-Za-z0-9._-]+==[A-Za-z0-9.]+", line)
+    ] == []
     pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    apart = {"crewai", "google-adk", "judge", "llama-index", "ray-train", "train", "vllm"}  # tested in environments of their own
-    extras = {name: wanted for name, wanted in project["optional-dependencies"].items() if name not in apart}
+    # Tested in environments of their own.
+    apart = {"crewai", "google-adk", "judge", "llama-index", "ray-train", "train", "vllm"}
+    extras = {
+        name: wanted
+        for name, wanted in project["optional-dependencies"].items()
+        if name not in apart
+    }
     wanted = {
-        re.split(r"[^A-Za-z0-9-]", one)[0] for one in [*project["dependencies"], *(one for extra in extras.values() for one in extra)]
+        re.split(r"[^A-Za-z0-9-]", one)[0]
+        for one in [*project["dependencies"], *(one for extra in extras.values() for one in extra)]
     }
     assert wanted - {"agentraft-ray"} - pinned == set()
 
@@ -108,5 +136,9 @@ def test_the_environment_with_vllm_has_everything_that_the_project_needs() -> No
     there = {line.split("==")[0].lower().replace("_", "-") for line in lines}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    needed = project["dependencies"] + [one for name in ("cluster", "grounding", "judge", "train", "vllm-client") for one in extras[name]]
+    needed = project["dependencies"] + [
+        one
+        for name in ("cluster", "grounding", "judge", "train", "vllm-client")
+        for one in extras[name]
+    ]
     assert {re.split(r"[^A-Za-z0-9-]", one)[0] for one in needed} - there == {"agentraft-ray"}

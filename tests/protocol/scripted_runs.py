@@ -1,4 +1,6 @@
-"""Short runs of the machine, scripted by hand: no host, no faults. Each leaves a log and a trace of all that went in and out."""
+"""Short runs of the machine, scripted by hand: no host, no faults. Each leaves a log and a trace of
+all that went in and out.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,16 @@ from agentraft_ray._protocol.messages import (
     WorkerLost,
 )
 from agentraft_ray._protocol.plan import BudgetSpec, PlanSpec, Policies, StepSpec, plan_of
-from agentraft_ray._protocol.records import CallKind, CallStage, OwnerClaimed, Question, RunAdmitted, RunReopened, TaskRecord, encode_record
+from agentraft_ray._protocol.records import (
+    CallKind,
+    CallStage,
+    OwnerClaimed,
+    Question,
+    RunAdmitted,
+    RunReopened,
+    TaskRecord,
+    encode_record,
+)
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Cost, FailureCause, VerificationResult
 
@@ -42,7 +53,10 @@ class ScriptedRun:
     """One owner's epoch after the other over one log; `trace` has a line for everything."""
 
     def __init__(self, policies: Policies = _USUAL, **steps: StepSpec | None) -> None:
-        block = tuple(spec or StepSpec(name, (k - 1,) if k else (), goal=f"do {name}") for k, (name, spec) in enumerate(steps.items()))
+        block = tuple(
+            spec or StepSpec(name, (k - 1,) if k else (), goal=f"do {name}")
+            for k, (name, spec) in enumerate(steps.items())
+        )
         plan = plan_of(PlanSpec("scripted", block, 1, policies))
         self.log: list[bytes] = []
         self.trace: list[str] = []
@@ -50,14 +64,19 @@ class ScriptedRun:
         self.epoch = 0
         self.messages = 0
         self.open: list[AnyCommand] = []
-        admitted = RunAdmitted(RUN, TaskRecord("the task", b"\x80", "task-1"), plan.spec, plan.fingerprint, self.now)
+        admitted = RunAdmitted(
+            RUN, TaskRecord("the task", b"\x80", "task-1"), plan.spec, plan.fingerprint, self.now
+        )
         self._write(encode_record(admitted), "RunAdmitted")
         self.claim()
 
     def claim(self) -> None:
         """A new owner takes over from the log alone."""
         self.epoch += 1
-        self._write(encode_record(OwnerClaimed(self.epoch, f"owner-{self.epoch}", self.now)), f"OwnerClaimed epoch={self.epoch}")
+        self._write(
+            encode_record(OwnerClaimed(self.epoch, f"owner-{self.epoch}", self.now)),
+            f"OwnerClaimed epoch={self.epoch}",
+        )
         self.machine = RunMachine(fold(RUN, self.log), listening=False)
         assert self.machine.token == OwnerToken(self.epoch, f"owner-{self.epoch}")
         self.open = []
@@ -67,7 +86,9 @@ class ScriptedRun:
     def reopen(self) -> None:
         """A person wants the run to be tried again, and a new owner does so."""
         self.epoch += 1
-        record = RunReopened(self.epoch, "retry", self.now, fold(RUN, self.log).to_begin_anew(), by="ann")
+        record = RunReopened(
+            self.epoch, "retry", self.now, fold(RUN, self.log).to_begin_anew(), by="ann"
+        )
         self._write(encode_record(record), _short(record))
         self.claim()
 
@@ -78,19 +99,32 @@ class ScriptedRun:
         self._take()
         return self
 
-    # --- answers to the oldest open command of a kind ----------------------------------------------------------------------
+    # --- answers to the oldest open command of a kind ---
 
     def returns(self, output: str, tokens: int = 0) -> ScriptedRun:
         return self.feed(StepReturned(self._next(RunStep).call, output.encode(), Cost(tokens)))
 
     def raises(self, message: str, cause: str = "") -> ScriptedRun:
-        return self.feed(StepRaised(self._next(RunStep).call, FailureCause.RAISED, message, causes=(_path(cause),) if cause else ()))
+        return self.feed(
+            StepRaised(
+                self._next(RunStep).call,
+                FailureCause.RAISED,
+                message,
+                causes=(_path(cause),) if cause else (),
+            )
+        )
 
     def answers_question(self, question: str, answer: str, name: str) -> ScriptedRun:
         return self.feed(CommandReceived(name, "answer", 0, 0, question.encode(), "ann", answer))
 
     def calls(
-        self, name: str, output: str | None = None, *, effect: CallStage | None = None, question: Question | None = None, tokens: int = 0
+        self,
+        name: str,
+        output: str | None = None,
+        *,
+        effect: CallStage | None = None,
+        question: Question | None = None,
+        tokens: int = 0,
     ) -> ScriptedRun:
         """The step that runs calls something; with `effect`, something that must happen once."""
         running = next(command for command in self.open if isinstance(command, RunStep))
@@ -99,7 +133,15 @@ class ScriptedRun:
         stage = "began" if question else effect or "ended"
         identity = b"" if kind == "call" else name.encode()
         made = InnerCall(
-            identity, kind, stage, name, b"arguments", data, question=question, path=_path(name), is_delivered=data is not None
+            identity,
+            kind,
+            stage,
+            name,
+            b"arguments",
+            data,
+            question=question,
+            path=_path(name),
+            is_delivered=data is not None,
         )
         self.messages += 1
         return self.feed(StepCalled(running.call, 1, (made,), Cost(tokens), self.messages))
@@ -108,10 +150,16 @@ class ScriptedRun:
         return self.feed(WorkerLost(self._next(RunStep).call))
 
     def passes(self) -> ScriptedRun:
-        return self.feed(VerdictReturned(self._next(Verify).call, VerificationResult.ok(verifier="v1", confidence=0.9)))
+        return self.feed(
+            VerdictReturned(
+                self._next(Verify).call, VerificationResult.ok(verifier="v1", confidence=0.9)
+            )
+        )
 
     def rejects(self, blame: str | None = None, verifier: str = "v1") -> ScriptedRun:
-        result = VerificationResult.fail(ErrorType.HALLUCINATION, verifier=verifier, confidence=0.8, blame=blame)
+        result = VerificationResult.fail(
+            ErrorType.HALLUCINATION, verifier=verifier, confidence=0.8, blame=blame
+        )
         return self.feed(VerdictReturned(self._next(Verify).call, result))
 
     def answers(self, result: VerificationResult | None) -> ScriptedRun:
@@ -127,7 +175,9 @@ class ScriptedRun:
     def commits(self, output: str) -> ScriptedRun:
         return self.returns(output).passes()
 
-    def says(self, kind: str, step: int = -1, output: str = "", lineage: int = 0, name: str = "c1") -> ScriptedRun:
+    def says(
+        self, kind: str, step: int = -1, output: str = "", lineage: int = 0, name: str = "c1"
+    ) -> ScriptedRun:
         data = digest(output.encode()) if output else b""
         return self.feed(CommandReceived(name, kind, step, lineage, data, "ann"))
 
@@ -154,14 +204,29 @@ class ScriptedRun:
 
 def _short(value: object) -> str:
     """Type and fields of a value, digests cut to 4 bytes, without what says nothing."""
-    skipped = {"plan", "fingerprint", "token", "policy", "goal", "prompt", "calibration", "run", "cached", "known_usd"}
+    skipped = {
+        "plan",
+        "fingerprint",
+        "token",
+        "policy",
+        "goal",
+        "prompt",
+        "calibration",
+        "run",
+        "cached",
+        "known_usd",
+    }
     parts = []
     for name in value.__struct_fields__:  # type: ignore[attr-defined]
         found = getattr(value, name)
         if name in skipped or found in (None, "", (), b"", Cost()):
             continue
         if name == "call":
-            found = f"#{found.number}" if found.token.epoch == 1 else f"#{found.number}@{found.token.epoch}"
+            found = (
+                f"#{found.number}"
+                if found.token.epoch == 1
+                else f"#{found.number}@{found.token.epoch}"
+            )
         elif isinstance(found, bytes):
             found = found[:4].hex()
         elif hasattr(found, "__struct_fields__"):
@@ -171,14 +236,22 @@ def _short(value: object) -> str:
 
 
 def retries_with_a_hint() -> ScriptedRun:
-    return ScriptedRun(first=None, second=None).commits("one").returns("two?").rejects().raises("boom").commits("two")
+    return (
+        ScriptedRun(first=None, second=None)
+        .commits("one")
+        .returns("two?")
+        .rejects()
+        .raises("boom")
+        .commits("two")
+    )
 
 
 def goes_back_by_blame() -> ScriptedRun:
     policies = Policies(verifier="v1", max_rollback_depth=2)
     run = ScriptedRun(policies, first=None, second=None, third=None).commits("one").commits("two")
     run.returns("three?").rejects(blame="second").passes()  # the suspect stands
-    run.returns("three??").rejects(blame="first").rejects(verifier="v2")  # the suspect falls, with its dependents
+    # The suspect falls, with its dependents.
+    run.returns("three??").rejects(blame="first").rejects(verifier="v2")
     return run.commits("one again").commits("two again").commits("three")
 
 
@@ -186,7 +259,9 @@ def waits_for_people() -> ScriptedRun:
     gate = StepSpec("gate", (), approve_before=True)
     publish = StepSpec("publish", (0,), needs_approval=True)
     run = ScriptedRun(gate=gate, publish=publish).says("approve", 0, name="c1").commits("one")
-    run.returns("two").passes().says("approve", 1, "another", name="c2").says("deny", 1, "two", name="c3")
+    run.returns("two").passes().says("approve", 1, "another", name="c2").says(
+        "deny", 1, "two", name="c3"
+    )
     run.returns("two better").passes().claim()
     return run.says("approve", 1, "two better", name="c4")
 
@@ -247,12 +322,16 @@ def is_tried_again() -> ScriptedRun:
 
 
 def calls_inside() -> ScriptedRun:
-    """A crash between two calls, an effect whose end is lost, and two errors, of which the second rewinds the journal."""
+    """A crash between two calls, an effect whose end is lost, and two errors, of which the second
+    rewinds the journal.
+    """
     budget = BudgetSpec(attempts=20, tokens=200, reserve=(50, 0.0, 0.0))
     run = ScriptedRun(Policies(verifier="v1", budget=budget), agent=None)
     run.calls("search", "a page", tokens=5).calls("pay", effect="began")
     run.claim()
-    run.calls("pay", effect="began").calls("pay", "a receipt", effect="ended").calls("sum", "3", tokens=5)
+    run.calls("pay", effect="began").calls("pay", "a receipt", effect="ended").calls(
+        "sum", "3", tokens=5
+    )
     run.raises("unknown sum", cause="sum").calls("sum", "4", tokens=5)
     return run.raises("unknown sum").calls("sum", "5", tokens=5).commits("done")
 
@@ -260,11 +339,17 @@ def calls_inside() -> ScriptedRun:
 def asks_people() -> ScriptedRun:
     """One question is answered, the other one has its default; a person answers too late."""
     run = ScriptedRun(agent=None)
-    run.calls("pay?", question=Question("Pay?", ("yes", "no"))).calls("when?", question=Question("When?", (), "now", 200.0))
+    run.calls("pay?", question=Question("Pay?", ("yes", "no"))).calls(
+        "when?", question=Question("When?", (), "now", 200.0)
+    )
     run.feed(StepAsked(run._next(RunStep).call, Cost(3)))
-    run.answers_question("pay?", "perhaps", "a1").answers_question("pay?", "yes", "a2").answers_question("pay?", "no", "a3")
+    run.answers_question("pay?", "perhaps", "a1").answers_question(
+        "pay?", "yes", "a2"
+    ).answers_question("pay?", "no", "a3")
     run.claim()
-    return run.feed_tick(120.0).calls("pay?", question=Question("Pay?", ("yes", "no"))).commits("paid")
+    return (
+        run.feed_tick(120.0).calls("pay?", question=Question("Pay?", ("yes", "no"))).commits("paid")
+    )
 
 
 SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {

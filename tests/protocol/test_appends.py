@@ -1,4 +1,6 @@
-"""What a machine wants appended at once is bounded, however much came in while the append before it was under way."""
+"""What a machine wants appended at once is bounded, however much came in while the append before it
+was under way.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,14 @@ import pytest
 
 from agentraft_ray._identity import digest
 from agentraft_ray._protocol import RunMachine, fold, machine
-from agentraft_ray._protocol.messages import AnyCommand, Ready, RunStep, StepReturned, VerdictReturned, Verify
+from agentraft_ray._protocol.messages import (
+    AnyCommand,
+    Ready,
+    RunStep,
+    StepReturned,
+    VerdictReturned,
+    Verify,
+)
 from agentraft_ray._protocol.plan import Policies, StepSpec
 from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray.taxonomy import VerificationResult
@@ -22,36 +31,55 @@ def taken(driven: RunMachine) -> Iterator[Ready]:
         yield ready
 
 
-def wide(size: int, width: int = 20, policies: Policies | None = None) -> tuple[ScriptedRun, list[bytes]]:
-    """A run of steps that need nothing, all of which returned and were judged good during one append."""
-    run = ScriptedRun(policies or Policies(verifier="v1", max_inline_bytes=1_000), **{f"s{k}": StepSpec(f"s{k}", ()) for k in range(width)})
+def wide(
+    size: int, width: int = 20, policies: Policies | None = None
+) -> tuple[ScriptedRun, list[bytes]]:
+    """A run of steps that need nothing, all of which returned and were judged good during one
+    append.
+    """
+    run = ScriptedRun(
+        policies or Policies(verifier="v1", max_inline_bytes=1_000),
+        **{f"s{k}": StepSpec(f"s{k}", ()) for k in range(width)},
+    )
     outputs = [bytes([k]) * size for k in range(width)]
     asked: list[AnyCommand] = [command for command in run.open if isinstance(command, RunStep)]
     for command, output in zip(asked, outputs, strict=True):
         run.machine.feed(StepReturned(command.call, output), run.now)
     for command in [command for ready in taken(run.machine) for command in ready.commands]:
         assert isinstance(command, Verify)
-        run.machine.feed(VerdictReturned(command.call, VerificationResult.ok(verifier="v1")), run.now)
+        run.machine.feed(
+            VerdictReturned(command.call, VerificationResult.ok(verifier="v1")), run.now
+        )
     return run, outputs
 
 
 @pytest.mark.parametrize("size", [900, 3_000, 50_000])  # in the records, and beside them
-def test_outputs_that_pile_up_are_appended_part_by_part(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outputs_that_pile_up_are_appended_part_by_part(
+    size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(machine, "_APPEND_BYTES_MAX", BYTES_MAX)
     run, outputs = wide(size)
     log, beside = run.log, set()
     for ready in taken(run.machine):
-        assert sum(map(len, ready.records)) + sum(len(data) for _, data in ready.blobs) < BYTES_MAX + size + 1_000
+        assert (
+            sum(map(len, ready.records)) + sum(len(data) for _, data in ready.blobs)
+            < BYTES_MAX + size + 1_000
+        )
         assert (ready.index, ready.head) == (len(log), fold(RUN, log).head)
         log += ready.records
         beside |= {name for name, _ in ready.blobs}
         for commit in [record for record in ready.decided if isinstance(record, StepCommitted)]:
             assert commit.output.data is not None or commit.output.digest in beside
         state = fold(RUN, log)  # a run whose owner dies between two parts continues from here
-        assert (state.head, ready.outcome) == (ready.new_head, "succeeded" if state.finished else "")
+        assert (state.head, ready.outcome) == (
+            ready.new_head,
+            "succeeded" if state.finished else "",
+        )
     assert fold(RUN, log) == run.machine.state
     assert run.machine.state.finished is not None
-    assert [run.machine.state.output_digest(step) for step in range(len(outputs))] == list(map(digest, outputs))
+    assert [run.machine.state.output_digest(step) for step in range(len(outputs))] == list(
+        map(digest, outputs)
+    )
 
 
 def test_small_outputs_that_pile_up_are_one_append() -> None:

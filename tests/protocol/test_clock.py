@@ -25,10 +25,16 @@ def waits_for_the_breaker() -> ScriptedRun:
 
 def waits_for_a_verifier() -> ScriptedRun:
     failure = VerifierFault(FaultKind.RATE_LIMITED, "for a while", "p:m", 60.0)
-    return ScriptedRun(only=None).returns("one").answers(VerificationResult.fault("busy", verifier="v1", failure=failure))
+    return (
+        ScriptedRun(only=None)
+        .returns("one")
+        .answers(VerificationResult.fault("busy", verifier="v1", failure=failure))
+    )
 
 
-@pytest.mark.parametrize("make", [backs_off, is_with_a_worker, waits_for_the_breaker, waits_for_a_verifier])
+@pytest.mark.parametrize(
+    "make", [backs_off, is_with_a_worker, waits_for_the_breaker, waits_for_a_verifier]
+)
 def test_a_clock_that_is_set_back_makes_no_wait_longer(make: Callable[[], ScriptedRun]) -> None:
     run = make()
     assert run.machine.wake_at is not None

@@ -1,11 +1,20 @@
-"""What a run may use, and what of it is known: every cost is booked once, wherever it was made, and budgets see all of it."""
+"""What a run may use, and what of it is known: every cost is booked once, wherever it was made, and
+budgets see all of it.
+"""
 
 from __future__ import annotations
 
 import pytest
 
 from agentraft_ray._protocol import encode_record, fold
-from agentraft_ray._protocol.messages import RunStep, StepRaised, StepReturned, VerdictReturned, Verify, WorkerLost
+from agentraft_ray._protocol.messages import (
+    RunStep,
+    StepRaised,
+    StepReturned,
+    VerdictReturned,
+    Verify,
+    WorkerLost,
+)
 from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
 from agentraft_ray._protocol.records import CommandTaken, RolledBack, SuspectCleared, decode_record
 from agentraft_ray.errors import ErrorType, InvalidConfig, LogCorrupted
@@ -15,7 +24,9 @@ from tests.protocol.scripted_runs import RUN, ScriptedRun
 
 
 def policies(**budget: object) -> Policies:
-    return Policies(verifier="v1", max_verifier_faults=2, max_rollback_depth=2, budget=BudgetSpec(**budget))  # type: ignore[arg-type]
+    return Policies(
+        verifier="v1", max_verifier_faults=2, max_rollback_depth=2, budget=BudgetSpec(**budget)
+    )  # type: ignore[arg-type]
 
 
 def ended_by(run: ScriptedRun) -> str:
@@ -67,28 +78,38 @@ def assert_charged(run: ScriptedRun, usd: float) -> None:
 
 
 def test_an_unknown_price_is_charged_once_when_a_person_approves_the_output() -> None:
-    run = returns_unpriced(unpriced(first=StepSpec("first", (), needs_approval=True), second=None)).passes()
+    run = returns_unpriced(
+        unpriced(first=StepSpec("first", (), needs_approval=True), second=None)
+    ).passes()
     assert_charged(run.says("approve", 0, "one"), 1.0)
 
 
 def test_an_unknown_price_is_charged_once_when_the_verifier_fails_in_between() -> None:
-    run = returns_unpriced(unpriced(first=None, second=None)).answers(VerificationResult.fault("down", verifier="v1"))
+    run = returns_unpriced(unpriced(first=None, second=None)).answers(
+        VerificationResult.fault("down", verifier="v1")
+    )
     run.feed_tick(10.0)
     asked = next(one for one in run.open if isinstance(one, Verify))
     assert asked.allowance == Allowance(None, 9.0, unpriced=True)
     assert_charged(run.passes(), 1.0)
 
 
-def test_a_verdict_of_unknown_price_about_an_output_of_known_price_is_charged_what_is_reserved_for_one() -> None:
+def test_a_verdict_of_unknown_price_about_an_output_of_known_price_is_charged_what_is_reserved_for_one() -> (
+    None
+):
     run = unpriced(first=None, second=None)
-    run.feed(StepReturned(run._next(RunStep).call, b"one", Cost(10, 0.5))).answers(VerificationResult.fault("down", verifier="v1"))
+    run.feed(StepReturned(run._next(RunStep).call, b"one", Cost(10, 0.5))).answers(
+        VerificationResult.fault("down", verifier="v1")
+    )
     run.feed_tick(10.0).answers(VerificationResult.ok(verifier="v1", cost=UNPRICED))
     assert_charged(run, 1.5)
 
 
 def test_an_unknown_price_of_an_attempt_that_took_too_long_is_what_was_reserved_for_it() -> None:
     run = unpriced(only=None)
-    run.feed(StepRaised(run._next(RunStep).call, FailureCause.TIMED_OUT, "it did not return", UNPRICED))
+    run.feed(
+        StepRaised(run._next(RunStep).call, FailureCause.TIMED_OUT, "it did not return", UNPRICED)
+    )
     assert_charged(run, 1.0)
 
 
@@ -120,7 +141,11 @@ def test_what_an_attempt_used_is_booked_when_a_rollback_closes_it() -> None:
     run.returns("b", tokens=700)  # b's output goes to the verifier
     recheck = next(one for one in run.open if isinstance(one, Verify) and one.position >= 0)
     run.open.remove(recheck)
-    run.feed(VerdictReturned(recheck.call, VerificationResult.fail(ErrorType.HALLUCINATION, verifier="v2")))
+    run.feed(
+        VerdictReturned(
+            recheck.call, VerificationResult.fail(ErrorType.HALLUCINATION, verifier="v2")
+        )
+    )
     assert run.machine.state.rollbacks == 1
     assert run.machine.state.cost.tokens == 700
 
@@ -160,24 +185,37 @@ def test_what_is_reserved_for_a_sample_that_took_too_long_stays_charged() -> Non
     vote = StepSpec("vote", (), vote_margin=2, max_samples=6)
     run = ScriptedRun(policies(tokens=1_000, reserve=(10, 0.0, 0.0)), vote=vote, last=None)
     late = run._next(RunStep).call
-    run.returns("a", tokens=3).feed(StepRaised(late, FailureCause.TIMED_OUT, "it did not return", Cost(1)))
+    run.returns("a", tokens=3).feed(
+        StepRaised(late, FailureCause.TIMED_OUT, "it did not return", Cost(1))
+    )
     run.raises("malformed").returns("a", tokens=3).passes()
     state = run.machine.state
     assert state.committed == 1
     assert state.cost.tokens == 7
-    assert state.charged.tokens == 27, "what is known, the sample that took too long, and the next step"
+    assert state.charged.tokens == 27, (
+        "what is known, the sample that took too long, and the next step"
+    )
     assert fold(RUN, run.log) == state
 
 
-@pytest.mark.parametrize("cause", [FailureCause.RAISED, FailureCause.TOO_LARGE, FailureCause.TIMED_OUT])
-def test_the_reservations_of_samples_that_still_run_stay_charged_when_another_one_ends_the_attempt(cause: FailureCause) -> None:
-    run = ScriptedRun(policies(tokens=100, reserve=(10, 0.0, 0.0)), first=StepSpec("first", (), vote_margin=3, max_samples=9))
+@pytest.mark.parametrize(
+    "cause", [FailureCause.RAISED, FailureCause.TOO_LARGE, FailureCause.TIMED_OUT]
+)
+def test_the_reservations_of_samples_that_still_run_stay_charged_when_another_one_ends_the_attempt(
+    cause: FailureCause,
+) -> None:
+    run = ScriptedRun(
+        policies(tokens=100, reserve=(10, 0.0, 0.0)),
+        first=StepSpec("first", (), vote_margin=3, max_samples=9),
+    )
     run.feed(StepRaised(run._next(RunStep).call, cause, "it broke for good", Cost(4), final=True))
     assert run.machine.state.finished is not None
     assert fold(RUN, run.log).charged.tokens == 2 * 10 + 4 + 10 * (cause is FailureCause.TIMED_OUT)
 
 
-def test_a_verdict_that_the_budget_does_not_allow_ends_the_run_and_without_such_a_budget_it_is_a_fault() -> None:
+def test_a_verdict_that_the_budget_does_not_allow_ends_the_run_and_without_such_a_budget_it_is_a_fault() -> (
+    None
+):
     short = VerificationResult.fault("dear", verifier="v1", cost=Cost(20), short_of="tokens")
     run = ScriptedRun(policies(tokens=100), only=None).returns("one", tokens=50).answers(short)
     assert ended_by(run) == "tokens"
@@ -190,7 +228,9 @@ def test_a_verdict_that_the_budget_does_not_allow_ends_the_run_and_without_such_
 
 
 def test_a_verdict_may_cost_what_the_budget_leaves_and_what_was_reserved_for_its_attempt() -> None:
-    run = ScriptedRun(policies(tokens=100, usd=1.0, reserve=(30, 0.25, 0.0)), first=None, second=None)
+    run = ScriptedRun(
+        policies(tokens=100, usd=1.0, reserve=(30, 0.25, 0.0)), first=None, second=None
+    )
     run.returns("one", tokens=10)
     asked = next(one for one in run.open if isinstance(one, Verify))
     assert asked.allowance == Allowance(90, 1.0, unpriced=True)
@@ -239,16 +279,29 @@ def test_samples_of_one_attempt_lose_their_workers_each_for_itself() -> None:
 def forged(source: ScriptedRun, record_type: type, changes: dict[str, object]) -> bytes:
     import msgspec
 
-    record = next(found for found in map(decode_record, source.log) if isinstance(found, record_type))
+    record = next(
+        found for found in map(decode_record, source.log) if isinstance(found, record_type)
+    )
     certificate = msgspec.structs.replace(record.certificate, **changes)
     return encode_record(msgspec.structs.replace(record, certificate=certificate))
 
 
-@pytest.mark.parametrize("changes", [{"run": "another"}, {"lineage": 7}, {"policy": b"x" * 32}, {"output": b"x" * 32}, {"parents": (9,)}])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"run": "another"},
+        {"lineage": 7},
+        {"policy": b"x" * 32},
+        {"output": b"x" * 32},
+        {"parents": (9,)},
+    ],
+)
 def test_a_rollback_needs_a_verdict_about_exactly_the_suspect(changes: dict[str, object]) -> None:
     run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
     run.commits("one").returns("two?").rejects(blame="first").rejects(verifier="v2")
-    place = next(k for k, stored in enumerate(run.log) if isinstance(decode_record(stored), RolledBack))
+    place = next(
+        k for k, stored in enumerate(run.log) if isinstance(decode_record(stored), RolledBack)
+    )
     fold(RUN, run.log[: place + 1])
     with pytest.raises(LogCorrupted):
         fold(RUN, [*run.log[:place], forged(run, RolledBack, changes)])
@@ -258,13 +311,19 @@ def test_a_rollback_needs_a_verdict_about_exactly_the_suspect(changes: dict[str,
 def test_a_suspect_is_cleared_only_by_a_verdict_about_it(changes: dict[str, object]) -> None:
     run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
     run.commits("one").returns("two?").rejects(blame="first").passes()
-    place = next(k for k, stored in enumerate(run.log) if isinstance(decode_record(stored), SuspectCleared))
+    place = next(
+        k for k, stored in enumerate(run.log) if isinstance(decode_record(stored), SuspectCleared)
+    )
     with pytest.raises(LogCorrupted):
         fold(RUN, [*run.log[:place], forged(run, SuspectCleared, changes)])
 
 
 def test_a_step_that_nobody_let_run_cannot_be_committed() -> None:
-    run = ScriptedRun(gate=StepSpec("gate", (), approve_before=True)).says("approve", 0).commits("one")
+    run = (
+        ScriptedRun(gate=StepSpec("gate", (), approve_before=True))
+        .says("approve", 0)
+        .commits("one")
+    )
     without = [stored for stored in run.log if not isinstance(decode_record(stored), CommandTaken)]
     with pytest.raises(LogCorrupted, match="approval"):
         fold(RUN, without)

@@ -21,7 +21,11 @@ def forked(origin: ScriptedRun) -> list[bytes]:
     admitted = decode_record(origin.log[0])
     assert isinstance(admitted, RunAdmitted)
     first = msgspec.structs.replace(admitted, run=FORK, forked_from=(RUN, len(origin.log)))
-    return [encode_record(first), *origin.log[1:], encode_record(OwnerClaimed(7, "heir", origin.now))]
+    return [
+        encode_record(first),
+        *origin.log[1:],
+        encode_record(OwnerClaimed(7, "heir", origin.now)),
+    ]
 
 
 def test_an_output_that_waited_for_approval_in_the_origin_can_be_approved_in_the_fork() -> None:
@@ -37,6 +41,8 @@ def test_an_output_that_waited_for_approval_in_the_origin_can_be_approved_in_the
     place = next(k for k, record in enumerate(ready.decided) if isinstance(record, StepCommitted))
     commit = ready.decided[place]
     assert isinstance(commit, StepCommitted)
-    another = msgspec.structs.replace(commit, certificate=msgspec.structs.replace(commit.certificate, confidence=0.1))
+    another = msgspec.structs.replace(
+        commit, certificate=msgspec.structs.replace(commit.certificate, confidence=0.1)
+    )
     with pytest.raises(LogCorrupted, match="about run run-1"):
         fold(FORK, [*log, *ready.records[:place], encode_record(another)])

@@ -1,4 +1,6 @@
-"""Laws of the protocol core that need no host: golden traces and logs, folding, tampering, determinism, pickling."""
+"""Laws of the protocol core that need no host: golden traces and logs, folding, tampering,
+determinism, pickling.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +17,29 @@ from hypothesis import strategies as st
 
 from agentraft_ray._identity import GENESIS, chain
 from agentraft_ray._protocol import RunMachine, RunState, decode_record, encode_record, fold
-from agentraft_ray._protocol.messages import Call, CommandReceived, PermitGranted, StepRaised, StepReturned, Tick, VerdictReturned
+from agentraft_ray._protocol.messages import (
+    Call,
+    CommandReceived,
+    PermitGranted,
+    StepRaised,
+    StepReturned,
+    Tick,
+    VerdictReturned,
+)
 from agentraft_ray._protocol.plan import Policies
-from agentraft_ray._protocol.records import Question, Record, RunAdmitted, RunFinished, RunParked, StepCommitted, Wait
+from agentraft_ray._protocol.records import (
+    Question,
+    Record,
+    RunAdmitted,
+    RunFinished,
+    RunParked,
+    StepCommitted,
+    Wait,
+)
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
-from tests.simulator.world import World
 from tests.protocol.scripted_runs import RUN, SCRIPTED, ScriptedRun
+from tests.simulator.world import World
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden"
 REWRITE = "AGENTRAFT_REWRITE_GOLDEN"
@@ -38,7 +56,10 @@ def golden(folder: str, name: str, text: str) -> str:
 
 
 def kept_logs() -> dict[str, list[bytes]]:
-    return {file.stem: [bytes.fromhex(line) for line in file.read_text().split()] for file in sorted((GOLDEN / "logs").glob("*.txt"))}
+    return {
+        file.stem: [bytes.fromhex(line) for line in file.read_text().split()]
+        for file in sorted((GOLDEN / "logs").glob("*.txt"))
+    }
 
 
 def simulated_logs() -> list[tuple[str, list[bytes]]]:
@@ -61,7 +82,9 @@ def test_what_a_scripted_run_does_is_what_it_always_did(make: Callable[[], Scrip
 
 
 @scripted
-def test_every_scripted_run_ends_with_its_live_state_equal_to_the_fold(make: Callable[[], ScriptedRun]) -> None:
+def test_every_scripted_run_ends_with_its_live_state_equal_to_the_fold(
+    make: Callable[[], ScriptedRun],
+) -> None:
     run = make()
     state = fold(RUN, run.log)
     assert state == run.machine.state
@@ -72,7 +95,8 @@ def test_the_golden_logs_have_every_record_type_and_always_restore() -> None:
     if os.environ.get(REWRITE):
         for name, make in SCRIPTED.items():
             file = GOLDEN / "logs" / f"{name}.txt"
-            if not file.exists():  # a kept log is what some release has written: it is never written anew
+            # A kept log is what some release has written: it is never written anew.
+            if not file.exists():
                 file.write_text("\n".join(stored.hex() for stored in make().log) + "\n")
     logs = kept_logs()
     assert logs.keys() >= SCRIPTED.keys()
@@ -112,7 +136,9 @@ def test_a_changed_record_is_refused_or_changes_the_head(data: st.DataObject) ->
 
 
 @given(st.data())
-def test_an_omitted_repeated_or_moved_record_is_refused_or_changes_the_head(data: st.DataObject) -> None:
+def test_an_omitted_repeated_or_moved_record_is_refused_or_changes_the_head(
+    data: st.DataObject,
+) -> None:
     run, log = data.draw(st.sampled_from(LOGS))
     place, other = data.draw(st.integers(0, len(log) - 1)), data.draw(st.integers(0, len(log) - 1))
     rest = [*log[:place], *log[place + 1 :]]
@@ -148,12 +174,16 @@ def test_a_digest_known_by_heart_vouches_for_no_other_bytes() -> None:
                 with pytest.raises(LogCorrupted):
                     state.apply(msgspec.structs.replace(record, output=forged), stored)
             state = fold(run, log[:place])
-            state.apply(msgspec.structs.replace(record, output=state.payload_of(output.data)), stored)
+            state.apply(
+                msgspec.structs.replace(record, output=state.payload_of(output.data)), stored
+            )
             assert state == fold(run, log[: place + 1])
 
 
 @given(st.sampled_from(LOGS), st.data())
-def test_a_commit_with_any_other_certificate_is_refused(found: tuple[str, list[bytes]], data: st.DataObject) -> None:
+def test_a_commit_with_any_other_certificate_is_refused(
+    found: tuple[str, list[bytes]], data: st.DataObject
+) -> None:
     run, log = found
     places = [k for k, stored in enumerate(log) if isinstance(decode_record(stored), StepCommitted)]
     if not places:
@@ -184,7 +214,9 @@ def test_a_commit_with_any_other_certificate_is_refused(found: tuple[str, list[b
     if forged == certificate:  # a person has approved what a verifier rejected
         return
     with pytest.raises(LogCorrupted):
-        fold(run, [*log[:place], encode_record(msgspec.structs.replace(record, certificate=forged))])
+        fold(
+            run, [*log[:place], encode_record(msgspec.structs.replace(record, certificate=forged))]
+        )
 
 
 def test_a_log_of_another_run_is_refused() -> None:
@@ -247,7 +279,9 @@ def test_late_and_unknown_replies_change_nothing(make: Callable[[], ScriptedRun]
 
 
 @given(st.text(max_size=12), st.integers(-2, 3), st.integers(0, 3), st.binary(max_size=32))
-def test_a_command_of_an_unknown_kind_leaves_the_inbox_and_has_no_effect(kind: str, step: int, lineage: int, output: bytes) -> None:
+def test_a_command_of_an_unknown_kind_leaves_the_inbox_and_has_no_effect(
+    kind: str, step: int, lineage: int, output: bytes
+) -> None:
     if kind in {"approve", "deny", "cancel"}:
         return
     for make in SCRIPTED.values():
@@ -264,7 +298,9 @@ def test_a_command_of_an_unknown_kind_leaves_the_inbox_and_has_no_effect(kind: s
         ready = machine.take_ready()
         assert ready is not None
         assert ready.taken == ("strange",)
-        assert [(type(record).__name__, record.applied) for record in ready.decided] == [("CommandTaken", False)]
+        assert [(type(record).__name__, record.applied) for record in ready.decided] == [
+            ("CommandTaken", False)
+        ]
         assert machine.state.parked == parked
 
 
@@ -295,7 +331,11 @@ def test_a_finished_log_starts_nothing() -> None:
         assert isinstance(decode_record(log[0]), RunAdmitted)
 
 
-@pytest.mark.parametrize("wait", [Wait("rewound", "3 records are gone"), Wait("poisoned", "claimed too often")], ids=lambda wait: wait.kind)
+@pytest.mark.parametrize(
+    "wait",
+    [Wait("rewound", "3 records are gone"), Wait("poisoned", "claimed too often")],
+    ids=lambda wait: wait.kind,
+)
 def test_an_answer_does_not_resume_a_run_that_waits_for_an_operator(wait: Wait) -> None:
     run = ScriptedRun(agent=None).calls("pay?", question=Question("Pay?"))
     run.machine = RunMachine(fold(RUN, run.log), listening=False)

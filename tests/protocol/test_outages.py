@@ -1,4 +1,6 @@
-"""What a run does whose step finds a service away: how long it waits, what that costs, and what its log says."""
+"""What a run does whose step finds a service away: how long it waits, what that costs, and what its
+log says.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,15 @@ import pytest
 
 from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.attempt import Phase
-from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted, ReleasePermit, RunStep, ShutScope, StepRaised
+from agentraft_ray._protocol.messages import (
+    AcquirePermit,
+    PermitDenied,
+    PermitGranted,
+    ReleasePermit,
+    RunStep,
+    ShutScope,
+    StepRaised,
+)
 from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
 from agentraft_ray._protocol.records import AttemptFailed, RunParked, Wait, decode_record
 from agentraft_ray._protocol.state import fold
@@ -18,7 +28,11 @@ BROKEN_OFF = Outage(FaultKind.SERVER_ERROR, False, "api.example:443", has_answer
 
 
 def finds_away(run: ScriptedRun, outage: Outage = REFUSED, tokens: int = 0) -> ScriptedRun:
-    return run.feed(StepRaised(run._next(RunStep).call, FailureCause.RAISED, "no answer", Cost(tokens), outage=outage))
+    return run.feed(
+        StepRaised(
+            run._next(RunStep).call, FailureCause.RAISED, "no answer", Cost(tokens), outage=outage
+        )
+    )
 
 
 def waits_out(run: ScriptedRun) -> float:
@@ -77,9 +91,18 @@ def test_after_a_while_the_run_is_parked_for_a_resume(outage: Outage, limit_s: f
 
 def test_a_service_that_says_when_it_is_back_is_left_alone_until_then() -> None:
     assert (
-        100.0 <= waits_out(finds_away(ScriptedRun(only=None), Outage(FaultKind.RATE_LIMITED, True, "a", 100.0, has_answered=True))) <= 110.0
+        100.0
+        <= waits_out(
+            finds_away(
+                ScriptedRun(only=None),
+                Outage(FaultKind.RATE_LIMITED, True, "a", 100.0, has_answered=True),
+            )
+        )
+        <= 110.0
     )
-    run = finds_away(ScriptedRun(only=None), Outage(FaultKind.RATE_LIMITED, True, "a", 3600.0, has_answered=True))
+    run = finds_away(
+        ScriptedRun(only=None), Outage(FaultKind.RATE_LIMITED, True, "a", 3600.0, has_answered=True)
+    )
     assert run.machine.wake_at is None
 
 
@@ -123,7 +146,9 @@ def test_one_run_tries_for_all_that_wait_for_the_same_service() -> None:
     assert isinstance(asked, AcquirePermit)
     run.feed(PermitGranted(asked.call, "probe"))
     run.grants().returns("one")
-    assert ReleasePermit("probe", "success") in run.open, "the others may go on before its output is judged"
+    assert ReleasePermit("probe", "success") in run.open, (
+        "the others may go on before its output is judged"
+    )
 
 
 def test_the_budget_stands_still_while_a_run_waits_for_the_world() -> None:
@@ -138,7 +163,11 @@ def test_the_budget_stands_still_while_a_run_waits_for_the_world() -> None:
     assert state.elapsed_s(run.now) < 3.0
     run.returns("one", tokens=5).passes()
     assert state.finished is not None
-    assert (state.finished.outcome, state.attempts_started, state.charged.tokens) == ("succeeded", 1, 13 * 3 + 5)
+    assert (state.finished.outcome, state.attempts_started, state.charged.tokens) == (
+        "succeeded",
+        1,
+        13 * 3 + 5,
+    )
 
 
 def test_a_vote_continues_with_the_samples_that_it_has() -> None:
@@ -168,11 +197,15 @@ def test_a_run_that_waits_can_be_cancelled() -> None:
 
 
 def test_a_rejection_of_the_probe_of_an_open_breaker_costs_no_retry() -> None:
-    run = ScriptedRun(Policies(verifier="v1", breaker=True), only=StepSpec("only", (), max_retries=0))
+    run = ScriptedRun(
+        Policies(verifier="v1", breaker=True), only=StepSpec("only", (), max_retries=0)
+    )
     for number in range(5):
         asked = run.denies_permit(30.0).feed_tick(31.0)._next(AcquirePermit)
         assert isinstance(asked, AcquirePermit)
-        run.feed(PermitGranted(asked.call, "probe", is_probe=True)).returns(f"try {number}").rejects()
+        run.feed(PermitGranted(asked.call, "probe", is_probe=True)).returns(
+            f"try {number}"
+        ).rejects()
     assert run.machine.state.finished is None
     run.grants().returns("the last try").rejects()
     assert run.machine.state.finished is not None
@@ -194,7 +227,8 @@ def test_a_vote_does_not_burn_its_samples_within_a_second_of_an_outage() -> None
 def test_a_new_owner_knows_that_the_service_is_worth_a_long_wait() -> None:
     run = finds_away(ScriptedRun(only=None))
     run.claim()
-    unknown = Outage(FaultKind.CONNECTION, True, "api.example:443")  # its process has never seen the step work
+    # Its process has never seen the step work.
+    unknown = Outage(FaultKind.CONNECTION, True, "api.example:443")
     began = run.now
     finds_away(run, unknown)
     while run.machine.wake_at is not None:
@@ -205,7 +239,8 @@ def test_a_new_owner_knows_that_the_service_is_worth_a_long_wait() -> None:
 
 def test_a_run_does_not_give_up_while_another_one_tries_the_service() -> None:
     run = ScriptedRun(Policies(verifier="v1", breaker=True), only=None).grants()
-    finds_away(run, Outage(FaultKind.CONNECTION, True, "api.example:443"))  # it never answered: a minute is all that it gets
+    # It never answered: a minute is all that it gets.
+    finds_away(run, Outage(FaultKind.CONNECTION, True, "api.example:443"))
     for is_tried in (True, False):
         run.feed_tick(90.0)
         asked = run._next(AcquirePermit)

@@ -1,4 +1,6 @@
-"""A run whose verifier names a time, needs a person's help, or just failed: when it is asked again, and what the log says meanwhile."""
+"""A run whose verifier names a time, needs a person's help, or just failed: when it is asked again,
+and what the log says meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +9,29 @@ import pytest
 from agentraft_ray._protocol.attempt import Phase
 from agentraft_ray._protocol.messages import RunStep, Verify
 from agentraft_ray._protocol.plan import BudgetSpec, Policies
-from agentraft_ray._protocol.records import OutputProposed, RunParked, RunResumed, StepCommitted, Wait, decode_record
+from agentraft_ray._protocol.records import (
+    OutputProposed,
+    RunParked,
+    RunResumed,
+    StepCommitted,
+    Wait,
+    decode_record,
+)
 from agentraft_ray.taxonomy import Cost, FaultKind, VerificationResult, VerifierFault
 from tests.protocol.scripted_runs import ScriptedRun
 
 POLICIES = Policies(verifier="v1", max_verifier_faults=3)
 
 
-def fault(kind: FaultKind = FaultKind.RATE_LIMITED, after_s: float | None = None, cost: Cost | None = None) -> VerificationResult:
+def fault(
+    kind: FaultKind = FaultKind.RATE_LIMITED, after_s: float | None = None, cost: Cost | None = None
+) -> VerificationResult:
     failure = VerifierFault(kind, f"after {after_s} s", "p:m", after_s)
     return VerificationResult.fault(
-        f"the model gave no verdict at {after_s}", verifier="v1", failure=failure, cost=cost or Cost(0, 0.0, 0.3)
+        f"the model gave no verdict at {after_s}",
+        verifier="v1",
+        failure=failure,
+        cost=cost or Cost(0, 0.0, 0.3),
     )
 
 
@@ -76,7 +90,10 @@ def test_a_wait_continues_when_its_reason_changes() -> None:
     began_at = run.now
     run.feed_tick(70.0).answers(fault(FaultKind.CLOSED, 60.0))
     state = run.machine.state
-    assert (state.parked, state.parked_at) == ((Wait("verifier", "only: p:m closed: after 60.0 s"),), began_at)
+    assert (state.parked, state.parked_at) == (
+        (Wait("verifier", "only: p:m closed: after 60.0 s"),),
+        began_at,
+    )
     run.feed_tick(70.0).passes()
     assert state.paused_s == run.now - began_at
 
@@ -89,7 +106,16 @@ def test_under_a_budget_every_verdict_is_booked_when_it_comes() -> None:
     assert run.machine.state.cost.tokens == 20
 
 
-@pytest.mark.parametrize("kind", [FaultKind.AUTH, FaultKind.QUOTA, FaultKind.BAD_REQUEST, FaultKind.UNAVAILABLE, FaultKind.TRUNCATED])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        FaultKind.AUTH,
+        FaultKind.QUOTA,
+        FaultKind.BAD_REQUEST,
+        FaultKind.UNAVAILABLE,
+        FaultKind.TRUNCATED,
+    ],
+)
 def test_what_needs_somebodys_help_is_not_asked_again_at_once(kind: FaultKind) -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(kind))
     assert run.machine.idle
@@ -97,7 +123,9 @@ def test_what_needs_somebodys_help_is_not_asked_again_at_once(kind: FaultKind) -
     assert run.machine.state.parked == (Wait("verifier", f"only: p:m {kind.value}: after None s"),)
 
 
-@pytest.mark.parametrize("kind", [FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.OVERLOADED])
+@pytest.mark.parametrize(
+    "kind", [FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.OVERLOADED]
+)
 def test_what_may_pass_by_itself_is_asked_again_a_few_times(kind: FaultKind) -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one")
     for _ in range(2):
@@ -129,9 +157,13 @@ def test_a_new_owner_asks_at_once_and_the_step_does_not_run_again() -> None:
 
 
 def test_a_suspect_that_cannot_be_judged_again_waits_as_well() -> None:
-    run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=2), first=None, second=None).commits("one")
+    run = ScriptedRun(
+        Policies(verifier="v1", max_rollback_depth=2), first=None, second=None
+    ).commits("one")
     run.returns("two?").rejects(blame="first").answers(fault(after_s=600.0))
-    assert run.machine.state.parked == (Wait("verifier", "second: p:m rate_limited: after 600.0 s"),)
+    assert run.machine.state.parked == (
+        Wait("verifier", "second: p:m rate_limited: after 600.0 s"),
+    )
     run.feed_tick(700.0).passes()
     run.commits("two")
     assert run.machine.state.finished is not None

@@ -14,16 +14,21 @@ KEY = "key-of-the-test"
 
 
 def request(output: Any = "Rome is a city.", **more: Any) -> VerifyInput:
-    return VerifyInput(Task("Describe cities"), Step("draft", print, goal="Write about Rome"), output, **more)
+    return VerifyInput(
+        Task("Describe cities"), Step("draft", print, goal="Write about Rome"), output, **more
+    )
 
 
 def verifier(server: ModelServer, provider: str, **options: Any) -> LLMVerifier:
     options.setdefault("model", DEFAULT_MODELS[provider])
-    options.setdefault("api_key", None if provider == "bedrock" else KEY)  # boto3 sends keys over HTTPS alone; here it signs
+    # boto3 sends keys over HTTPS alone; here it signs.
+    options.setdefault("api_key", None if provider == "bedrock" else KEY)
     return LLMVerifier(provider=provider, base_url=server.base_url(provider), **options)
 
 
-async def answered(server: ModelServer, provider: str, *replies: Reply, **options: Any) -> VerificationResult:
+async def answered(
+    server: ModelServer, provider: str, *replies: Reply, **options: Any
+) -> VerificationResult:
     """The verdict where the server answers with `replies` in turn, the last one again and again."""
     left = list(replies)
     server.script = lambda asked: left.pop(0) if len(left) > 1 else left[0]

@@ -1,4 +1,6 @@
-"""What exceptions of real clients say about a service that is away, and whether a request may have reached it."""
+"""What exceptions of real clients say about a service that is away, and whether a request may have
+reached it.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +86,10 @@ def with_httpx(url: str) -> None:
 
 def with_aiohttp(url: str) -> None:
     async def get() -> None:
-        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=WAIT_S)) as session, session.get(url) as answer:
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=WAIT_S)) as session,
+            session.get(url) as answer,
+        ):
             answer.raise_for_status()
 
     asyncio.run(get())
@@ -100,7 +105,9 @@ def with_openai(url: str) -> None:
 def with_botocore(url: str) -> None:
     config = Config(retries={"max_attempts": 0}, read_timeout=WAIT_S, connect_timeout=WAIT_S)
     keys = {"aws_access_key_id": "none", "aws_secret_access_key": "none"}
-    client = AWS.create_client("sqs", region_name="us-east-1", endpoint_url=url, config=config, **keys)
+    client = AWS.create_client(
+        "sqs", region_name="us-east-1", endpoint_url=url, config=config, **keys
+    )
     try:
         client.list_queues()
     finally:
@@ -119,7 +126,9 @@ def raised_by(call: Callable[[], object]) -> BaseException:
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_refused_connection_is_harmless_to_repeat(client: Callable[[str], None], nobody: str) -> None:
+def test_a_refused_connection_is_harmless_to_repeat(
+    client: Callable[[str], None], nobody: str
+) -> None:
     outage = outage_of(raised_by(lambda: client(nobody)))
     assert outage is not None
     assert (outage.kind, outage.is_harmless) == (FaultKind.CONNECTION, True)
@@ -147,7 +156,9 @@ def test_the_status_of_an_answer_says_what_may_have_happened(
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("what", ["hangs-up", "silent"])
-def test_a_request_without_an_answer_may_have_gone_through(client: Callable[[str], None], what: str, service: str) -> None:
+def test_a_request_without_an_answer_may_have_gone_through(
+    client: Callable[[str], None], what: str, service: str
+) -> None:
     outage = outage_of(raised_by(lambda: client(f"{service}/{what}")))
     assert outage is not None
     assert not outage.is_harmless
@@ -155,14 +166,19 @@ def test_a_request_without_an_answer_may_have_gone_through(client: Callable[[str
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("status", [400, 401, 403, 404, 409, 422, 501])
-def test_a_request_that_is_refused_for_good_is_no_outage(client: Callable[[str], None], status: int, service: str) -> None:
+def test_a_request_that_is_refused_for_good_is_no_outage(
+    client: Callable[[str], None], status: int, service: str
+) -> None:
     assert outage_of(raised_by(lambda: client(f"{service}/{status}"))) is None
 
 
 def test_others_are_known_too(nobody: str) -> None:
     port = int(nobody.rpartition(":")[2])
     pool = urllib3.PoolManager()
-    for call in (lambda: redis.Redis(port=port, retry=Retry(NoBackoff(), 1)).ping(), lambda: pool.request("GET", nobody, retries=False)):
+    for call in (
+        lambda: redis.Redis(port=port, retry=Retry(NoBackoff(), 1)).ping(),
+        lambda: pool.request("GET", nobody, retries=False),
+    ):
         outage = outage_of(raised_by(call))
         assert outage is not None
         assert outage.is_harmless
@@ -170,7 +186,9 @@ def test_others_are_known_too(nobody: str) -> None:
     class OperationalError(Exception):  # as psycopg says it: there is nothing but text
         pass
 
-    refused = outage_of(OperationalError('connection to server at "127.0.0.1", port 1 failed: Connection refused'))
+    refused = outage_of(
+        OperationalError('connection to server at "127.0.0.1", port 1 failed: Connection refused')
+    )
     assert refused is not None
     assert refused.is_harmless
     lost = outage_of(OperationalError("server closed the connection unexpectedly"))
@@ -202,6 +220,9 @@ def test_what_caused_an_exception_counts_but_not_what_was_handled_when_code_brok
     assert outage_of(ExceptionGroup("two", [ConnectionRefusedError(), KeyError("total")])) is None
 
 
-@pytest.mark.parametrize("error", [FileNotFoundError(2, "gone"), PermissionError(), ValueError(), ssl.SSLCertVerificationError()])
+@pytest.mark.parametrize(
+    "error",
+    [FileNotFoundError(2, "gone"), PermissionError(), ValueError(), ssl.SSLCertVerificationError()],
+)
 def test_other_errors_of_the_system_are_no_outage(error: Exception) -> None:
     assert outage_of(error) is None

@@ -1,4 +1,6 @@
-"""Clients are made once and leave nothing behind; limiters keep a slow, full or broken provider from everybody else."""
+"""Clients are made once and leave nothing behind; limiters keep a slow, full or broken provider
+from everybody else.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,8 @@ class Gate:
 def no_new_threads() -> Iterator[None]:
     before = set(threading.enumerate())
     yield
-    for pool in (runtime_threads, user_threads):  # shared by the process; their idle threads would end a few seconds later
+    # Shared by the process; their idle threads would end a few seconds later.
+    for pool in (runtime_threads, user_threads):
         pool.trim()
     for thread in set(threading.enumerate()) - before:
         thread.join(5)
@@ -83,7 +86,9 @@ async def test_one_client_serves_all_verdicts_of_a_loop(server: ModelServer, pro
 
 
 @pytest.mark.parametrize("provider", ["openai", "bedrock"])
-async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order(server: ModelServer, provider: str) -> None:
+async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order(
+    server: ModelServer, provider: str
+) -> None:
     server.script = gate = Gate(provider)
     made = verifier(server, provider, limits=ProviderLimits(max_connections=3))
     asked = [asyncio.create_task(made.verify(request(f"output {n}"))) for n in range(8)]
@@ -97,7 +102,9 @@ async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_o
     assert sorted(order[:3]) == [0, 1, 2]
 
 
-async def test_a_limiter_that_is_full_refuses_and_says_when_to_come_back(server: ModelServer) -> None:
+async def test_a_limiter_that_is_full_refuses_and_says_when_to_come_back(
+    server: ModelServer,
+) -> None:
     server.script = gate = Gate("openai")
     made = verifier(server, "openai", limits=ProviderLimits(max_connections=1, max_waiting=1))
     asked = [asyncio.create_task(made.verify(request())) for _ in range(2)]
@@ -124,7 +131,9 @@ async def test_a_slow_provider_keeps_nobody_else_waiting(server: ModelServer) ->
 
 
 @pytest.mark.parametrize("provider", ["anthropic", "bedrock"])
-async def test_a_verdict_that_is_called_off_gives_its_room_back(server: ModelServer, provider: str) -> None:
+async def test_a_verdict_that_is_called_off_gives_its_room_back(
+    server: ModelServer, provider: str
+) -> None:
     server.script = gate = Gate(provider)
     made = verifier(server, provider, limits=ProviderLimits(max_connections=1))
     first, second = (asyncio.create_task(made.verify(request())) for _ in range(2))
@@ -140,7 +149,9 @@ async def test_a_verdict_that_is_called_off_gives_its_room_back(server: ModelSer
     assert limiter.waiting == 0
 
 
-async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_request_tries_again(server: ModelServer) -> None:
+async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_request_tries_again(
+    server: ModelServer,
+) -> None:
     now = [1000.0]
     guard = ProcessGuard(lambda: now[0])
     guard_process(guard)
@@ -151,7 +162,9 @@ async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_
     kinds = [(await made.verify(request())).failure.kind for _ in range(5)]  # type: ignore[union-attr]
     assert kinds == [FaultKind.SERVER_ERROR] * 3 + [FaultKind.CLOSED] * 2
     assert guard.state(endpoint, limits) is BreakerState.OPEN
-    assert (await verifier(server, "openai", model="another", limits=limits).verify(request())).failure.kind is FaultKind.SERVER_ERROR  # type: ignore[union-attr]
+    assert (
+        await verifier(server, "openai", model="another", limits=limits).verify(request())
+    ).failure.kind is FaultKind.SERVER_ERROR  # type: ignore[union-attr]
     now[0] += 31.0
     server.script = gate = Gate("openai")
     before = len(server.asked)
@@ -164,12 +177,19 @@ async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_
     assert guard.state(endpoint, limits) is BreakerState.CLOSED
 
 
-async def test_what_a_model_answers_badly_is_no_failure_of_its_provider(server: ModelServer) -> None:
+async def test_what_a_model_answers_badly_is_no_failure_of_its_provider(
+    server: ModelServer,
+) -> None:
     guard = ProcessGuard()
     guard_process(guard)
     limits = ProviderLimits(failure_threshold=2)
     made = verifier(server, "openai", limits=limits)
-    for reply in (Reply(text="hm"), Reply(verdict=PASS, stop="length"), Reply(status=400), Reply(refusal="no")) * 2:
+    for reply in (
+        Reply(text="hm"),
+        Reply(verdict=PASS, stop="length"),
+        Reply(status=400),
+        Reply(refusal="no"),
+    ) * 2:
         server.script = lambda asked, reply=reply: reply
         assert not (await made.verify(request())).passed
     assert guard.state(made._config.endpoint, limits) is BreakerState.CLOSED
@@ -191,7 +211,9 @@ async def test_after_a_pause_requests_come_back_slowly(server: ModelServer) -> N
     assert windows == [1, 2, 4, 8]
 
 
-async def test_where_a_provider_names_no_time_every_pause_is_longer_than_the_last(server: ModelServer) -> None:
+async def test_where_a_provider_names_no_time_every_pause_is_longer_than_the_last(
+    server: ModelServer,
+) -> None:
     now = [1000.0]
     guard_process(ProcessGuard(lambda: now[0]))
     server.script = lambda asked: Reply(status=429)

@@ -8,7 +8,13 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from agentraft_ray._providers.base import Completion, fault_of_status
-from agentraft_ray._providers.connections import ProviderConnections, Visit, connections_here, current_visit, visiting
+from agentraft_ray._providers.connections import (
+    ProviderConnections,
+    Visit,
+    connections_here,
+    current_visit,
+    visiting,
+)
 from agentraft_ray._providers.endpoint import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S, Endpoint, Outcome
 from agentraft_ray.breaker._scoped import provider_policy
 from agentraft_ray.limits import ProviderLimits
@@ -42,7 +48,9 @@ class Guard:
         self.shuts.append(for_s)
 
 
-def sending(answer: Answer, gate: asyncio.Event | None = None) -> Callable[[float], Awaitable[Answer]]:
+def sending(
+    answer: Answer, gate: asyncio.Event | None = None
+) -> Callable[[float], Awaitable[Answer]]:
     async def send(timeout_s: float) -> Answer:
         if gate is not None:
             await gate.wait()
@@ -64,7 +72,9 @@ def fault(kind: FaultKind, after_s: float | None = None) -> VerifierFault:
         (FaultKind.RATE_LIMITED, "released"), (FaultKind.QUOTA, "released"),
     ],
 )  # fmt: skip
-async def test_the_breaker_hears_what_concerns_the_provider_and_nothing_else(kind: FaultKind, outcome: str) -> None:
+async def test_the_breaker_hears_what_concerns_the_provider_and_nothing_else(
+    kind: FaultKind, outcome: str
+) -> None:
     guard = Guard()
     answer = await Endpoint("p:m", LIMITS).ask(guard, sending(fault(kind)), 5.0)
     assert isinstance(answer, VerifierFault)
@@ -72,7 +82,9 @@ async def test_the_breaker_hears_what_concerns_the_provider_and_nothing_else(kin
     assert bool(guard.shuts) is (kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA))
 
 
-async def test_a_time_that_is_named_shuts_the_limiter_and_an_overload_without_one_does_not() -> None:
+async def test_a_time_that_is_named_shuts_the_limiter_and_an_overload_without_one_does_not() -> (
+    None
+):
     guard, limiter = Guard(), Endpoint("p:m", LIMITS)
     answer = await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED, 7.0)), 5.0)
     assert (answer, guard.shuts) == (fault(FaultKind.OVERLOADED, 7.0), [7.0])
@@ -87,9 +99,13 @@ async def test_a_time_that_is_named_shuts_the_limiter_and_an_overload_without_on
 async def test_a_time_that_has_come_already_is_none(named: str) -> None:
     guard, limiter = Guard(), Endpoint("p:m", LIMITS)
     for _ in range(2):
-        await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": named})), 5.0)
+        await limiter.ask(
+            guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": named})), 5.0
+        )
     assert guard.shuts == [RATE_LIMIT_PAUSE_S, 2 * RATE_LIMIT_PAUSE_S]
-    overloaded = await limiter.ask(guard, sending(fault_of_status(503, "busy", "p:m", {"Retry-After": named})), 5.0)
+    overloaded = await limiter.ask(
+        guard, sending(fault_of_status(503, "busy", "p:m", {"Retry-After": named})), 5.0
+    )
     assert isinstance(overloaded, VerifierFault)
     assert overloaded.retry_after_s is None
 
@@ -101,14 +117,22 @@ def test_probe_outlives_a_long_call_timeout() -> None:
 async def test_retry_after_is_capped_at_one_day() -> None:
     longest_s = 24 * 3600.0
     guard, limiter = Guard(), Endpoint("p:m", ProviderLimits())
-    answer = await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0)
+    answer = await limiter.ask(
+        guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0
+    )
     assert isinstance(answer, VerifierFault)
     assert (answer.retry_after_s, guard.shuts) == (longest_s, [longest_s])
 
 
-async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_does_not_turns_everybody_away() -> None:
+async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_does_not_turns_everybody_away() -> (
+    None
+):
     assert await Endpoint("p:m", LIMITS).ask(Guard(0.01, 0.01), sending(DONE), 5.0) is DONE
-    limiter, gate, guard = Endpoint("p:m", ProviderLimits(max_connections=1)), asyncio.Event(), Guard()
+    limiter, gate, guard = (
+        Endpoint("p:m", ProviderLimits(max_connections=1)),
+        asyncio.Event(),
+        Guard(),
+    )
     first = asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
     behind = [asyncio.create_task(limiter.ask(guard, sending(DONE), 5.0)) for _ in range(3)]
@@ -152,9 +176,13 @@ async def test_room_that_does_not_come_in_time_is_a_fault_that_sent_nothing() ->
     await first
 
 
-async def test_a_verdict_that_waits_for_a_provider_leaves_its_slot_once_however_many_it_asks() -> None:
+async def test_a_verdict_that_waits_for_a_provider_leaves_its_slot_once_however_many_it_asks() -> (
+    None
+):
     told: list[str] = []
-    visit = Visit(ProviderConnections(), lambda: told.append("leaves"), lambda: told.append("returns"))
+    visit = Visit(
+        ProviderConnections(), lambda: told.append("leaves"), lambda: told.append("returns")
+    )
     with visiting(visit):
         assert current_visit() is visit
         with visit.waiting(), visit.waiting():

@@ -1,4 +1,6 @@
-"""What providers and networks do wrong, over real sockets: each comes back as one typed fault, and nothing is sent twice."""
+"""What providers and networks do wrong, over real sockets: each comes back as one typed fault, and
+nothing is sent twice.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +21,27 @@ from agentraft_ray.verifier import LLMVerifier
 from tests.providers.asking import KEY, PROVIDERS, answered, request, verifier
 
 K = FaultKind
-QUOTA_PER_DAY = {"violations": [{"quotaId": "GenerateRequestsPerDayPerProjectPerModel-FreeTier", "quotaValue": "20"}]}
-BAD_KEY = {"@type": "type.googleapis.com/google.rpc.ErrorInfo", "reason": "API_KEY_INVALID", "domain": "googleapis.com"}
+QUOTA_PER_DAY = {
+    "violations": [
+        {"quotaId": "GenerateRequestsPerDayPerProjectPerModel-FreeTier", "quotaValue": "20"}
+    ]
+}
+BAD_KEY = {
+    "@type": "type.googleapis.com/google.rpc.ErrorInfo",
+    "reason": "API_KEY_INVALID",
+    "domain": "googleapis.com",
+}
 ERRORS: dict[str, list[tuple[Reply, FaultKind]]] = {
     "openai": [
         (Reply(status=400, message="bad"), K.BAD_REQUEST),
-        (Reply(status=400, code="context_length_exceeded", message="This model's maximum context length is 128000"), K.TOO_LONG),
+        (
+            Reply(
+                status=400,
+                code="context_length_exceeded",
+                message="This model's maximum context length is 128000",
+            ),
+            K.TOO_LONG,
+        ),
         (Reply(status=400, code="content_filter", message="filtered"), K.FILTERED),
         (Reply(status=401, code="invalid_api_key", message="Incorrect API key"), K.AUTH),
         (Reply(status=403, message="no access"), K.AUTH),
@@ -32,14 +49,20 @@ ERRORS: dict[str, list[tuple[Reply, FaultKind]]] = {
         (Reply(status=408, message="slow"), K.TIMEOUT),
         (Reply(status=413, message="too large"), K.TOO_LONG),
         (Reply(status=429, code="rate_limit_exceeded", message="slow down"), K.RATE_LIMITED),
-        (Reply(status=429, code="insufficient_quota", message="You exceeded your current quota"), K.QUOTA),
+        (
+            Reply(status=429, code="insufficient_quota", message="You exceeded your current quota"),
+            K.QUOTA,
+        ),
         (Reply(status=500, message="oops"), K.SERVER_ERROR),
         (Reply(status=502, body=b"<html>bad gateway</html>"), K.SERVER_ERROR),
         (Reply(status=503, message="overloaded"), K.OVERLOADED),
     ],
     "anthropic": [
         (Reply(status=400, message="bad"), K.BAD_REQUEST),
-        (Reply(status=400, message="prompt is too long: 1200000 tokens > 1000000 maximum"), K.TOO_LONG),
+        (
+            Reply(status=400, message="prompt is too long: 1200000 tokens > 1000000 maximum"),
+            K.TOO_LONG,
+        ),
         (Reply(status=401, message="invalid x-api-key"), K.AUTH),
         (Reply(status=402, message="no credit"), K.QUOTA),
         (Reply(status=403, message="no"), K.AUTH),
@@ -68,7 +91,15 @@ ERRORS: dict[str, list[tuple[Reply, FaultKind]]] = {
     "gemini": [
         (Reply(status=400, message="bad"), K.BAD_REQUEST),
         (Reply(status=400, message="API key not valid", details=(BAD_KEY,)), K.AUTH),
-        (Reply(status=400, message="The input token count (1200000) exceeds the maximum number of tokens allowed"), K.TOO_LONG),
+        (
+            Reply(
+                status=400,
+                message=(
+                    "The input token count (1200000) exceeds the maximum number of tokens allowed"
+                ),
+            ),
+            K.TOO_LONG,
+        ),
         (Reply(status=403, message="no"), K.AUTH),
         (Reply(status=404, message="no such model"), K.BAD_REQUEST),
         (Reply(status=429, message="Resource exhausted"), K.RATE_LIMITED),
@@ -79,7 +110,12 @@ ERRORS: dict[str, list[tuple[Reply, FaultKind]]] = {
     ],
 }
 STOPS: dict[str, dict[str, FaultKind]] = {
-    "openai": {"length": K.TRUNCATED, "content_filter": K.FILTERED, "tool_calls": K.OTHER, "news": K.OTHER},
+    "openai": {
+        "length": K.TRUNCATED,
+        "content_filter": K.FILTERED,
+        "tool_calls": K.OTHER,
+        "news": K.OTHER,
+    },
     "anthropic": {
         "max_tokens": K.TRUNCATED,
         "refusal": K.REFUSED,
@@ -112,7 +148,9 @@ def http_date(seconds: float) -> str:
     return formatdate(seconds, usegmt=True)
 
 
-async def failure_of(server: ModelServer, provider: str, reply: Reply, **options: object) -> VerifierFault:
+async def failure_of(
+    server: ModelServer, provider: str, reply: Reply, **options: object
+) -> VerifierFault:
     verdict = await answered(server, provider, reply, **options)
     assert not verdict.passed
     assert verdict.failure is not None, verdict
@@ -123,17 +161,22 @@ async def failure_of(server: ModelServer, provider: str, reply: Reply, **options
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_every_error_of_a_provider_is_one_kind_of_fault_and_is_not_sent_again(server: ModelServer, provider: str) -> None:
+async def test_every_error_of_a_provider_is_one_kind_of_fault_and_is_not_sent_again(
+    server: ModelServer, provider: str
+) -> None:
     for number, (reply, kind) in enumerate(ERRORS[provider]):
         before = len(server.asked)
-        failure = await failure_of(server, provider, reply, model=f"{provider}-model-{number}")  # a limiter of its own
+        # A limiter of its own.
+        failure = await failure_of(server, provider, reply, model=f"{provider}-model-{number}")
         assert (failure.kind, failure.status) == (kind, reply.status), (reply, failure)
         assert failure.source.startswith(f"{provider}:{provider}-model-{number}@")
         assert len(server.asked) == before + 1
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_reply_that_did_not_end_well_is_never_a_verdict_whatever_it_says(server: ModelServer, provider: str) -> None:
+async def test_a_reply_that_did_not_end_well_is_never_a_verdict_whatever_it_says(
+    server: ModelServer, provider: str
+) -> None:
     for stop, kind in STOPS[provider].items():
         failure = await failure_of(server, provider, Reply(verdict=PASS, stop=stop))
         assert failure.kind is kind, stop
@@ -141,9 +184,15 @@ async def test_a_reply_that_did_not_end_well_is_never_a_verdict_whatever_it_says
 
 @pytest.mark.parametrize(
     ("provider", "said"),
-    [("openai", "I can't help with that."), ("anthropic", "It is about weapons."), ("gemini", "PROHIBITED_CONTENT")],
+    [
+        ("openai", "I can't help with that."),
+        ("anthropic", "It is about weapons."),
+        ("gemini", "PROHIBITED_CONTENT"),
+    ],
 )
-async def test_a_refusal_is_an_abstention_that_says_why(server: ModelServer, provider: str, said: str) -> None:
+async def test_a_refusal_is_an_abstention_that_says_why(
+    server: ModelServer, provider: str, said: str
+) -> None:
     failure = await failure_of(server, provider, Reply(verdict=PASS, refusal=said))
     assert failure.kind in (K.REFUSED, K.FILTERED)
     assert said in failure.message
@@ -171,9 +220,20 @@ async def test_an_answer_that_is_no_verdict_is_a_fault(server: ModelServer, prov
         assert failure.kind in (K.MALFORMED, K.CONNECTION), (reply, failure)
 
 
-@pytest.mark.parametrize(("provider", "model"), [("bedrock", "us.amazon.nova-lite-v1:0"), ("anthropic", "claude-3-haiku-20240307")])
-async def test_a_tool_call_that_is_no_verdict_is_a_fault(server: ModelServer, provider: str, model: str) -> None:
-    reject = {"verdict": "GOAL_DRIFT", "confidence": 0.9, "hint": None, "reasoning": "", "blame": None}
+@pytest.mark.parametrize(
+    ("provider", "model"),
+    [("bedrock", "us.amazon.nova-lite-v1:0"), ("anthropic", "claude-3-haiku-20240307")],
+)
+async def test_a_tool_call_that_is_no_verdict_is_a_fault(
+    server: ModelServer, provider: str, model: str
+) -> None:
+    reject = {
+        "verdict": "GOAL_DRIFT",
+        "confidence": 0.9,
+        "hint": None,
+        "reasoning": "",
+        "blame": None,
+    }
     for reply in (
         Reply(verdict=PASS, calls=(reject,)),  # two verdicts
         Reply(verdict=PASS, text='{"verdict": "FORMAT", "confidence": 1}'),
@@ -199,11 +259,17 @@ async def test_the_time_that_a_provider_names_is_on_the_fault_and_holds_for_ever
 ) -> None:
     monkeypatch.setattr("agentraft_ray._providers.endpoint._GRACE_S", 0.5)
     guard_process(ProcessGuard(lambda: 1000.0))  # no time passes
-    server.script = lambda asked: Reply(status=429, message="slow down", headers={"Retry-After": str(seconds)})
+    server.script = lambda asked: Reply(
+        status=429, message="slow down", headers={"Retry-After": str(seconds)}
+    )
     made = verifier(server, provider)
     verdicts = await asyncio.gather(*(made.verify(request()) for _ in range(3)))
     assert len(server.asked) <= 3
-    first = [one.failure for one in verdicts if one.failure is not None and one.failure.kind is K.RATE_LIMITED]
+    first = [
+        one.failure
+        for one in verdicts
+        if one.failure is not None and one.failure.kind is K.RATE_LIMITED
+    ]
     assert {one.retry_after_s for one in first} == {float(seconds)}
     before = len(server.asked)
     later = (await made.verify(request())).failure
@@ -217,7 +283,14 @@ async def test_the_time_that_a_provider_names_is_on_the_fault_and_holds_for_ever
     ("provider", "reply", "seconds"),
     [
         ("openai", Reply(status=429, headers={"retry-after-ms": "1500"}), 1.5),
-        ("openai", Reply(status=429, headers={"x-ratelimit-remaining-tokens": "0", "x-ratelimit-reset-tokens": "6m0s"}), 360.0),
+        (
+            "openai",
+            Reply(
+                status=429,
+                headers={"x-ratelimit-remaining-tokens": "0", "x-ratelimit-reset-tokens": "6m0s"},
+            ),
+            360.0,
+        ),
         ("openai", Reply(status=503, headers={"retry-after": "7"}), 7.0),
         (
             "openai",
@@ -239,12 +312,23 @@ async def test_the_time_that_a_provider_names_is_on_the_fault_and_holds_for_ever
             20.0,
         ),
         ("anthropic", Reply(status=529, headers={"retry-after": "11"}), 11.0),
-        ("gemini", Reply(status=429, details=({"@type": "type.googleapis.com/google.rpc.RetryInfo", "retryDelay": "53s"},)), 53.0),
+        (
+            "gemini",
+            Reply(
+                status=429,
+                details=(
+                    {"@type": "type.googleapis.com/google.rpc.RetryInfo", "retryDelay": "53s"},
+                ),
+            ),
+            53.0,
+        ),
         ("gemini", Reply(status=429, headers={"retry-after": "10000000"}), 24 * 3600.0),
         ("bedrock", Reply(status=429), 2.0),  # it names none
     ],
 )
-async def test_a_time_is_found_wherever_a_provider_names_it(server: ModelServer, provider: str, reply: Reply, seconds: float) -> None:
+async def test_a_time_is_found_wherever_a_provider_names_it(
+    server: ModelServer, provider: str, reply: Reply, seconds: float
+) -> None:
     failure = await failure_of(server, provider, reply)
     assert failure.retry_after_s == pytest.approx(seconds, abs=0.01)
 
@@ -258,7 +342,9 @@ async def test_a_slow_answer_is_a_fault_in_time(server: ModelServer, provider: s
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_verdict_keeps_to_the_time_that_is_left_for_it(server: ModelServer, provider: str) -> None:
+async def test_a_verdict_keeps_to_the_time_that_is_left_for_it(
+    server: ModelServer, provider: str
+) -> None:
     server.script = lambda asked: Reply(verdict=PASS)
     made = verifier(server, provider)
     assert (await made.verify(request())).passed  # its client is there
@@ -272,7 +358,9 @@ async def test_a_verdict_keeps_to_the_time_that_is_left_for_it(server: ModelServ
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-async def test_a_connection_that_breaks_is_a_fault_and_the_request_is_not_repeated(server: ModelServer, provider: str) -> None:
+async def test_a_connection_that_breaks_is_a_fault_and_the_request_is_not_repeated(
+    server: ModelServer, provider: str
+) -> None:
     for cut_after in (0, 10):
         before = len(server.asked)
         failure = await failure_of(server, provider, Reply(verdict=PASS, cut_after=cut_after))
@@ -286,18 +374,24 @@ async def test_a_server_that_is_not_there_is_a_fault(provider: str) -> None:
         taken.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{taken.getsockname()[1]}"
         key = None if provider == "bedrock" else KEY
-        verdict = await LLMVerifier(provider=provider, model="m", api_key=key, base_url=url).verify(request())
+        verdict = await LLMVerifier(provider=provider, model="m", api_key=key, base_url=url).verify(
+            request()
+        )
     assert verdict.failure is not None
     assert verdict.failure.kind is K.CONNECTION
 
 
-async def test_what_a_call_may_have_cost_is_booked_and_what_was_refused_costs_nothing(server: ModelServer) -> None:
+async def test_what_a_call_may_have_cost_is_booked_and_what_was_refused_costs_nothing(
+    server: ModelServer,
+) -> None:
     broken = await answered(server, "openai", Reply(verdict=PASS, cut_after=10))
     assert broken.cost.tokens > 0
     assert broken.cost.usd is None
     refused = await answered(server, "openai", LIMITED["openai"])
     assert refused.cost.tokens == 0
-    filtered = await answered(server, "openai", Reply(verdict=PASS, stop="content_filter"), model="another")
+    filtered = await answered(
+        server, "openai", Reply(verdict=PASS, stop="content_filter"), model="another"
+    )
     assert filtered.cost.tokens == 150
     unreadable = await answered(server, "openai", Reply(body=b"null"), model="a third")
     assert unreadable.cost.tokens > 0
@@ -312,10 +406,14 @@ async def test_without_credentials_nothing_is_sent(server: ModelServer, provider
     assert server.asked == []
 
 
-async def test_without_credentials_of_aws_nothing_is_sent(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_credentials_of_aws_nothing_is_sent(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    verdict = await LLMVerifier.bedrock(base_url=server.base_url("bedrock"), model="amazon.nova-lite-v1:0").verify(request())
+    verdict = await LLMVerifier.bedrock(
+        base_url=server.base_url("bedrock"), model="amazon.nova-lite-v1:0"
+    ).verify(request())
     assert verdict.failure is not None
     assert verdict.failure.kind is K.UNAVAILABLE
     assert server.asked == []
@@ -329,6 +427,8 @@ async def test_a_key_that_a_server_quotes_does_not_get_into_the_verdict(
     monkeypatch.setenv(name, "a-key-of-the-environment")
     for given in (None, KEY):
         sent = given or "a-key-of-the-environment"
-        verdict = await answered(server, provider, Reply(status=401, message=f"Incorrect API key: {sent}"), api_key=given)
+        verdict = await answered(
+            server, provider, Reply(status=401, message=f"Incorrect API key: {sent}"), api_key=given
+        )
         assert "[key]" in verdict.reasoning
         assert sent not in str(verdict)

@@ -1,4 +1,6 @@
-"""`python -m examples.document_workflow --live` with nothing but an environment: it asks whatever provider that has."""
+"""`python -m examples.document_workflow --live` with nothing but an environment: it asks whatever
+provider that has.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +19,18 @@ from agentraft_ray._providers import PROVIDERS
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
 from agentraft_ray.verifier import DEFAULT_MODELS
 from examples import document_workflow
+from tests.examples.test_document_workflow import SEED_TRACE
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 from tests.providers.asking import KEY
-from tests.examples.test_document_workflow import SEED_TRACE
 
 ROOT = Path(__file__).resolve().parents[2]
-DRIFT = {"verdict": "GOAL_DRIFT", "confidence": 0.95, "hint": "keep to the memo", "reasoning": "a party", "blame": None}
+DRIFT = {
+    "verdict": "GOAL_DRIFT",
+    "confidence": 0.95,
+    "hint": "keep to the memo",
+    "reasoning": "a party",
+    "blame": None,
+}
 # Where each provider's own package looks for another address.
 ADDRESSES = {
     "bedrock": "AWS_ENDPOINT_URL_BEDROCK_RUNTIME",
@@ -38,32 +46,64 @@ def judge(asked: Asked) -> Reply:
 
 
 async def live(**environment: str) -> tuple[int, str, str]:
-    """(exit code, stdout, stderr). It runs in this process: a new one would spend seconds importing the provider's package."""
+    """(exit code, stdout, stderr). It runs in this process: a new one would spend seconds importing
+    the provider's package.
+    """
     out, err = io.StringIO(), io.StringIO()
-    with mock.patch.dict(os.environ, AWS_REGION="us-east-1", **environment, clear=True), redirect_stdout(out), redirect_stderr(err):
+    with (
+        mock.patch.dict(os.environ, AWS_REGION="us-east-1", **environment, clear=True),
+        redirect_stdout(out),
+        redirect_stderr(err),
+    ):
         code = await asyncio.to_thread(document_workflow.main, ["--live"])
     return code, out.getvalue(), err.getvalue()
 
 
 @pytest.mark.parametrize("provider", ADDRESSES)
-async def test_it_asks_the_provider_that_the_environment_has(server: ModelServer, provider: str) -> None:
+async def test_it_asks_the_provider_that_the_environment_has(
+    server: ModelServer, provider: str
+) -> None:
     server.script = judge
     keys = dict.fromkeys(PROVIDERS[provider].credentials[0], KEY)
     code, out, err = await live(**keys, **{ADDRESSES[provider]: server.base_url(provider)})
     assert (code, out) == (0, SEED_TRACE), err
-    assert [(asked.provider, asked.model) for asked in server.asked] == [(provider, DEFAULT_MODELS[provider])] * 6
+    assert [(asked.provider, asked.model) for asked in server.asked] == [
+        (provider, DEFAULT_MODELS[provider])
+    ] * 6
 
 
-async def test_any_server_that_speaks_openais_protocol_will_do_by_environment_alone(server: ModelServer) -> None:
+async def test_any_server_that_speaks_openais_protocol_will_do_by_environment_alone(
+    server: ModelServer,
+) -> None:
     server.script = judge
-    code, out, err = await live(OPENAI_BASE_URL=server.base_url("openai"), OPENAI_API_KEY="none", AGENTRAFT_VERIFIER_MODEL="qwen3:4b")
+    code, out, err = await live(
+        OPENAI_BASE_URL=server.base_url("openai"),
+        OPENAI_API_KEY="none",
+        AGENTRAFT_VERIFIER_MODEL="qwen3:4b",
+    )
     assert (code, out) == (0, SEED_TRACE), err
     assert {asked.model for asked in server.asked} == {"qwen3:4b"}
 
 
 def test_without_a_provider_it_says_in_one_line_what_to_set() -> None:
     command = [sys.executable, "-m", "examples.document_workflow", "--live"]
-    done = subprocess.run(command, cwd=ROOT, env={"AWS_REGION": "us-east-1"}, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command,
+        cwd=ROOT,
+        env={"AWS_REGION": "us-east-1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     err = done.stderr
     assert (done.returncode, done.stdout, err.count("\n")) == (2, "", 1)
-    assert all(name in err for name in ("AWS", "OPENAI_API_KEY", "ANTHROPIC_API_KEY", "GOOGLE_API_KEY", "AGENTRAFT_VERIFIER_PROVIDER"))
+    assert all(
+        name in err
+        for name in (
+            "AWS",
+            "OPENAI_API_KEY",
+            "ANTHROPIC_API_KEY",
+            "GOOGLE_API_KEY",
+            "AGENTRAFT_VERIFIER_PROVIDER",
+        )
+    )

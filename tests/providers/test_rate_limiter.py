@@ -12,7 +12,13 @@ from typing import Any
 import pytest
 
 from agentraft_ray import RateLimit
-from agentraft_ray._providers.rate_limiter import MAX_TRANSIT_S, LimitClaim, LimitDemand, Priority, RateLimiter
+from agentraft_ray._providers.rate_limiter import (
+    MAX_TRANSIT_S,
+    LimitClaim,
+    LimitDemand,
+    Priority,
+    RateLimiter,
+)
 
 
 class JumpingSelector(selectors.SelectSelector):
@@ -62,11 +68,17 @@ async def send(
 def per_minute(times: list[float]) -> list[int]:
     """Return the number of events in the minute that starts at each event, for all whole minutes."""
     times = sorted(times)
-    return [bisect.bisect_left(times, start + 60 - 1e-6) - index for index, start in enumerate(times) if start + 60 < times[-1]]
+    return [
+        bisect.bisect_left(times, start + 60 - 1e-6) - index
+        for index, start in enumerate(times)
+        if start + 60 < times[-1]
+    ]
 
 
 @pytest.mark.parametrize("latency_s", [0.2, 30.0])
-def test_server_sees_at_most_the_limit_in_any_minute_and_nearly_that_under_load(latency_s: float) -> None:
+def test_server_sees_at_most_the_limit_in_any_minute_and_nearly_that_under_load(
+    latency_s: float,
+) -> None:
     claim, chance = LimitClaim("model", RateLimit(requests_per_minute=600)), random.Random(0)
 
     async def user(limiter: RateLimiter) -> tuple[float, float]:
@@ -81,20 +93,31 @@ def test_server_sees_at_most_the_limit_in_any_minute_and_nearly_that_under_load(
 
 def test_requests_are_spaced_after_a_short_burst() -> None:
     claim = LimitClaim("model", RateLimit(requests_per_minute=120))
-    assert simulate(*[lambda limiter: send(limiter, claim)] * 5) == pytest.approx([0, 0, 0, 0.5, 1.0], abs=0.01)
+    assert simulate(*[lambda limiter: send(limiter, claim)] * 5) == pytest.approx(
+        [0, 0, 0, 0.5, 1.0], abs=0.01
+    )
 
 
 @pytest.mark.parametrize("bound", [None, 1_500])
 @pytest.mark.parametrize("priority", [Priority.CALL, Priority.BATCH_CALL])
 def test_tokens_stay_within_the_limit(bound: int | None, priority: Priority) -> None:
     claim = LimitClaim("model", RateLimit(tokens_per_minute=100_000))
-    starts = simulate(*[lambda limiter: send(limiter, claim, takes_s=1.0, used=1_000, bound=bound, priority=priority)] * 350)
+    starts = simulate(
+        *[
+            lambda limiter: send(
+                limiter, claim, takes_s=1.0, used=1_000, bound=bound, priority=priority
+            )
+        ]
+        * 350
+    )
     assert 95 <= max(per_minute(starts)) <= 100
 
 
 def test_request_larger_than_the_token_limit_runs_alone() -> None:
     claim = LimitClaim("model", RateLimit(tokens_per_minute=100))
-    assert simulate(*[lambda limiter: send(limiter, claim, used=500, bound=500)] * 2) == pytest.approx([0, 60.1], abs=0.01)
+    assert simulate(
+        *[lambda limiter: send(limiter, claim, used=500, bound=500)] * 2
+    ) == pytest.approx([0, 60.1], abs=0.01)
 
 
 def test_tokens_of_a_long_request_count_when_they_are_reported() -> None:
@@ -110,7 +133,14 @@ def test_tokens_of_a_long_request_count_when_they_are_reported() -> None:
     assert simulate(user) == pytest.approx([160], abs=0.01)
 
 
-@pytest.mark.parametrize("limit", [RateLimit(requests_per_minute=60), RateLimit(tokens_per_minute=600), RateLimit(max_concurrency=1)])
+@pytest.mark.parametrize(
+    "limit",
+    [
+        RateLimit(requests_per_minute=60),
+        RateLimit(tokens_per_minute=600),
+        RateLimit(max_concurrency=1),
+    ],
+)
 def test_other_runs_overtake_a_batch(limit: RateLimit) -> None:
     claim = LimitClaim("model", limit)
 
@@ -118,20 +148,34 @@ def test_other_runs_overtake_a_batch(limit: RateLimit) -> None:
         await asyncio.sleep(10.5)
         return await send(limiter, claim, used=10) - 10.5
 
-    waited_s, *_ = simulate(interactive, *[lambda limiter: send(limiter, claim, takes_s=1, used=10, priority=Priority.BATCH_CALL)] * 200)
+    waited_s, *_ = simulate(
+        interactive,
+        *[lambda limiter: send(limiter, claim, takes_s=1, used=10, priority=Priority.BATCH_CALL)]
+        * 200,
+    )
     assert waited_s < 1
 
 
 def test_full_model_limit_does_not_hold_back_other_models() -> None:
-    account, model = LimitClaim("account", RateLimit(max_concurrency=5)), LimitClaim("model", RateLimit(max_concurrency=1))
+    account, model = (
+        LimitClaim("account", RateLimit(max_concurrency=5)),
+        LimitClaim("model", RateLimit(max_concurrency=1)),
+    )
     users = [lambda limiter: send(limiter, account, model, takes_s=10)] * 2
-    assert simulate(*users, lambda limiter: send(limiter, account)) == pytest.approx([0, 10, 0], abs=0.01)
+    assert simulate(*users, lambda limiter: send(limiter, account)) == pytest.approx(
+        [0, 10, 0], abs=0.01
+    )
 
 
 def test_stricter_limit_with_the_same_name_is_not_starved() -> None:
-    loose, strict = LimitClaim("model", RateLimit(max_concurrency=3)), LimitClaim("model", RateLimit(max_concurrency=1))
+    loose, strict = (
+        LimitClaim("model", RateLimit(max_concurrency=3)),
+        LimitClaim("model", RateLimit(max_concurrency=1)),
+    )
     users = [lambda limiter: send(limiter, loose, takes_s=1)] * 3
-    assert simulate(*users, lambda limiter: send(limiter, strict), *users)[3] == pytest.approx(1, abs=0.01)
+    assert simulate(*users, lambda limiter: send(limiter, strict), *users)[3] == pytest.approx(
+        1, abs=0.01
+    )
 
 
 def test_pause_delays_all_but_immediate_demands() -> None:
@@ -139,6 +183,10 @@ def test_pause_delays_all_but_immediate_demands() -> None:
 
     async def user(limiter: RateLimiter) -> list[float]:
         limiter.pause(2)
-        return list(await asyncio.gather(send(limiter, claim), send(limiter, claim, takes_s=3, priority=Priority.IMMEDIATE)))
+        return list(
+            await asyncio.gather(
+                send(limiter, claim), send(limiter, claim, takes_s=3, priority=Priority.IMMEDIATE)
+            )
+        )
 
     assert simulate(user)[0] == pytest.approx([3, 0], abs=0.01)

@@ -1,4 +1,6 @@
-"""Runs in one process whose provider is limited, down or out of quota: they wait, nothing is billed to the agent, none goes unverified."""
+"""Runs in one process whose provider is limited, down or out of quota: they wait, nothing is billed
+to the agent, none goes unverified.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,17 @@ from dataclasses import replace
 
 import pytest
 
-from agentraft_ray import Coordinator, Criticality, Limits, Pipeline, Step, StepContext, Task, TieredVerifier, wrap
+from agentraft_ray import (
+    Coordinator,
+    Criticality,
+    Limits,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    TieredVerifier,
+    wrap,
+)
 from agentraft_ray._protocol.records import RunParked, RunResumed, decode_record
 from agentraft_ray._providers.connections import guard_process
 from agentraft_ray._runtime.provider_guard import ProcessGuard
@@ -28,7 +40,9 @@ class Steps:
 
     def __init__(self, criticality: Criticality = Criticality.HIGH) -> None:
         self.ran: list[int] = []
-        self.pipeline = Pipeline([Step("draft", self.draft, goal="Write about Rome", criticality=criticality)])
+        self.pipeline = Pipeline(
+            [Step("draft", self.draft, goal="Write about Rome", criticality=criticality)]
+        )
 
     def draft(self, ctx: StepContext) -> str:
         self.ran.append(ctx.attempt)
@@ -44,7 +58,13 @@ class Steps:
     ) -> Coordinator:
         tiers = TieredVerifier(l2=verifier(server, provider, limits=provider_limits))
         self.store = InMemoryCheckpointStore()
-        return wrap(self.pipeline, verifier=tiers, store=self.store, limits=limits, outage_timeout_s=outage_timeout_s)
+        return wrap(
+            self.pipeline,
+            verifier=tiers,
+            store=self.store,
+            limits=limits,
+            outage_timeout_s=outage_timeout_s,
+        )
 
     async def records(self, run_id: str) -> list[object]:
         return [decode_record(stored) for stored in await self.store.read(run_id)]
@@ -61,10 +81,14 @@ class Answers:
 
 
 def limited(after_s: float) -> Reply:
-    return Reply(status=429, message="slow down", headers={"retry-after-ms": str(int(after_s * 1000))})
+    return Reply(
+        status=429, message="slow down", headers={"retry-after-ms": str(int(after_s * 1000))}
+    )
 
 
-async def test_a_run_waits_for_the_time_that_its_provider_names_and_continues(server: ModelServer) -> None:
+async def test_a_run_waits_for_the_time_that_its_provider_names_and_continues(
+    server: ModelServer,
+) -> None:
     server.script = Answers(limited(1.0), Reply(verdict=PASS))
     steps = Steps()
     started = time.monotonic()
@@ -87,7 +111,9 @@ async def test_a_run_that_would_wait_for_an_hour_is_given_back_and_continues_whe
         waiting = await coordinator.run(Task("t", id="run"))
         assert (waiting.status, waiting.error_kind) == ("waiting", "VerifierUnavailable")
         source = f"openai:gpt-6-luna@{server.address[7:]}"
-        assert waiting.waiting_for == (f"verifier:draft: {source} rate_limited: 429 error Error code: 429 - slow down",)
+        assert waiting.waiting_for == (
+            f"verifier:draft: {source} rate_limited: 429 error Error code: 429 - slow down",
+        )
         assert waiting.resume_at is not None
         assert 3500 < waiting.resume_at - time.time() < 3700
         again = await coordinator.resume("run")
@@ -99,7 +125,9 @@ async def test_a_run_that_would_wait_for_an_hour_is_given_back_and_continues_whe
     assert (steps.ran, len(server.asked)) == ([0], 2)
 
 
-async def test_a_run_whose_provider_limits_it_without_end_is_given_back(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_run_whose_provider_limits_it_without_end_is_given_back(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.02))
     steps = Steps()
@@ -110,7 +138,9 @@ async def test_a_run_whose_provider_limits_it_without_end_is_given_back(server: 
     assert (steps.ran, len(server.asked) > 1) == ([0], True)
 
 
-async def test_a_submitted_run_continues_by_itself(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_submitted_run_continues_by_itself(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.8), Reply(verdict=PASS))
     steps = Steps()
@@ -123,7 +153,9 @@ async def test_a_submitted_run_continues_by_itself(server: ModelServer, monkeypa
     assert (steps.ran, len(server.asked)) == ([0], 2)
 
 
-async def test_a_log_does_not_grow_while_its_run_asks_again_and_again(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_log_does_not_grow_while_its_run_asks_again_and_again(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(*[limited(0.02)] * 6, Reply(verdict=PASS))
     steps = Steps()
@@ -149,7 +181,12 @@ async def test_a_refusal_is_for_a_person_to_decide(server: ModelServer) -> None:
     steps = Steps()
     async with steps.coordinator(server) as coordinator:
         waiting = await coordinator.run(Task("t", id="run"))
-        assert waiting.waiting_for == ("approval:draft (the verifier abstained: the model gave no verdict (refused): I'd rather not.)",)
+        assert waiting.waiting_for == (
+            (
+                "approval:draft (the verifier abstained: the model gave no verdict (refused): I'd "
+                "rather not.)"
+            ),
+        )
         await coordinator.approve("run", "draft", by="ann")
         assert (await coordinator.resume("run")).success
 
@@ -162,7 +199,9 @@ NO_VERDICTS = {
     "slow": Reply(verdict=PASS, delay_s=30.0),
     "says no verdict": Reply(text="fine"),
     "limited": limited(3600),
-    "out of quota": Reply(status=429, code="insufficient_quota", message="You exceeded your current quota"),
+    "out of quota": Reply(
+        status=429, code="insufficient_quota", message="You exceeded your current quota"
+    ),
 }
 
 
@@ -171,23 +210,30 @@ NO_VERDICTS = {
 async def test_high_never_passes_unverified(server: ModelServer, what: str, on_fault: str) -> None:
     server.script = Answers(NO_VERDICTS[what])
     limits = replace(SOON_OVER, call_timeout_s=0.1) if what == "slow" else SOON_OVER
-    may_pass = on_fault == "l1" and what != "says no verdict"  # the output may have talked it into that
+    # The output may have talked it into that.
+    may_pass = on_fault == "l1" and what != "says no verdict"
     for criticality, passes in ((Criticality.HIGH, False), (Criticality.MEDIUM, may_pass)):
         steps = Steps(criticality)
         tiers = TieredVerifier(l2=verifier(server, "openai", limits=limits), on_fault=on_fault)  # type: ignore[arg-type]
-        result = await wrap(steps.pipeline, verifier=tiers, store="memory", limits=QUICK, outage_timeout_s=0).run(Task("t"))
+        result = await wrap(
+            steps.pipeline, verifier=tiers, store="memory", limits=QUICK, outage_timeout_s=0
+        ).run(Task("t"))
         assert result.success is passes
         assert steps.ran == [0]
         assert result.rollbacks == 0
         assert passes or result.error_kind == "VerifierUnavailable"
 
 
-async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_continues(server: ModelServer) -> None:
+async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_continues(
+    server: ModelServer,
+) -> None:
     now = [1000.0]
     guard = ProcessGuard(lambda: now[0])
     guard_process(guard)
     is_down = [True]
-    server.script = lambda asked: Reply(status=500) if asked.provider == "openai" and is_down[0] else Reply(verdict=PASS)
+    server.script = lambda asked: (
+        Reply(status=500) if asked.provider == "openai" and is_down[0] else Reply(verdict=PASS)
+    )
     provider_limits = ProviderLimits(failure_threshold=5, cooldown_s=0.05, max_connections=1)
     limits = Limits(verifier_retry_delay_s=0.001, max_verifier_faults=1_000)
     down = Steps()
@@ -200,7 +246,12 @@ async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_co
         async with asyncio.timeout(30):
             while guard.state(endpoint, provider_limits) is BreakerState.CLOSED:
                 await asyncio.sleep(0.005)
-        assert all(result.success for result in await asyncio.gather(*(well.run(Task("t", id=f"up{n}")) for n in range(20))))
+        assert all(
+            result.success
+            for result in await asyncio.gather(
+                *(well.run(Task("t", id=f"up{n}")) for n in range(20))
+            )
+        )
         assert sum(one.provider == "openai" for one in server.asked) == 5  # all runs together
         is_down[0] = False
         now[0] += 1.0

@@ -31,10 +31,25 @@ def by_bytes(text: str) -> int:
     return len(text.encode()) // 3
 
 
-def openai_body(tokens: tuple[int, int], stop: str = "stop", fingerprint: str | None = None, **message: str) -> Reply:
-    choice = {"index": 0, "message": {"role": "assistant", "content": json.dumps(PASS), **message}, "finish_reason": stop}
+def openai_body(
+    tokens: tuple[int, int], stop: str = "stop", fingerprint: str | None = None, **message: str
+) -> Reply:
+    choice = {
+        "index": 0,
+        "message": {"role": "assistant", "content": json.dumps(PASS), **message},
+        "finish_reason": stop,
+    }
     usage = {"prompt_tokens": tokens[0], "completion_tokens": tokens[1]}
-    return Reply(body=json.dumps({"model": "local", "system_fingerprint": fingerprint, "choices": [choice], "usage": usage}).encode())
+    return Reply(
+        body=json.dumps(
+            {
+                "model": "local",
+                "system_fingerprint": fingerprint,
+                "choices": [choice],
+                "usage": usage,
+            }
+        ).encode()
+    )
 
 
 @dataclass
@@ -49,11 +64,19 @@ class Ollama:
     def __call__(self, asked: Asked) -> Reply:
         tokens = self.count(asked.system + asked.user)
         usage = (tokens if tokens <= self.context else self.kept, 30)
-        return openai_body(usage, fingerprint=self.fingerprint) if self.fingerprint else Reply(verdict=PASS, tokens=usage)
+        return (
+            openai_body(usage, fingerprint=self.fingerprint)
+            if self.fingerprint
+            else Reply(verdict=PASS, tokens=usage)
+        )
 
 
-async def verify(server: ModelServer, source: str, provider: str = "openai", **more: Any) -> VerificationResult:
-    lease = VerifyInput(Task("State the rent.", {"lease": source}), Step("answer", print), "850 EUR", **more)
+async def verify(
+    server: ModelServer, source: str, provider: str = "openai", **more: Any
+) -> VerificationResult:
+    lease = VerifyInput(
+        Task("State the rent.", {"lease": source}), Step("answer", print), "850 EUR", **more
+    )
     return await verifier(server, provider, model="local").verify(lease)
 
 
@@ -75,7 +98,9 @@ def failure_of(verdict: VerificationResult) -> tuple[VerdictKind | None, FaultKi
     ],
     ids=["whole", "half", "half-num-keep", "decimal", "odd-half", "japanese", "japanese-half"],
 )
-async def test_truncated_prompt_abstains(server: ModelServer, provider: str, ollama: Ollama, source: str) -> None:
+async def test_truncated_prompt_abstains(
+    server: ModelServer, provider: str, ollama: Ollama, source: str
+) -> None:
     server.script = ollama
     verdict = await verify(server, source, provider)
     assert failure_of(verdict) == (VerdictKind.ABSTAIN, FaultKind.TOO_LONG)
@@ -84,23 +109,35 @@ async def test_truncated_prompt_abstains(server: ModelServer, provider: str, oll
 
 @pytest.mark.parametrize("halves", [False, True])
 @pytest.mark.parametrize(("spare", "fits"), [(-1, False), (0, False), (10, False), (61, True)])
-async def test_ollama_context_must_hold_prompt_and_reply(server: ModelServer, halves: bool, spare: int, fits: bool) -> None:
+async def test_ollama_context_must_hold_prompt_and_reply(
+    server: ModelServer, halves: bool, spare: int, fits: bool
+) -> None:
     await verify(server, ENGLISH * 50)
     context = len(server.asked[0].system + server.asked[0].user) // 4 + spare
-    server.script = Ollama(context, context // 2 + 2 if halves else context, fingerprint="fp_ollama")
+    server.script = Ollama(
+        context, context // 2 + 2 if halves else context, fingerprint="fp_ollama"
+    )
     assert (await verify(server, ENGLISH * 50)).passed is fits
 
 
 @pytest.mark.parametrize("chars_per_token", [0.5, 1, 4, 7, 10])
 @pytest.mark.parametrize("source", [ENGLISH * 400, JAPANESE * 1000], ids=["english", "japanese"])
-async def test_whole_prompt_passes_with_any_tokenizer(server: ModelServer, chars_per_token: float, source: str) -> None:
+async def test_whole_prompt_passes_with_any_tokenizer(
+    server: ModelServer, chars_per_token: float, source: str
+) -> None:
     server.script = Ollama(10**6, 0, by_chars(chars_per_token), "fp_ollama")
     assert (await verify(server, source)).passed
 
 
-@pytest.mark.parametrize("counts", [(2050, 2080), (4096, 4126), (2048, 35, 97), (2048, 2048, 2048), (600, 630)], ids=str)
-async def test_suspicious_count_of_a_whole_prompt_passes(server: ModelServer, counts: tuple[int, ...]) -> None:
-    """In order: counts that happen to be round, one without cached tokens, a constant one, and a very small one."""
+@pytest.mark.parametrize(
+    "counts", [(2050, 2080), (4096, 4126), (2048, 35, 97), (2048, 2048, 2048), (600, 630)], ids=str
+)
+async def test_suspicious_count_of_a_whole_prompt_passes(
+    server: ModelServer, counts: tuple[int, ...]
+) -> None:
+    """In order: counts that happen to be round, one without cached tokens, a constant one, and a
+    very small one.
+    """
     replies = [Reply(verdict=PASS, tokens=(count, 30)) for count in counts]
     server.script = lambda asked: replies.pop(0)
     verdict = await verify(server, ENGLISH * 400)
@@ -124,7 +161,9 @@ async def test_ordinary_count_needs_no_probe(server: ModelServer) -> None:
     ],
 )
 async def test_failed_probe(server: ModelServer, probe: Reply, kind: VerdictKind) -> None:
-    server.script = lambda asked: probe if len(server.asked) > 1 else Reply(verdict=PASS, tokens=(4096, 30))
+    server.script = lambda asked: (
+        probe if len(server.asked) > 1 else Reply(verdict=PASS, tokens=(4096, 30))
+    )
     assert (await verify(server, ENGLISH * 400)).kind is kind
 
 
@@ -135,23 +174,37 @@ async def test_probe_stays_within_the_budget(server: ModelServer) -> None:
 
 
 def llama_error(status: int, kind: str, message: str) -> Reply:
-    return Reply(status=status, body=json.dumps({"error": {"code": status, "message": message, "type": kind}}).encode())
+    return Reply(
+        status=status,
+        body=json.dumps({"error": {"code": status, "message": message, "type": kind}}).encode(),
+    )
 
 
 @pytest.mark.parametrize(
     "reply",
     [
-        llama_error(400, "exceed_context_size_error", "request (5000 tokens) exceeds the available context size (2048 tokens)"),
+        llama_error(
+            400,
+            "exceed_context_size_error",
+            "request (5000 tokens) exceeds the available context size (2048 tokens)",
+        ),
         llama_error(400, "exceed_context_size_error", "5000 tokens do not fit"),
-        llama_error(500, "server_error", "the request exceeds the available context size, try increasing it"),
+        llama_error(
+            500, "server_error", "the request exceeds the available context size, try increasing it"
+        ),
         Reply(text='{"verdict": "PA', stop="length", tokens=(2040, 8)),
     ],
 )
 async def test_llama_cpp_context_overflow_abstains(server: ModelServer, reply: Reply) -> None:
-    assert failure_of(await answered(server, "openai", reply, model="local")) == (VerdictKind.ABSTAIN, FaultKind.TOO_LONG)
+    assert failure_of(await answered(server, "openai", reply, model="local")) == (
+        VerdictKind.ABSTAIN,
+        FaultKind.TOO_LONG,
+    )
 
 
-async def test_llama_cpp_shared_context_serializes_requests(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_llama_cpp_shared_context_serializes_requests(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._providers.base._SHARED_CONTEXT_PAUSE_S", 0.01)
     runs, active, overlaps, all_arrived = 8, [], [], asyncio.Event()
 
@@ -175,33 +228,59 @@ async def test_llama_cpp_shared_context_serializes_requests(server: ModelServer,
     assert overlaps == [0] * runs
 
 
-async def test_concurrency_returns_after_the_serial_period(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrency_returns_after_the_serial_period(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(endpoint, "_SERIAL_S", 0.0)
     monkeypatch.setattr("agentraft_ray._providers.base._SHARED_CONTEXT_PAUSE_S", 0.01)
-    await answered(server, "openai", llama_error(500, "server_error", "Context size has been exceeded."))
+    await answered(
+        server, "openai", llama_error(500, "server_error", "Context size has been exceeded.")
+    )
     assert (await answered(server, "openai", Reply(verdict=PASS))).passed
     assert [limiter.window for limiter in connections_here().endpoints.values()] == [2]
 
 
 async def test_prose_in_json_mode_is_a_fault(server: ModelServer) -> None:
-    replies = Reply(status=400, message="json_schema is not supported"), Reply(text="The output looks right, so I pass it.")
+    replies = (
+        Reply(status=400, message="json_schema is not supported"),
+        Reply(text="The output looks right, so I pass it."),
+    )
     verdict = await answered(server, "openai", *replies, model="local")
-    assert (server.asked[-1].mechanism, *failure_of(verdict)) == ("json", VerdictKind.FAULT, FaultKind.MALFORMED)
+    assert (server.asked[-1].mechanism, *failure_of(verdict)) == (
+        "json",
+        VerdictKind.FAULT,
+        FaultKind.MALFORMED,
+    )
 
 
 async def test_thinking_is_turned_off(server: ModelServer) -> None:
     await answered(server, "openai", Reply(verdict=PASS), model="local")
-    assert (server.asked[0].body["reasoning_effort"], server.asked[0].body["max_tokens"]) == ("none", 400)
+    assert (server.asked[0].body["reasoning_effort"], server.asked[0].body["max_tokens"]) == (
+        "none",
+        400,
+    )
 
 
-@pytest.mark.parametrize("rejected", [(), ("reasoning_effort",), ("chat_template_kwargs",)], ids=str)
-@pytest.mark.parametrize("thinking", [{"reasoning": "Hm"}, {"reasoning_content": "Hm"}, {"content": "<think>Hm"}, {}], ids=str)
-async def test_model_that_keeps_thinking_gets_more_tokens(server: ModelServer, thinking: dict[str, str], rejected: tuple[str]) -> None:
+@pytest.mark.parametrize(
+    "rejected", [(), ("reasoning_effort",), ("chat_template_kwargs",)], ids=str
+)
+@pytest.mark.parametrize(
+    "thinking",
+    [{"reasoning": "Hm"}, {"reasoning_content": "Hm"}, {"content": "<think>Hm"}, {}],
+    ids=str,
+)
+async def test_model_that_keeps_thinking_gets_more_tokens(
+    server: ModelServer, thinking: dict[str, str], rejected: tuple[str]
+) -> None:
     def script(asked: Asked) -> Reply:
         if unknown := asked.body.keys() & rejected:
             return Reply(status=400, message=f"Unrecognized request argument: {unknown}")
         limit = asked.body["max_tokens"]
-        return openai_body((120, 700)) if limit >= 700 else openai_body((120, limit), "length", **{"content": "", **thinking})
+        return (
+            openai_body((120, 700))
+            if limit >= 700
+            else openai_body((120, limit), "length", **{"content": "", **thinking})
+        )
 
     server.script = script
     judge = verifier(server, "openai", model="local")
@@ -212,24 +291,39 @@ async def test_model_that_keeps_thinking_gets_more_tokens(server: ModelServer, t
 
 
 async def test_endless_thinking_is_retried_once(server: ModelServer) -> None:
-    server.script = lambda asked: openai_body((120, asked.body["max_tokens"]), "length", content="", reasoning="Hm")
+    server.script = lambda asked: openai_body(
+        (120, asked.body["max_tokens"]), "length", content="", reasoning="Hm"
+    )
     verdict = await verifier(server, "openai", model="local").verify(request())
     assert failure_of(verdict) == (VerdictKind.FAULT, FaultKind.TRUNCATED)
     assert [asked.body["max_tokens"] for asked in server.asked] == [400, 2400]
 
 
-@pytest.mark.parametrize(("provider", "model"), [("openai", "gpt-oss-20b"), ("openai", "gpt-4o"), ("anthropic", "claude-haiku-4-5")])
-async def test_url_variable_equals_base_url(server: ModelServer, monkeypatch: pytest.MonkeyPatch, provider: str, model: str) -> None:
+@pytest.mark.parametrize(
+    ("provider", "model"),
+    [("openai", "gpt-oss-20b"), ("openai", "gpt-4o"), ("anthropic", "claude-haiku-4-5")],
+)
+async def test_url_variable_equals_base_url(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, provider: str, model: str
+) -> None:
     variable, url = f"{provider.upper()}_BASE_URL", server.base_url(provider)
     explicit = LLMVerifier(provider=provider, model=model, base_url=url)
     made_elsewhere = pickle.dumps(LLMVerifier(provider=provider, model=model))
     with monkeypatch.context() as patch:
         patch.setenv(variable, url)
-        detected = detect({variable: url, "AGENTRAFT_VERIFIER_PROVIDER": provider, "AGENTRAFT_VERIFIER_MODEL": model})
+        detected = detect(
+            {
+                variable: url,
+                "AGENTRAFT_VERIFIER_PROVIDER": provider,
+                "AGENTRAFT_VERIFIER_MODEL": model,
+            }
+        )
         verdicts = [await pickle.loads(made_elsewhere).verify(request())]
     assert detected is not None
     assert detected.missing() == ()
-    verdicts += [await judge.verify(request()) for judge in (explicit, pickle.loads(pickle.dumps(detected)))]
+    verdicts += [
+        await judge.verify(request()) for judge in (explicit, pickle.loads(pickle.dumps(detected)))
+    ]
     assert [(verdict.passed, verdict.cost.usd) for verdict in verdicts] == [(True, None)] * 3
     assert [asked.body for asked in server.asked] == [server.asked[1].body] * 3
     assert server.asked[0].body["max_tokens"] == 400
@@ -238,8 +332,15 @@ async def test_url_variable_equals_base_url(server: ModelServer, monkeypatch: py
 
 @pytest.mark.parametrize(
     ("url", "is_third_party"),
-    [("https://api.openai.com/v1", False), ("https://eu.api.openai.com/v1/", False), ("", False), ("http://myapi.openai.com.test", True)],
+    [
+        ("https://api.openai.com/v1", False),
+        ("https://eu.api.openai.com/v1/", False),
+        ("", False),
+        ("http://myapi.openai.com.test", True),
+    ],
 )
-def test_official_url_is_not_a_third_party(monkeypatch: pytest.MonkeyPatch, url: str, is_third_party: bool) -> None:
+def test_official_url_is_not_a_third_party(
+    monkeypatch: pytest.MonkeyPatch, url: str, is_third_party: bool
+) -> None:
     monkeypatch.setenv("OPENAI_BASE_URL", url)
     assert LLMVerifier.openai()._config.is_third_party is is_third_party

@@ -9,7 +9,13 @@ import pytest
 
 from agentraft_ray._outages import duration_s, retry_after_s
 from agentraft_ray._providers import DEFAULT_MODELS, PROVIDERS
-from agentraft_ray._providers.base import VERDICT_SCHEMA, ProviderConfig, StopReason, fault_of_raise, fault_of_status
+from agentraft_ray._providers.base import (
+    VERDICT_SCHEMA,
+    ProviderConfig,
+    StopReason,
+    fault_of_raise,
+    fault_of_status,
+)
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking, adapted, traits_of
 from agentraft_ray._providers.openai import OpenAIClient
 from agentraft_ray.errors import ErrorType
@@ -30,11 +36,23 @@ from agentraft_ray.verifier._parse import parse_reply
         ({"retry-after": "soon"}, None),
         ({"retry-after": ""}, None),
         ({"retry-after-ms": "250", "retry-after": "9"}, 0.25),
-        ({"retry-after": "Wed, 21 Oct 2015 07:28:30 GMT", "date": "Wed, 21 Oct 2015 07:28:00 GMT"}, 30.0),
+        (
+            {
+                "retry-after": "Wed, 21 Oct 2015 07:28:30 GMT",
+                "date": "Wed, 21 Oct 2015 07:28:00 GMT",
+            },
+            30.0,
+        ),
         ({"retry-after": "Wed, 21 Oct 2015 07:28:00 GMT"}, 0.0),
         ({"x-ratelimit-remaining-requests": "0", "x-ratelimit-reset-requests": "1m12s"}, 72.0),
         ({"x-ratelimit-remaining-requests": "5", "x-ratelimit-reset-requests": "1m12s"}, None),
-        ({"anthropic-ratelimit-tokens-remaining": "0", "anthropic-ratelimit-tokens-reset": "not a time"}, None),
+        (
+            {
+                "anthropic-ratelimit-tokens-remaining": "0",
+                "anthropic-ratelimit-tokens-reset": "not a time",
+            },
+            None,
+        ),
     ],
 )
 def test_the_time_that_headers_name(headers: dict[str, str], seconds: float | None) -> None:
@@ -48,7 +66,17 @@ def test_a_date_without_that_of_the_server_is_read_by_our_clock() -> None:
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("53s", 53.0), ("1.5s", 1.5), ("12ms", 0.012), ("6m0s", 360.0), ("2d", 172_800.0), ("", None), ("5", None), ("5x", None), ("s", None)],
+    [
+        ("53s", 53.0),
+        ("1.5s", 1.5),
+        ("12ms", 0.012),
+        ("6m0s", 360.0),
+        ("2d", 172_800.0),
+        ("", None),
+        ("5", None),
+        ("5x", None),
+        ("s", None),
+    ],
 )
 def test_durations(text: str, seconds: float | None) -> None:
     assert duration_s(text) == seconds
@@ -61,7 +89,12 @@ def test_every_kind_of_fault_has_advice_and_every_bad_stop_a_fault() -> None:
 
 @pytest.mark.parametrize(
     ("status", "kind"),
-    [(418, FaultKind.BAD_REQUEST), (599, FaultKind.SERVER_ERROR), (301, FaultKind.MALFORMED), (0, FaultKind.MALFORMED)],
+    [
+        (418, FaultKind.BAD_REQUEST),
+        (599, FaultKind.SERVER_ERROR),
+        (301, FaultKind.MALFORMED),
+        (0, FaultKind.MALFORMED),
+    ],
 )
 def test_a_status_that_is_not_in_the_table_is_of_its_class(status: int, kind: FaultKind) -> None:
     assert fault_of_status(status, "", "p:m", {}).kind is kind
@@ -92,17 +125,25 @@ async def test_the_code_of_an_error_may_be_a_number() -> None:
 
     sdk = SimpleNamespace(chat=SimpleNamespace(completions=SimpleNamespace(create=create)))
     config = ProviderConfig("openai", "m")
-    fault = await OpenAIClient(lambda **_: sdk, openai.Timeout, config, "key").send(config, FULL, "system", "user", 5.0)
+    fault = await OpenAIClient(lambda **_: sdk, openai.Timeout, config, "key").send(
+        config, FULL, "system", "user", 5.0
+    )
     assert isinstance(fault, VerifierFault)
     assert (fault.kind, fault.retry_after_s) == (FaultKind.RATE_LIMITED, 7.0)
 
 
 def test_the_schema_asks_for_what_the_parser_demands() -> None:
     verdicts = VERDICT_SCHEMA["properties"]["verdict"]["enum"]
-    assert set(verdicts) == {"PASS", *(kind.value for kind in ErrorType if kind is not ErrorType.NONE)}
+    assert set(verdicts) == {
+        "PASS",
+        *(kind.value for kind in ErrorType if kind is not ErrorType.NONE),
+    }
     assert set(VERDICT_SCHEMA["required"]) == set(VERDICT_SCHEMA["properties"])
     for verdict in verdicts:
-        reply = f'{{"verdict": "{verdict}", "confidence": 0.5, "hint": null, "reasoning": "", "blame": null}}'
+        reply = (
+            f'{{"verdict": "{verdict}", "confidence": 0.5, "hint": null, "reasoning": "", '
+            '"blame": null}'
+        )
         assert hasattr(parse_reply(reply), "confidence")
 
 
@@ -119,22 +160,51 @@ FULL = ModelTraits(Mechanism.SCHEMA, Thinking.OFF)
     ("provider", "said", "changed"),
     [
         ("openai", "Unsupported value: 'temperature' does not support 0.0", {"temperature": False}),
-        ("openai", "Unsupported parameter: 'max_tokens' is not supported. Use 'max_completion_tokens' instead", {"new_limit": True}),
-        ("openai", "Unsupported value: 'reasoning_effort' does not support 'none'", {"thinking": Thinking.LEAST}),
-        ("openai", "response_format type json_schema is not supported by this model", {"mechanism": Mechanism.JSON}),
-        ("anthropic", "output_config.format: Extra inputs are not permitted", {"mechanism": Mechanism.STRICT_TOOL}),
-        ("anthropic", "thinking.type: disabled is not supported for this model", {"thinking": Thinking.LEAST}),
+        (
+            "openai",
+            (
+                "Unsupported parameter: 'max_tokens' is not supported. Use "
+                "'max_completion_tokens' instead"
+            ),
+            {"new_limit": True},
+        ),
+        (
+            "openai",
+            "Unsupported value: 'reasoning_effort' does not support 'none'",
+            {"thinking": Thinking.LEAST},
+        ),
+        (
+            "openai",
+            "response_format type json_schema is not supported by this model",
+            {"mechanism": Mechanism.JSON},
+        ),
+        (
+            "anthropic",
+            "output_config.format: Extra inputs are not permitted",
+            {"mechanism": Mechanism.STRICT_TOOL},
+        ),
+        (
+            "anthropic",
+            "thinking.type: disabled is not supported for this model",
+            {"thinking": Thinking.LEAST},
+        ),
         (
             "bedrock",
             "The model returned: This model doesn't support the outputConfig.textFormat field",
             {"mechanism": Mechanism.STRICT_TOOL},
         ),
         ("bedrock", "This model doesn't support system messages", {"system": False}),
-        ("gemini", "Unknown name responseJsonSchema: structured output is not enabled for this model", {"mechanism": Mechanism.JSON}),
+        (
+            "gemini",
+            "Unknown name responseJsonSchema: structured output is not enabled for this model",
+            {"mechanism": Mechanism.JSON},
+        ),
         ("openai", "something else is wrong", None),
     ],
 )
-def test_what_a_400_speaks_of_is_left_out(provider: str, said: str, changed: dict[str, object] | None) -> None:
+def test_what_a_400_speaks_of_is_left_out(
+    provider: str, said: str, changed: dict[str, object] | None
+) -> None:
     assert adapted(provider, FULL, said) == (None if changed is None else FULL._replace(**changed))  # type: ignore[arg-type]
 
 
@@ -143,7 +213,9 @@ def test_whatever_a_server_says_it_comes_to_an_end(provider: str) -> None:
     said = "temperature thinking response_format tool system max_completion_tokens"
     traits, steps = traits_of(provider, DEFAULT_MODELS[provider]), 0
     seen = [traits]
-    while (other := adapted(provider, traits, said)) is not None and other not in seen and steps < 20:
+    while (
+        (other := adapted(provider, traits, said)) is not None and other not in seen and steps < 20
+    ):
         traits, steps = other, steps + 1
         seen.append(other)
     assert steps < 10

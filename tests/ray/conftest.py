@@ -25,18 +25,24 @@ from agentraft_ray.cluster import Cluster
 from tests.lean_ray import lean_ray
 
 CPUS = 8  # as far as Ray is concerned; the machine may have fewer
-DEADLINE_S = 280  # of one phase of a test, on a machine that has much else to do; before faulthandler_timeout
+# Of one phase of a test, on a machine that has much else to do; before faulthandler_timeout.
+DEADLINE_S = 280
 
 
 TOKEN = uuid.uuid4().hex * 2  # one for all Rays of this process, which reads it once
-PYDANTIC_AI = ("pydantic_ai.models.openai", "openai.resources.chat")  # seconds for each worker that its suite kills
+# Seconds for each worker that its suite kills.
+PYDANTIC_AI = ("pydantic_ai.models.openai", "openai.resources.chat")
 
 _shared: dict[str, Any] = {}
 _open = ExitStack()
 
 
-def _for_the_folder(request: pytest.FixtureRequest, make: Callable[[], AbstractContextManager[Any]]) -> Any:
-    """The value of a fixture that ends with the last test of this folder: other tests would stumble over Ray's threads and variables."""
+def _for_the_folder(
+    request: pytest.FixtureRequest, make: Callable[[], AbstractContextManager[Any]]
+) -> Any:
+    """The value of a fixture that ends with the last test of this folder: other tests would stumble
+    over Ray's threads and variables.
+    """
     name = str(request.fixturename)
     if name not in _shared:
         _shared[name] = _open.enter_context(make())
@@ -48,7 +54,8 @@ def _for_the_folder(request: pytest.FixtureRequest, make: Callable[[], AbstractC
 @pytest.fixture(scope="module")
 def nodes(request: pytest.FixtureRequest) -> Any:
     """The Ray of this folder: a head node, to which tests may add others of this machine."""
-    preload = PYDANTIC_AI if request.node.name == "test_agent_frameworks.py" else ()  # that file comes first
+    # That file comes first.
+    preload = PYDANTIC_AI if request.node.name == "test_agent_frameworks.py" else ()
     return _for_the_folder(request, lambda: running_ray(lean_ray(preload=preload)))
 
 
@@ -56,7 +63,9 @@ def nodes(request: pytest.FixtureRequest) -> Any:
 def nodes_with_metrics() -> Iterator[Any]:
     """A Ray for one file, instead of `nodes`. Its metrics keep all its processes busy."""
     _open.close()  # a process uses one Ray at a time
-    with running_ray({**lean_ray("dashboard_agent"), "RAY_metrics_report_interval_ms": "2000"}) as found:
+    with running_ray(
+        {**lean_ray("dashboard_agent"), "RAY_metrics_report_interval_ms": "2000"}
+    ) as found:
         yield found
 
 
@@ -64,7 +73,9 @@ def nodes_with_metrics() -> Iterator[Any]:
 def two_cpus() -> Iterator[Any]:
     """A small Ray for one file, instead of `nodes`. Its workers have Ray Data imported."""
     _open.close()
-    with running_ray(lean_ray(preload=("pandas", "ray.data", "agentraft_ray.cluster._ray_data")), num_cpus=2) as found:
+    with running_ray(
+        lean_ray(preload=("pandas", "ray.data", "agentraft_ray.cluster._ray_data")), num_cpus=2
+    ) as found:
         yield found
 
 
@@ -80,11 +91,25 @@ def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
     Config.initialize("")  # which has read the environment when ray was imported
     found = None
     try:
-        head = {"num_cpus": CPUS, "node_ip_address": "127.0.0.1", "object_store_memory": 100_000_000, **resources}
-        with mock.patch.object(Node, "start_api_server", lambda node, **_: setattr(node, "_webui_url", "")):  # no dashboard
-            found = Nodes(initialize_head=True, head_node_args={**head, "include_log_monitor": False, "no_monitor": True})
-        ray.init(address=found.address, log_to_driver=False, logging_level="error", namespace="agentraft")
-        os.environ |= {"RAY_ADDRESS": found.address, "LEAN_RAY_PRELOAD": ""}  # further nodes and other Rays have few workers
+        head = {
+            "num_cpus": CPUS,
+            "node_ip_address": "127.0.0.1",
+            "object_store_memory": 100_000_000,
+            **resources,
+        }
+        # No dashboard.
+        with mock.patch.object(
+            Node, "start_api_server", lambda node, **_: setattr(node, "_webui_url", "")
+        ):
+            found = Nodes(
+                initialize_head=True,
+                head_node_args={**head, "include_log_monitor": False, "no_monitor": True},
+            )
+        ray.init(
+            address=found.address, log_to_driver=False, logging_level="error", namespace="agentraft"
+        )
+        # Further nodes and other Rays have few workers.
+        os.environ |= {"RAY_ADDRESS": found.address, "LEAN_RAY_PRELOAD": ""}
         yield found
     finally:
         ray.shutdown()
@@ -137,7 +162,9 @@ def cluster(request: pytest.FixtureRequest, nodes: Any) -> Any:
 def _deployment() -> Iterator[Cluster]:
     place = Path(tempfile.mkdtemp(prefix="ars", dir="/tmp"))  # short, for the store's unix socket
     try:
-        with Cluster.launch(directory=place, workers=2, worker_cpus=0.25, coordinators=2, num_cpus=None) as found:
+        with Cluster.launch(
+            directory=place, workers=2, worker_cpus=0.25, coordinators=2, num_cpus=None
+        ) as found:
             yield found
     finally:
         _remove(place)
@@ -159,7 +186,8 @@ def _deadline() -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
-# Each phase by itself: between phases nobody would catch the error, and the process that runs the tests would end.
+# Each phase by itself: between phases nobody would catch the error, and the process that runs the
+# tests would end.
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Iterator[None]:
     with _deadline():

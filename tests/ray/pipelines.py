@@ -1,4 +1,6 @@
-"""Pipelines that workers import by path, and an outside tally: a line in a file for every execution of a step."""
+"""Pipelines that workers import by path, and an outside tally: a line in a file for every execution
+of a step.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,17 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from agentraft_ray import Pipeline, Step, StepContext, SyncStepContext, Task, VerificationResult, Verifier, VerifyInput, Vote
+from agentraft_ray import (
+    Pipeline,
+    Step,
+    StepContext,
+    SyncStepContext,
+    Task,
+    VerificationResult,
+    Verifier,
+    VerifyInput,
+    Vote,
+)
 
 
 class Execution(NamedTuple):
@@ -35,7 +47,11 @@ def note(ctx: StepContext) -> None:
 
 def executions(tally: Path) -> list[Execution]:
     """What was noted."""
-    return [Execution(*json.loads(line)) for line in tally.read_text().splitlines()] if tally.exists() else []
+    return (
+        [Execution(*json.loads(line)) for line in tally.read_text().splitlines()]
+        if tally.exists()
+        else []
+    )
 
 
 def executions_of(tally: Path) -> Counter[str]:
@@ -43,7 +59,7 @@ def executions_of(tally: Path) -> Counter[str]:
     return Counter(one.step for one in executions(tally))
 
 
-# --- the first quickstart ---------------------------------------------------------------------------------------------------------
+# --- the first quickstart ---
 
 
 def research(ctx: StepContext) -> str:
@@ -58,10 +74,12 @@ async def write(ctx: StepContext) -> str:
     return f"A report on {ctx.outputs['analyse']['findings']} words of findings."
 
 
-QUICKSTART = Pipeline([Step("research", research), Step("analyse", analyse), Step("write", write)], name="quickstart")
+QUICKSTART = Pipeline(
+    [Step("research", research), Step("analyse", analyse), Step("write", write)], name="quickstart"
+)
 
 
-# --- counting ---------------------------------------------------------------------------------------------------------------------
+# --- counting ---
 
 
 def _before(ctx: StepContext) -> int:
@@ -84,8 +102,13 @@ def count_in_thread(ctx: StepContext) -> dict[str, int]:
 
 
 COUNT_20 = Pipeline([Step(f"s{number:02}", count) for number in range(20)], name="count 20")
-COUNT_3 = Pipeline([Step("s00", count), Step("s01", count_in_thread), Step("s02", count)], name="count 3")
-COUNT_3_ASKING = Pipeline([Step("s00", count), Step("s01", count, needs_approval=True), Step("s02", count)], name="count 3, asking")
+COUNT_3 = Pipeline(
+    [Step("s00", count), Step("s01", count_in_thread), Step("s02", count)], name="count 3"
+)
+COUNT_3_ASKING = Pipeline(
+    [Step("s00", count), Step("s01", count, needs_approval=True), Step("s02", count)],
+    name="count 3, asking",
+)
 
 
 async def grumble(ctx: StepContext) -> str:
@@ -105,7 +128,7 @@ async def vote(ctx: StepContext) -> str:
 VOTING = Pipeline([Step("vote", vote, vote=Vote(margin=2))], name="voting")
 
 
-# --- placement and isolation ------------------------------------------------------------------------------------------------------
+# --- placement and isolation ---
 
 
 async def where(ctx: StepContext) -> str:
@@ -117,7 +140,10 @@ async def where(ctx: StepContext) -> str:
     return ray.get_runtime_context().get_node_id()
 
 
-ON_ACCELERATOR = Pipeline([Step("anywhere", where), Step("there", where, resources={"accelerator": 1})], name="on an accelerator")
+ON_ACCELERATOR = Pipeline(
+    [Step("anywhere", where), Step("there", where, resources={"accelerator": 1})],
+    name="on an accelerator",
+)
 ON_GPU = Pipeline([Step("there", where, num_gpus=1)], name="on a GPU")
 
 
@@ -141,14 +167,16 @@ HANGING = Pipeline([Step("hang", hang, isolate="process", timeout_s=1.0)], name=
 
 
 class Patient(Verifier):
-    """Passes everything, after a moment: a verifier that takes its time is asked in a process of its own."""
+    """Passes everything, after a moment: a verifier that takes its time is asked in a process of
+    its own.
+    """
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         await asyncio.sleep(0.01)
         return VerificationResult.ok()
 
 
-# --- an agent that calls its tools through its context ------------------------------------------------------------------------
+# --- an agent that calls its tools through its context ---
 
 
 def look_up(question: str, tally: str) -> str:
@@ -159,7 +187,9 @@ def look_up(question: str, tally: str) -> str:
 
 
 async def agent(ctx: StepContext) -> int:
-    """Stands still after two of its calls, once each, until its process or its coordinator is killed."""
+    """Stands still after two of its calls, once each, until its process or its coordinator is
+    killed.
+    """
     tally = ctx.task.inputs["tally"]
     found = []
     for number in range(4):
@@ -192,7 +222,7 @@ def fan_out(ctx: StepContext) -> int:
 FAN_OUT = Pipeline([Step("fan", fan_out, num_cpus=0.1)], "fan out")
 
 
-# --- runs that begin runs --------------------------------------------------------------------------------------------------------
+# --- runs that begin runs ---
 
 
 def spend(ctx: StepContext) -> str:

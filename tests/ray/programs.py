@@ -1,4 +1,6 @@
-"""Programs of their own process, as a user writes them; `python -m tests.ray.programs NAME ARGS...` runs one. Output is JSON lines."""
+"""Programs of their own process, as a user writes them; `python -m tests.ray.programs NAME ARGS...`
+runs one. Output is JSON lines.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +51,26 @@ def descendants() -> list[int]:
 
 
 def launch_and_close(directory: str) -> None:
-    """A cluster comes and goes twice; what it leaves behind. The second one ends while an actor that uses its server does not answer."""
+    """A cluster comes and goes twice; what it leaves behind. The second one ends while an actor
+    that uses its server does not answer.
+    """
     for hangs in (False, True):
         before = set(threading.enumerate())
-        with Cluster.launch(directory=directory, workers=1, num_cpus=2, log_to_driver=False) as cluster:
+        with Cluster.launch(
+            directory=directory, workers=1, num_cpus=2, log_to_driver=False
+        ) as cluster:
             actors = [int(figures["pid"]) for figures in cluster.stats().values()]
             below = descendants()
-            run = wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster).run_sync(Task("leaving nothing"))
-            say(output=run.output, actors=len(actors), servers=len(servers(directory)), address=addresses(), niceness=niceness(cluster))
+            run = wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster).run_sync(
+                Task("leaving nothing")
+            )
+            say(
+                output=run.output,
+                actors=len(actors),
+                servers=len(servers(directory)),
+                address=addresses(),
+                niceness=niceness(cluster),
+            )
             if hangs:
                 deployment._DRAIN_S = 1.0  # in vain
                 os.kill(int(cluster.stats()["default/coordinator/0"]["pid"]), signal.SIGSTOP)
@@ -70,7 +84,11 @@ def launch_and_close(directory: str) -> None:
 
 def left_of(pids: set[int], before: set[threading.Thread]) -> dict[str, Any]:
     """Those of the processes that still run, and our threads that did not run before."""
-    threads = [thread.name for thread in threading.enumerate() if thread not in before and "agentraft" in thread.name]
+    threads = [
+        thread.name
+        for thread in threading.enumerate()
+        if thread not in before and "agentraft" in thread.name
+    ]
     return {"left": [pid for pid in pids if not has_ended(pid)], "threads": threads}
 
 
@@ -81,7 +99,9 @@ def niceness(cluster: Cluster) -> dict[str, int]:
         role = name.split("/")[1]
         for thread in Path(f"/proc/{figures['pid']}/task").iterdir():
             with contextlib.suppress(ProcessLookupError):  # it has just ended
-                found[role] = max(found.get(role, -20), os.getpriority(os.PRIO_PROCESS, int(thread.name)))
+                found[role] = max(
+                    found.get(role, -20), os.getpriority(os.PRIO_PROCESS, int(thread.name))
+                )
     return found
 
 
@@ -90,7 +110,10 @@ def servers(directory: str) -> list[int]:
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
-            if directory.encode() in file.read_bytes() and int(file.parent.name) not in {os.getpid(), os.getppid()}:
+            if directory.encode() in file.read_bytes() and int(file.parent.name) not in {
+                os.getpid(),
+                os.getppid(),
+            }:
                 found.append(int(file.parent.name))
     return found
 
@@ -111,7 +134,9 @@ def has_ended(pid: int) -> bool:
 
 def busy(name: str, directory: str, tally: str, count: str, seconds: str) -> None:
     """Map counting runs and wait for a signal, or for the end."""
-    with Cluster.launch(name=name, directory=directory, workers=1, num_cpus=2, log_to_driver=False) as cluster:
+    with Cluster.launch(
+        name=name, directory=directory, workers=1, num_cpus=2, log_to_driver=False
+    ) as cluster:
         say(pids=[os.getpid(), *descendants()])
         inputs = {"tally": tally, "seconds": float(seconds)}
         tasks = [Task("count", inputs, id=f"{name}-{number}") for number in range(int(count))]
@@ -121,32 +146,46 @@ def busy(name: str, directory: str, tally: str, count: str, seconds: str) -> Non
 
 def leave_open(name: str, directory: str, tally: str, count: str, seconds: str) -> None:
     """Begin counting runs on a cluster that nobody closes, and end while they are under way."""
-    cluster = Cluster.launch(name=name, directory=directory, workers=1, num_cpus=2, log_to_driver=False)
+    cluster = Cluster.launch(
+        name=name, directory=directory, workers=1, num_cpus=2, log_to_driver=False
+    )
     say(pids=[os.getpid(), *descendants()])
     for number in range(int(count)):
-        cluster.submit("tests.ray.pipelines:COUNT_20", Task("count", {"tally": tally, "seconds": float(seconds)}, id=f"{name}-{number}"))
+        cluster.submit(
+            "tests.ray.pipelines:COUNT_20",
+            Task("count", {"tally": tally, "seconds": float(seconds)}, id=f"{name}-{number}"),
+        )
 
 
 def visit(name: str, run_id: str, asking_id: str) -> None:
     """Join a deployment that another process has launched, and work with it."""
-    own = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())], name="of the program")  # has no path: it travels by value
+    # Has no path: it travels by value.
+    own = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())], name="of the program")
     with Cluster.connect(name=name) as cluster:
         say(output=cluster.handle(run_id).result(150).output)
         handle = cluster.handle(asking_id)
         handle.approve("s01", by="the visitor")
         say(approved=handle.result(150).output)
-        say(mapped=sorted(str(result.output) for result in cluster.map(own, [Task("one"), Task("two")])))
+        say(
+            mapped=sorted(
+                str(result.output) for result in cluster.map(own, [Task("one"), Task("two")])
+            )
+        )
         with Cluster.auto(name=name) as same:
             say(auto=same.name)
         run = cluster.submit(own, Task("three"))
         run.result(150)
         say(left=run.run_id)
-        apart = Pipeline([Step("apart", lambda ctx: "alone", num_cpus=0.25)], name="with workers of its own")
+        apart = Pipeline(
+            [Step("apart", lambda ctx: "alone", num_cpus=0.25)], name="with workers of its own"
+        )
         say(apart=cluster.submit(apart, Task("four")).result(150).output)
 
 
 def in_reach(ctx: StepContext) -> dict[str, Any]:
-    """What a step finds in its own process: secrets in the environment, a key in memory whose hash is known."""
+    """What a step finds in its own process: secrets in the environment, a key in memory whose hash
+    is known.
+    """
     found = False
     with Path("/proc/self/mem").open("rb", buffering=0) as memory:
         for line in Path("/proc/self/maps").read_text().splitlines():
@@ -155,28 +194,66 @@ def in_reach(ctx: StepContext) -> dict[str, Any]:
                 start, end = (int(one, 16) for one in place.split("-"))
                 with contextlib.suppress(OSError, OverflowError):
                     memory.seek(start)
-                    candidates = {part[-43:] + b"=" for part in memory.read(end - start).split(b"=")}  # a key ends like that
-                    found = found or any(hashlib.sha256(one).hexdigest() == ctx.task.inputs["hash"] for one in candidates)
+                    # A key ends like that.
+                    candidates = {
+                        part[-43:] + b"=" for part in memory.read(end - start).split(b"=")
+                    }
+                    found = found or any(
+                        hashlib.sha256(one).hexdigest() == ctx.task.inputs["hash"]
+                        for one in candidates
+                    )
     environment = Path("/proc/self/environ").read_text() + repr(os.environ)
     names = [name for name in ("pw-", "sk-") if re.search(name + "[0-9a-f]{24}", environment)]
-    return {"names": names, "key": found, "kept": os.environ.get("STEP_TOKEN"), "first": len(ctx.outputs["first"])}
+    return {
+        "names": names,
+        "key": found,
+        "kept": os.environ.get("STEP_TOKEN"),
+        "first": len(ctx.outputs["first"]),
+    }
 
 
 def with_secrets() -> None:
-    """Launch with a key from standard input and a password from the environment; lose the coordinator; work goes on; close."""
+    """Launch with a key from standard input and a password from the environment; lose the
+    coordinator; work goes on; close.
+    """
     own = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())], name="of the program")
-    steps = [Step("first", lambda ctx: "x" * 100_000), Step("second", lambda ctx: "y"), Step("look", in_reach, isolate="process")]
+    steps = [
+        Step("first", lambda ctx: "x" * 100_000),
+        Step("second", lambda ctx: "y"),
+        Step("look", in_reach, isolate="process"),
+    ]
     key, before = sys.stdin.readline().strip(), set(threading.enumerate())
-    with Cluster.launch(encryption_key=key, workers=1, num_cpus=3, isolated_keys=("STEP_TOKEN",), log_to_driver=False) as cluster:
+    with Cluster.launch(
+        encryption_key=key,
+        workers=1,
+        num_cpus=3,
+        isolated_keys=("STEP_TOKEN",),
+        log_to_driver=False,
+    ) as cluster:
         inputs = {"hash": hashlib.sha256(key.encode()).hexdigest(), "large": "z" * 20_000}
-        say(isolated=[result.output for result in cluster.map(Pipeline(steps), [Task("look", inputs)], verifier=MockVerifier())])
-        first = [result.output for result in cluster.map(own, [Task("one")], verifier=MockVerifier())]
+        say(
+            isolated=[
+                result.output
+                for result in cluster.map(
+                    Pipeline(steps), [Task("look", inputs)], verifier=MockVerifier()
+                )
+            ]
+        )
+        first = [
+            result.output for result in cluster.map(own, [Task("one")], verifier=MockVerifier())
+        ]
         for name, figures in cluster.stats().items():
             if "coordinator" in name:
                 os.kill(int(figures["pid"]), signal.SIGKILL)
-        say(outputs=first + [result.output for result in cluster.map(own, [Task("two")], verifier=MockVerifier())])
+        say(
+            outputs=first
+            + [result.output for result in cluster.map(own, [Task("two")], verifier=MockVerifier())]
+        )
         sys.stdin.readline()
-        pids, address = {*(int(figures["pid"]) for figures in cluster.stats().values()), *descendants()}, addresses()
+        pids, address = (
+            {*(int(figures["pid"]) for figures in cluster.stats().values()), *descendants()},
+            addresses(),
+        )
     say(**left_of(pids, before), address=address)
 
 

@@ -1,4 +1,6 @@
-"""What actors of the telemetry tests call once: spans of this process go to a file of the Ray session, one JSON object a line."""
+"""What actors of the telemetry tests call once: spans of this process go to a file of the Ray
+session, one JSON object a line.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,12 @@ from pathlib import Path
 import ray
 from opentelemetry import trace
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
-from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcessor, SpanExporter, SpanExportResult
+from opentelemetry.sdk.trace.export import (
+    BatchSpanProcessor,
+    SimpleSpanProcessor,
+    SpanExporter,
+    SpanExportResult,
+)
 
 
 def folder() -> Path:
@@ -32,12 +39,20 @@ class FileExporter(SpanExporter):
 
 def set_up() -> None:
     provider = TracerProvider(shutdown_on_exit=False)
-    provider.add_span_processor(SimpleSpanProcessor(FileExporter(folder() / f"{os.getpid()}.jsonl")))
+    provider.add_span_processor(
+        SimpleSpanProcessor(FileExporter(folder() / f"{os.getpid()}.jsonl"))
+    )
     trace.set_tracer_provider(provider)
 
 
 def set_up_batches() -> None:
-    """As services do it: spans leave a process now and then, and here not before it is asked to hand them on."""
+    """As services do it: spans leave a process now and then, and here not before it is asked to
+    hand them on.
+    """
     provider = TracerProvider(shutdown_on_exit=False)
-    provider.add_span_processor(BatchSpanProcessor(FileExporter(folder() / f"{os.getpid()}.jsonl"), schedule_delay_millis=600_000))
+    provider.add_span_processor(
+        BatchSpanProcessor(
+            FileExporter(folder() / f"{os.getpid()}.jsonl"), schedule_delay_millis=600_000
+        )
+    )
     trace.set_tracer_provider(provider)

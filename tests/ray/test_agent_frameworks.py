@@ -1,4 +1,6 @@
-"""Agents on a cluster, including a sample of the differential conformance suite in which a crash kills the worker with SIGKILL."""
+"""Agents on a cluster, including a sample of the differential conformance suite in which a crash
+kills the worker with SIGKILL.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +33,27 @@ AGENT = AgentSpec(
 @pytest.fixture(scope="module")
 def own(nodes: Any, module_directory: Path) -> Iterator[Cluster]:
     """A deployment whose worker may be killed."""
-    with Cluster.launch(name="adapters", directory=module_directory, workers=1, worker_cpus=0.25, num_cpus=None) as found:
+    with Cluster.launch(
+        name="adapters", directory=module_directory, workers=1, worker_cpus=0.25, num_cpus=None
+    ) as found:
         yield found
 
 
-# Each new worker imports its framework again, so `make test` runs one framework and `make drills` runs the others.
-@pytest.mark.parametrize("framework", [pytest.param(name, marks=() if name == "pydantic_ai" else pytest.mark.drill) for name in FRAMEWORKS])
+# Each new worker imports its framework again, so `make test` runs one framework and `make drills`
+# runs the others.
+@pytest.mark.parametrize(
+    "framework",
+    [
+        pytest.param(name, marks=() if name == "pydantic_ai" else pytest.mark.drill)
+        for name in FRAMEWORKS
+    ],
+)
 async def test_agent_survives_killed_workers(own: Cluster, framework: str) -> None:
     report = await check_agent(driver_for(framework), AGENT, cluster=own, timeout_s=240)
     report.raise_for_failures()
-    assert report.interruptions["crash at model call"] == report.interruptions["crash at effect"] == 1
+    assert (
+        report.interruptions["crash at model call"] == report.interruptions["crash at effect"] == 1
+    )
 
 
 @pytest.mark.drill
@@ -49,16 +62,29 @@ async def test_tools_of_mcp_servers_keep_20_runs_apart_and_commit_no_failure(own
         wrap("tests.ray.mcp_pipelines:ADDING", cluster=own) as adding,
         wrap("tests.ray.mcp_pipelines:FAILING", cluster=own) as failing,
     ):
-        results = await asyncio.gather(*(adding.run(Task("Add", {"a": a, "b": 1})) for a in range(20)))
+        results = await asyncio.gather(
+            *(adding.run(Task("Add", {"a": a, "b": 1})) for a in range(20))
+        )
         failed = await failing.run(Task("Fail"))
     assert [result.output for result in results] == [{"sum": a + 1} for a in range(20)]
     assert failed.output is None
     assert "the desk is closed" in str(failed.error)
 
 
-def test_sync_tools_do_not_wait_for_the_few_threads_that_an_event_loop_has_by_default(own: Cluster) -> None:
+def test_sync_tools_do_not_wait_for_the_few_threads_that_an_event_loop_has_by_default(
+    own: Cluster,
+) -> None:
     async def agent(ctx: StepContext) -> int:
         together = threading.Barrier(24, timeout=20)
-        return len(await asyncio.gather(*(asyncio.to_thread(together.wait) for _ in range(together.parties))))
+        return len(
+            await asyncio.gather(
+                *(asyncio.to_thread(together.wait) for _ in range(together.parties))
+            )
+        )
 
-    assert wrap(Pipeline([Step("agent", agent, max_errors=0)], "threads"), cluster=own).run_sync(Task("Go")).output == 24
+    assert (
+        wrap(Pipeline([Step("agent", agent, max_errors=0)], "threads"), cluster=own)
+        .run_sync(Task("Go"))
+        .output
+        == 24
+    )

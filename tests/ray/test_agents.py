@@ -1,4 +1,6 @@
-"""A small agent end to end through a live cluster: the same outcomes as in one process, and an agent behind a server that workers ask."""
+"""A small agent end to end through a live cluster: the same outcomes as in one process, and an
+agent behind a server that workers ask.
+"""
 
 from __future__ import annotations
 
@@ -18,28 +20,52 @@ from benchmarks.faults.scenario import Outcome
 pytestmark = pytest.mark.ray
 
 
-def test_every_trial_ends_on_a_cluster_as_it_does_in_one_process(nodes: Any, tmp_path: Path) -> None:
+def test_every_trial_ends_on_a_cluster_as_it_does_in_one_process(
+    nodes: Any, tmp_path: Path
+) -> None:
     figures = tmp_path / "figures.json"
-    words = ["--scenario", "back-office", "--scenario", "calendar", "--layer", "none", "--layer", "rules", "--layer", "checks"]
-    assert main(["faults", "agents", "--cluster", "--trials", "8", *words, "--json", str(figures)]) == 0
+    words = [
+        "--scenario",
+        "back-office",
+        "--scenario",
+        "calendar",
+        "--layer",
+        "none",
+        "--layer",
+        "rules",
+        "--layer",
+        "checks",
+    ]
+    assert (
+        main(["faults", "agents", "--cluster", "--trials", "8", *words, "--json", str(figures)])
+        == 0
+    )
     found = json.loads(figures.read_bytes())["scenarios"]
     for layers in found.values():
         assert (layers["rules"]["differing"], layers["checks"]["differing"]) == (0, 0)
-        assert layers["none"]["silent_corruption"][0] > layers["checks"]["silent_corruption"][0] == 0
+        assert (
+            layers["none"]["silent_corruption"][0] > layers["checks"]["silent_corruption"][0] == 0
+        )
         assert layers["checks"]["attempts"] > layers["checks"]["steps"]
 
 
-async def test_workers_ask_an_agent_behind_a_server_once_for_each_answer_and_bank_it(nodes: Any, short_directory: Path) -> None:
+async def test_workers_ask_an_agent_behind_a_server_once_for_each_answer_and_bank_it(
+    nodes: Any, short_directory: Path
+) -> None:
     bank, asked = short_directory / "bank.jsonl", []
 
     def says(request: Any) -> Reply:
         asked.append(request)
-        return Reply(text="yes\n") if len(asked) <= 6 else Reply(status=400, message="no more of that")
+        return (
+            Reply(text="yes\n") if len(asked) <= 6 else Reply(status=400, message="no more of that")
+        )
 
     def through_a_cluster(stage: Stage) -> tuple[list[Ended], str]:
         with launched(str(short_directory / "data"), workers=1) as cluster:
             run = runner(stage, Layer("rules"), 2, cluster)
-            ended = asyncio.run(play(run, stage, "first", 2)) + asyncio.run(play(run, stage, "again", 2))
+            ended = asyncio.run(play(run, stage, "first", 2)) + asyncio.run(
+                play(run, stage, "again", 2)
+            )
             with pytest.raises(AgentGone, match="no more of that"):
                 asyncio.run(play(run, stage, "more", 3))
             return ended, bank.read_text(encoding="utf-8")

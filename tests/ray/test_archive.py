@@ -25,7 +25,9 @@ async def test_archived_run_is_retried_and_forked(cluster: Cluster, tmp_path: Pa
     def send(ctx: StepContext) -> int:
         return len(ctx.outputs["delegate"]) + len((tmp_path / "printer").read_text())
 
-    pipeline = Pipeline([Step("delegate", delegate), Step("send", send, max_retries=0)], name="archived")
+    pipeline = Pipeline(
+        [Step("delegate", delegate), Step("send", send, max_retries=0)], name="archived"
+    )
     task = Task("report", id=f"archived-{tmp_path.name}")
     async with wrap(pipeline, cluster=cluster) as runner:
         assert (await runner.run(task)).status == "failed"

@@ -13,7 +13,8 @@ import ray.data
 from agentraft_ray import Budget, Cost, NonRetryableError, Pipeline, Step, wrap
 from agentraft_ray.cluster import Cluster
 
-pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray.data")]  # Ray Data warns about its own defaults
+# Ray Data warns about its own defaults.
+pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray.data")]
 
 
 def refund(folder: str, row: str) -> None:
@@ -42,13 +43,23 @@ def test_batch_is_decided_retried_and_exported(cluster: Cluster, tmp_path: Path)
     rows = [{"id": number, "folder": str(tmp_path)} for number in range(4)]
     coordinator = wrap("tests.ray.test_batch:FIRST", cluster=cluster)
     budget = Budget(tokens=1_000, reserve=Cost(10))
-    batch = coordinator.batch(rows, name=uuid.uuid4().hex, id_column="id", goal="Answer", budget=budget, canary=2)
+    batch = coordinator.batch(
+        rows, name=uuid.uuid4().hex, id_column="id", goal="Answer", budget=budget, canary=2
+    )
     status = batch.run()
-    assert (status.state, status.waiting, status.failed, status.cost.tokens) == ("waiting", 3, 1, 40)
+    assert (status.state, status.waiting, status.failed, status.cost.tokens) == (
+        "waiting",
+        3,
+        1,
+        40,
+    )
     assert batch.approve(ids=[0]) == 1
     assert batch.run().succeeded == 1
     assert batch.cancel(ids=[3]) == 1
-    assert batch.retry(status=("failed", "waiting"), pipeline="tests.ray.test_batch:SECOND").state == "finished"
+    assert (
+        batch.retry(status=("failed", "waiting"), pipeline="tests.ray.test_batch:SECOND").state
+        == "finished"
+    )
     dataset = batch.to_ray()
     assert dataset.count() == 4
     [table] = ray.get(dataset.to_arrow_refs())
@@ -57,9 +68,18 @@ def test_batch_is_decided_retried_and_exported(cluster: Cluster, tmp_path: Path)
 
 
 def test_dataset_whose_blocks_have_different_types_is_input(cluster: Cluster) -> None:
-    blocks = [pa.table({"id": [1, 2**60 + 1], "note": [None, None]}), pa.table({"id": ["a", None], "note": [["x"], []]})]
-    coordinator = wrap(Pipeline([Step("echo", lambda ctx: ctx.task.inputs["note"] or "none")]), store="memory")
-    batch = coordinator.batch(ray.data.from_arrow(blocks), name="blocks", id_column="id", goal="Answer")
+    blocks = [
+        pa.table({"id": [1, 2**60 + 1], "note": [None, None]}),
+        pa.table({"id": ["a", None], "note": [["x"], []]}),
+    ]
+    coordinator = wrap(
+        Pipeline([Step("echo", lambda ctx: ctx.task.inputs["note"] or "none")]), store="memory"
+    )
+    batch = coordinator.batch(
+        ray.data.from_arrow(blocks), name="blocks", id_column="id", goal="Answer"
+    )
     batch.run()
     expected = [("1", "none"), (str(2**60 + 1), "none"), ("a", ["x"]), (None, None)]
-    assert sorted([(row.id, row.output) for row in batch.rows()], key=str) == sorted(expected, key=str)
+    assert sorted([(row.id, row.output) for row in batch.rows()], key=str) == sorted(
+        expected, key=str
+    )

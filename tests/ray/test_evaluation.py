@@ -27,7 +27,8 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
     async def decide(ctx: StepContext) -> int:
         limits = limited_calls.current_limits.get()
         assert os.getpid() != driver
-        assert limits is None or "actors" in type(limits.permits).__module__  # the cluster's limiter
+        # The cluster's limiter.
+        assert limits is None or "actors" in type(limits.permits).__module__
         return await ctx.call(lambda: 10, name="lookup")
 
     async def pay(ctx: StepContext) -> str:
@@ -43,7 +44,9 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
         "rate_limits": {"lookup": RateLimit(requests_per_minute=600)},
         "confirm": lambda tools: asked.extend(tools) is None,
     }
-    report = asyncio.run(evaluate(pipeline, [Task("Refund")], runs=[stored.run_id], cluster=cluster, **options))
+    report = asyncio.run(
+        evaluate(pipeline, [Task("Refund")], runs=[stored.run_id], cluster=cluster, **options)
+    )
     outcomes = sorted((trial.step, trial.verified.outcome) for trial in report.evaluation.trials)
     assert outcomes == [("decide", "silent")] * 2 + [("pay", "recovered")] * 2
     assert (refunds.read_text(), asked) == ("10;", ["lookup"])
@@ -51,7 +54,9 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
 
 def test_evaluated_step_cannot_submit_to_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
     sent = tmp_path / "sent"
-    inner = Pipeline([Step("send", lambda ctx: ctx.once("send", lambda: sent.touch()) or "sent")], "sending")  # noqa: PLW0108
+    inner = Pipeline(
+        [Step("send", lambda ctx: ctx.once("send", lambda: sent.touch()) or "sent")], "sending"
+    )
 
     def submits(_: object) -> object:
         return cluster.submit(inner, Task("Send"), verifier=RulesVerifier()).result().output
@@ -62,6 +67,8 @@ def test_evaluated_step_cannot_submit_to_a_cluster(cluster: Cluster, tmp_path: P
         return result.output
 
     for step in (submits, maps):
-        report = asyncio.run(evaluate(Pipeline([step]), [Task("Send")], faults=[], verifier=RulesVerifier()))
+        report = asyncio.run(
+            evaluate(Pipeline([step]), [Task("Send")], faults=[], verifier=RulesVerifier())
+        )
         assert not sent.exists()
         assert "must not submit a run to a cluster" in report.evaluation.clean_runs[0].skipped

@@ -9,7 +9,16 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Guard, Pipeline, RulesVerifier, Step, StepContext, Task, VerificationResult, wrap
+from agentraft_ray import (
+    Guard,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    wrap,
+)
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import ActionBlocked
 from agentraft_ray.verifier import GroundingVerifier
@@ -65,7 +74,9 @@ async def reply(ctx: StepContext) -> str:
 
 
 REFUND = Pipeline([refund], "journal-refund")
-REPLY = Pipeline([Step("reply", reply, verifier=GroundingVerifier(), max_retries=0)], "journal-reply")
+REPLY = Pipeline(
+    [Step("reply", reply, verifier=GroundingVerifier(), max_retries=0)], "journal-reply"
+)
 PURCHASE = Pipeline([buy], "journal-purchase")
 OFFICE = Pipeline([furnish], "journal-office")
 CHECKOUT = Pipeline([Step("checkout", checkout, timeout_s=600)], "journal-checkout")
@@ -84,7 +95,9 @@ async def test_waiting_child_suspends_its_parent(cluster: Cluster) -> None:
         assert (await handle.result()).output == "oak and brass"
 
 
-async def test_effect_retries_in_place_and_outlives_a_timeout(cluster: Cluster, tmp_path: Path) -> None:
+async def test_effect_retries_in_place_and_outlives_a_timeout(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     file = tmp_path / "notes"
     async with wrap(CHECKOUT, verifier=RulesVerifier(), cluster=cluster) as coordinator:
         result = await coordinator.run(Task("Pay", {"file": str(file)}))
@@ -93,13 +106,22 @@ async def test_effect_retries_in_place_and_outlives_a_timeout(cluster: Cluster, 
 
 
 async def test_trace_redaction_and_effects(cluster: Cluster) -> None:
-    coordinator = wrap(REPLY, verifier=RulesVerifier(), cluster=cluster, redact=lambda name, arguments: {**arguments, "card": "***"})
+    coordinator = wrap(
+        REPLY,
+        verifier=RulesVerifier(),
+        cluster=cluster,
+        redact=lambda name, arguments: {**arguments, "card": "***"},
+    )
     async with coordinator:
         true = await coordinator.run(Task("Reply", {"is_true": True}))
-        [invented] = [result async for result in cluster.map(coordinator, [Task("Reply", {"is_true": False})])]
+        [invented] = [
+            result async for result in cluster.map(coordinator, [Task("Reply", {"is_true": False})])
+        ]
     assert (true.status, invented.status) == ("succeeded", "failed")
     for result in (true, invented):
-        assert [(one.step, one.arguments, one.result) for one in result.effects] == [("refund", {"card": "***", "notes": ""}, 1250)]
+        assert [(one.step, one.arguments, one.result) for one in result.effects] == [
+            ("refund", {"card": "***", "notes": ""}, 1250)
+        ]
 
 
 async def test_guard_blocks_asks_and_records(cluster: Cluster, tmp_path: Path) -> None:
@@ -112,7 +134,11 @@ async def test_guard_blocks_asks_and_records(cluster: Cluster, tmp_path: Path) -
         return amount
 
     guard.before(pay_back, lambda trace, amount: amount <= trace.read(len, "x" * 100), name="limit")
-    guard.before(pay_back, lambda trace: len(trace.calls) != 1 or VerificationResult.abstain(), name="second try")
+    guard.before(
+        pay_back,
+        lambda trace: len(trace.calls) != 1 or VerificationResult.abstain(),
+        name="second try",
+    )
 
     async def support(ctx: StepContext) -> int:
         try:
@@ -120,7 +146,9 @@ async def test_guard_blocks_asks_and_records(cluster: Cluster, tmp_path: Path) -
         except ActionBlocked:
             return await ctx.once("refund", pay_back, 100, guard=guard)
 
-    async with wrap(Pipeline([support], "journal-guard"), verifier=RulesVerifier(), cluster=cluster) as coordinator:
+    async with wrap(
+        Pipeline([support], "journal-guard"), verifier=RulesVerifier(), cluster=cluster
+    ) as coordinator:
         task = Task("Refund")
         waiting = await coordinator.run(task)
         await coordinator.answer(task.id, "yes")

@@ -1,4 +1,6 @@
-"""Starting, joining and leaving a cluster: what is refused, in which words, and what is left behind: nothing."""
+"""Starting, joining and leaving a cluster: what is refused, in which words, and what is left
+behind: nothing.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +32,20 @@ def run_program(*args: str, env: dict[str, str] | None = None) -> list[dict[str,
     """What a program of `tests.ray.programs` said, in order."""
     command = [sys.executable, "-m", "tests.ray.programs", *args]
     try:
-        done = subprocess.run(command, check=False, cwd=ROOT, env=env, capture_output=True, text=True, timeout=PROGRAM_S + 5)
+        done = subprocess.run(
+            command,
+            check=False,
+            cwd=ROOT,
+            env=env,
+            capture_output=True,
+            text=True,
+            timeout=PROGRAM_S + 5,
+        )
     except subprocess.TimeoutExpired as error:
-        raise AssertionError(f"{args[0]} does not end; it said {error.stdout!r}, and {(error.stderr or b'').decode()}") from None
+        raise AssertionError(
+            f"{args[0]} does not end; it said {error.stdout!r}, and "
+            f"{(error.stderr or b'').decode()}"
+        ) from None
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     return [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
 
@@ -42,22 +55,40 @@ def alone(environment: dict[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name != "RAY_ADDRESS"}
 
 
-def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(short_directory: Path, environment: dict[str, str]) -> None:
-    """And it stops its server though an actor that uses it hangs. test_secrets.py looks for what a stock Ray's helpers leave."""
-    env = {name: value for name, value in alone(environment).items() if name != "RAY_worker_niceness"}
-    first, after_first, second, after_hanging = run_program("launch_and_close", str(short_directory), env=env)
+def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(
+    short_directory: Path, environment: dict[str, str]
+) -> None:
+    """And it stops its server though an actor that uses it hangs. test_secrets.py looks for what a
+    stock Ray's helpers leave.
+    """
+    env = {
+        name: value for name, value in alone(environment).items() if name != "RAY_worker_niceness"
+    }
+    first, after_first, second, after_hanging = run_program(
+        "launch_and_close", str(short_directory), env=env
+    )
     for up in (first, second):
-        assert (up["output"], up["actors"], up["servers"]) == ("A report on 5 words of findings.", 5, 1)
+        assert (up["output"], up["actors"], up["servers"]) == (
+            "A report on 5 words of findings.",
+            5,
+            1,
+        )
         assert up["address"] == ["127.0.0.1"]
         here = up["niceness"]["program"]
-        assert (up["niceness"]["coordinator"], up["niceness"]["worker"]) == (here, max(here, 5)), "only steps give way"
+        assert (up["niceness"]["coordinator"], up["niceness"]["worker"]) == (here, max(here, 5)), (
+            "only steps give way"
+        )
     assert after_first == {"left": [], "threads": [], "sockets": [], "servers": []}
     assert after_hanging["servers"] == []
 
 
 def test_a_name_that_is_taken_is_refused(cluster: Cluster, tmp_path: Path) -> None:
     with pytest.raises(
-        InvalidConfig, match=r"a cluster named 'default' runs here already .* join it with Cluster.connect\(\), or give name="
+        InvalidConfig,
+        match=(
+            r"a cluster named 'default' runs here already .* join it with Cluster.connect\(\), or "
+            r"give name="
+        ),
     ):
         Cluster.launch(directory=tmp_path)
 
@@ -77,11 +108,23 @@ def test_of_two_programs_that_launch_one_name_at_the_same_moment_one_joins_the_o
     monkeypatch.setattr(ray_session, "check_room", check_room_together)
     with ExitStack() as opened:
         with ThreadPoolExecutor(2) as threads:
-            programs = [threads.submit(Cluster.auto, name="twice", directory=short_directory, workers=1, worker_cpus=0.1) for _ in range(2)]
+            programs = [
+                threads.submit(
+                    Cluster.auto,
+                    name="twice",
+                    directory=short_directory,
+                    workers=1,
+                    worker_cpus=0.1,
+                )
+                for _ in range(2)
+            ]
         for program in programs:
-            if program.exception() is None:  # the other one may have failed: nothing stays for the next test
+            # The other one may have failed: nothing stays for the next test.
+            if program.exception() is None:
                 opened.enter_context(program.result())
-        launched, joined = sorted((program.result() for program in programs), key=lambda one: one._deployed is None)
+        launched, joined = sorted(
+            (program.result() for program in programs), key=lambda one: one._deployed is None
+        )
         before = actors_of(launched)
         assert joined._deployed is None
         joined.close()
@@ -89,12 +132,22 @@ def test_of_two_programs_that_launch_one_name_at_the_same_moment_one_joins_the_o
         assert wrap(QUICKSTART, cluster=launched).run_sync(Task("who was first")).success
 
 
-def test_more_demand_than_there_is_is_refused_with_the_sum(cluster: Cluster, tmp_path: Path) -> None:
-    with pytest.raises(InvalidConfig, match=r"64 workers of 1 CPUs .* need 64.1 CPUs; this Ray cluster has 8, of which .* Set workers="):
+def test_more_demand_than_there_is_is_refused_with_the_sum(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    with pytest.raises(
+        InvalidConfig,
+        match=(
+            r"64 workers of 1 CPUs .* need 64.1 CPUs; this Ray cluster has 8, of which .* Set "
+            r"workers="
+        ),
+    ):
         Cluster.launch(name="greedy", directory=tmp_path, workers=64, worker_cpus=1)
 
 
-def test_ray_client_addresses_are_refused_with_the_reason(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ray_client_addresses_are_refused_with_the_reason(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(InvalidConfig, match="Ray Client address.* ray job submit"):
         Cluster.connect("ray://127.0.0.1:10001")
     with pytest.raises(InvalidConfig, match="Ray Client address.* ray job submit"):
@@ -115,18 +168,30 @@ def test_where_no_ray_is_joining_says_so_at_once(environment: dict[str, str]) ->
 
 
 def test_a_deployment_that_is_not_there_is_named_with_those_that_are(cluster: Cluster) -> None:
-    with pytest.raises(InvalidConfig, match=r"no cluster named 'nobody' .* running there: default.* Cluster.launch\(\)"):
+    with pytest.raises(
+        InvalidConfig,
+        match=r"no cluster named 'nobody' .* running there: default.* Cluster.launch\(\)",
+    ):
         Cluster.connect(name="nobody")
     with pytest.raises(InvalidConfig, match="cluster name 'a/b' is not allowed"):
         Cluster.connect(name="a/b")
 
 
-def test_settings_come_from_arguments_then_environment_then_file_then_pyproject(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_come_from_arguments_then_environment_then_file_then_pyproject(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("AGENTRAFT_WORKERS", "3")
     (tmp_path / "agentraft.toml").write_text("workers = 4\ncoordinators = 4\n")
-    (tmp_path / "pyproject.toml").write_text("[tool.agentraft]\nworkers = 5\ncoordinators = 5\nverifiers = 5\n")
-    assert (settings_of(workers=2).workers, settings_of().workers, settings_of().coordinators, settings_of().verifiers) == (2, 3, 4, 5)
+    (tmp_path / "pyproject.toml").write_text(
+        "[tool.agentraft]\nworkers = 5\ncoordinators = 5\nverifiers = 5\n"
+    )
+    assert (
+        settings_of(workers=2).workers,
+        settings_of().workers,
+        settings_of().coordinators,
+        settings_of().verifiers,
+    ) == (2, 3, 4, 5)
     other = tmp_path / "other.toml"
     other.write_text("coordinators = 6\n")
     monkeypatch.setenv("AGENTRAFT_CONFIG", str(other))
@@ -144,7 +209,9 @@ def test_settings_come_from_arguments_then_environment_then_file_then_pyproject(
         ({"encryption_key": "short", "name": "odd"}, "32 bytes"),
     ],
 )
-def test_settings_that_cannot_be_are_named(cluster: Cluster, tmp_path: Path, bad: dict[str, Any], words: str) -> None:
+def test_settings_that_cannot_be_are_named(
+    cluster: Cluster, tmp_path: Path, bad: dict[str, Any], words: str
+) -> None:
     with pytest.raises(InvalidConfig, match=words) as caught:
         Cluster.launch(**{"directory": tmp_path, "workers": 1, "worker_cpus": 0.1, **bad})
     assert "short" not in str(caught.value), "a key is a secret"
@@ -159,23 +226,34 @@ def test_settings_that_cannot_be_are_named(cluster: Cluster, tmp_path: Path, bad
         ("pyproject.toml", "[tool.agentraft]\ncoordinators = 'x'\n"),
     ],
 )
-def test_a_bad_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, text: str) -> None:
+def test_a_bad_file_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, text: str
+) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / place).write_text(text)
     with pytest.raises(InvalidConfig, match=r"agentraft.toml"):
         settings_of()
 
 
-def test_another_process_joins_follows_approves_and_maps(cluster: Cluster, tmp_path: Path, environment: dict[str, str]) -> None:
+def test_another_process_joins_follows_approves_and_maps(
+    cluster: Cluster, tmp_path: Path, environment: dict[str, str]
+) -> None:
     inputs = {"tally": str(tmp_path / "tally"), "seconds": 0.3}
-    run, asking = cluster.submit(COUNT_3, Task("count", inputs)), cluster.submit(COUNT_3_ASKING, Task("count", inputs))
+    run, asking = (
+        cluster.submit(COUNT_3, Task("count", inputs)),
+        cluster.submit(COUNT_3_ASKING, Task("count", inputs)),
+    )
     said = run_program("visit", cluster.name, run.run_id, asking.run_id, env=environment)
     facts = {name: value for one in said for name, value in one.items()}
     assert (facts["output"], facts["approved"], facts["auto"]) == ({"n": 3}, {"n": 3}, "default")
     assert facts["mapped"] == ["ONE", "TWO"]
     assert (run.result(150).output, asking.result(150).output) == ({"n": 3}, {"n": 3})
-    assert facts["apart"] == "alone", "the program that launched the cluster has started workers for it"
-    with pytest.raises(FingerprintMismatch, match="travelled by value.*a program that has the pipeline"):
+    assert facts["apart"] == "alone", (
+        "the program that launched the cluster has started workers for it"
+    )
+    with pytest.raises(
+        FingerprintMismatch, match="travelled by value.*a program that has the pipeline"
+    ):
         cluster.handle(facts["left"])
 
 

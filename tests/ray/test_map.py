@@ -1,4 +1,6 @@
-"""Many tasks at a time: order of results, progress, bad tasks among good ones, tasks made on the way, loops left early."""
+"""Many tasks at a time: order of results, progress, bad tasks among good ones, tasks made on the
+way, loops left early.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +35,13 @@ async def test_map_is_an_async_loop_as_well(cluster: Cluster) -> None:
         for number in range(40):
             yield Task(f"task {number}")
 
-    outputs = [result.output async for result in cluster.map(QUICKSTART, tasks(), max_concurrency=7)]
+    outputs = [
+        result.output async for result in cluster.map(QUICKSTART, tasks(), max_concurrency=7)
+    ]
     assert len(outputs) == 40
-    assert [result.success async for result in cluster.map(QUICKSTART, [Task("one"), Task("two")])] == [True, True]
+    assert [
+        result.success async for result in cluster.map(QUICKSTART, [Task("one"), Task("two")])
+    ] == [True, True]
     with pytest.raises(InvalidConfig, match="async for"):
         list(cluster.map(QUICKSTART, tasks()))
 
@@ -54,7 +60,9 @@ def test_a_bad_task_is_a_result_and_holds_up_no_other(cluster: Cluster) -> None:
     results = list(cluster.map(QUICKSTART, tasks))
     assert len(results) == len(tasks)
     failed = {result.error_kind for result in results if not result.success}
-    assert sum(result.success for result in results) == 4, [(result.task_id, result.error) for result in results]
+    assert sum(result.success for result in results) == 4, [
+        (result.task_id, result.error) for result in results
+    ]
     assert len(failed) == 3, failed
 
 
@@ -93,7 +101,7 @@ def test_a_generator_that_raises_raises_in_the_loop(cluster: Cluster) -> None:
     assert list(cluster.map(QUICKSTART, [])) == []
 
 
-# --- runs that wait for people ---------------------------------------------------------------------------------------------------
+# --- runs that wait for people ---
 
 
 def pay(ctx: StepContext) -> int:
@@ -109,7 +117,10 @@ def judge(request: Any) -> Any:
 
 
 def payments(name: str) -> dict[str, Any]:
-    return {"pipeline": Pipeline([Step("pay", pay)], name=name), "verifier": CallableVerifier(judge)}
+    return {
+        "pipeline": Pipeline([Step("pay", pay)], name=name),
+        "verifier": CallableVerifier(judge),
+    }
 
 
 def invoices(name: str, *amounts: int, **inputs: str) -> list[Task]:
@@ -119,16 +130,23 @@ def invoices(name: str, *amounts: int, **inputs: str) -> list[Task]:
 def test_a_batch_ends_when_all_that_is_left_waits_for_people(cluster: Cluster) -> None:
     told: list[Progress] = []
     tasks = invoices("left", 2_000, 10, 3_000, 20)
-    results = list(cluster.map(**payments("left"), tasks=tasks, max_concurrency=1, progress=told.append))
-    assert [result.status for result in results] == ["succeeded", "succeeded", "waiting", "waiting"], (
-        "who waits comes last and keeps no room"
+    results = list(
+        cluster.map(**payments("left"), tasks=tasks, max_concurrency=1, progress=told.append)
     )
+    assert [result.status for result in results] == [
+        "succeeded",
+        "succeeded",
+        "waiting",
+        "waiting",
+    ], "who waits comes last and keeps no room"
     assert all(result.waiting_for[0].startswith("approval:pay") for result in results[2:])
     last = told[-1]
     assert (last.done, last.failed, last.waiting, last.under_way, last.total) == (2, 0, 2, 0, 4)
 
 
-async def test_what_is_decided_while_the_batch_goes_on_comes_with_its_end(cluster: Cluster, tmp_path: Path) -> None:
+async def test_what_is_decided_while_the_batch_goes_on_comes_with_its_end(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     coordinator = wrap(**payments("decided"), cluster=cluster)
     go = tmp_path / "go"
     tasks = [*invoices("decided", 2_000, 3_000), *invoices("decided", 10, after=str(go))]
@@ -140,6 +158,13 @@ async def test_what_is_decided_while_the_batch_goes_on_comes_with_its_end(cluste
             cluster.handle("decided-2000").approve("pay", by="ann")
             go.touch()
 
-    found = {result.run_id: result.status async for result in cluster.map(coordinator, tasks, progress=decide)}
-    assert found == {"decided-2000": "succeeded", "decided-10": "succeeded", "decided-3000": "waiting"}
+    found = {
+        result.run_id: result.status
+        async for result in cluster.map(coordinator, tasks, progress=decide)
+    }
+    assert found == {
+        "decided-2000": "succeeded",
+        "decided-10": "succeeded",
+        "decided-3000": "waiting",
+    }
     assert told[0].under_way == 1

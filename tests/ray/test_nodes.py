@@ -1,4 +1,6 @@
-"""Several nodes: steps run where what they ask for is; a node that goes takes nothing along but time. And steps that hang are ended."""
+"""Several nodes: steps run where what they ask for is; a node that goes takes nothing along but
+time. And steps that hang are ended.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,15 @@ from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.errors import InvalidConfig
-from tests.ray.pipelines import HANGING, LINGERING, ON_ACCELERATOR, ON_GPU, QUICKSTART, Patient, executions
+from tests.ray.pipelines import (
+    HANGING,
+    LINGERING,
+    ON_ACCELERATOR,
+    ON_GPU,
+    QUICKSTART,
+    Patient,
+    executions,
+)
 from tests.ray.programs import has_ended
 
 pytestmark = pytest.mark.ray
@@ -31,7 +41,10 @@ def add_node(nodes: Any) -> Iterator[Callable[..., Any]]:
 
     def add(**resources: Any) -> Any:
         node = nodes.add_node(
-            node_ip_address="127.0.0.1", object_store_memory=80_000_000, include_log_monitor=False, **{"num_cpus": 0, **resources}
+            node_ip_address="127.0.0.1",
+            object_store_memory=80_000_000,
+            include_log_monitor=False,
+            **{"num_cpus": 0, **resources},
         )
         added.append(node)
         return node
@@ -43,7 +56,9 @@ def add_node(nodes: Any) -> Iterator[Callable[..., Any]]:
 
 
 def nodes_with(resource: str) -> set[str]:
-    return {node["NodeID"] for node in ray.nodes() if node["Alive"] and node["Resources"].get(resource)}
+    return {
+        node["NodeID"] for node in ray.nodes() if node["Alive"] and node["Resources"].get(resource)
+    }
 
 
 def test_steps_run_where_their_resources_are_and_move_when_the_node_goes(
@@ -51,11 +66,15 @@ def test_steps_run_where_their_resources_are_and_move_when_the_node_goes(
 ) -> None:
     first = add_node(resources={"accelerator": 1})
     inputs = {"tally": str(tmp_path / "tally")}
-    results = list(cluster.map(ON_ACCELERATOR, [Task(f"task {number}", inputs) for number in range(5)]))
+    results = list(
+        cluster.map(ON_ACCELERATOR, [Task(f"task {number}", inputs) for number in range(5)])
+    )
     assert {result.output for result in results} == nodes_with("accelerator")
     assert all(result.steps[0].output not in nodes_with("accelerator") for result in results)
 
-    pid = next(int(figures["pid"]) for name, figures in cluster.stats().items() if "accelerator" in name)
+    pid = next(
+        int(figures["pid"]) for name, figures in cluster.stats().items() if "accelerator" in name
+    )
     nodes.remove_node(first, allow_graceful=False)
     deadline = time.monotonic() + 100
     while not has_ended(pid):  # it outlives its raylet for a moment
@@ -74,15 +93,32 @@ def test_steps_run_where_their_resources_are_and_move_when_the_node_goes(
 def test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_with_the_program_that_launched_them(
     add_node: Callable[..., Any], short_directory: Path, nodes: Any
 ) -> None:
-    """Several nodes of one machine may share the embedded store. And a step that asks for a GPU runs on the node that has one."""
+    """Several nodes of one machine may share the embedded store. And a step that asks for a GPU
+    runs on the node that has one.
+    """
     here, there = nodes.head_node, add_node(num_cpus=4, num_gpus=1)
-    with Cluster.launch(name="here", coordinators=4, directory=short_directory, workers=4, worker_cpus=0.1) as cluster:
+    with Cluster.launch(
+        name="here", coordinators=4, directory=short_directory, workers=4, worker_cpus=0.1
+    ) as cluster:
         places: dict[str, Counter[int]] = defaultdict(Counter)
-        node_of = {actor["Pid"]: actor["Address"]["NodeID"] for actor in ray._private.state.actors(actor_state_name="ALIVE").values()}
+        node_of = {
+            actor["Pid"]: actor["Address"]["NodeID"]
+            for actor in ray._private.state.actors(actor_state_name="ALIVE").values()
+        }
         for name, figures in cluster.stats().items():
-            places[name.split("/")[1]][[here.node_id, there.node_id].index(node_of[figures["pid"]])] += 1
-        assert [result.output for result in cluster.map(ON_GPU, [Task("train")])] == [*nodes_with("GPU")]
-    assert places == {"store": {0: 1}, "breaker": {0: 1}, "coordinator": {0: 4}, "worker": {0: 2, 1: 2}, "verifier": {0: 1, 1: 1}}
+            places[name.split("/")[1]][
+                [here.node_id, there.node_id].index(node_of[figures["pid"]])
+            ] += 1
+        assert [result.output for result in cluster.map(ON_GPU, [Task("train")])] == [
+            *nodes_with("GPU")
+        ]
+    assert places == {
+        "store": {0: 1},
+        "breaker": {0: 1},
+        "coordinator": {0: 4},
+        "worker": {0: 2, 1: 2},
+        "verifier": {0: 1, 1: 1},
+    }
 
 
 def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
@@ -90,7 +126,12 @@ def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
 ) -> None:
     add_node(resources={"seat": 3})
     with Cluster.launch(
-        name="scaled", directory=short_directory, workers=1, worker_cpus=0.1, max_group_workers=3, group_idle_s=1.0
+        name="scaled",
+        directory=short_directory,
+        workers=1,
+        worker_cpus=0.1,
+        max_group_workers=3,
+        group_idle_s=1.0,
     ) as cluster:
         results = list(cluster.map(LINGERING, [Task(f"task {number}") for number in range(18)]))
         assert len({result.output for result in results}) == 3
@@ -100,12 +141,19 @@ def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
             time.sleep(0.1)
 
 
-def test_resources_that_no_node_has_are_refused_with_what_is_missing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resources_that_no_node_has_are_refused_with_what_is_missing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pipeline = Pipeline([Step("fly", lambda ctx: "up", resources={"wings": 2})])
-    monkeypatch.setitem(cluster._deployed._settings.__dict__, "startup_timeout_s", 1.0)  # how long it waits for such a node
-    monkeypatch.setattr(deployment, "_CALL_S", 0.5)  # and for each answer of the worker that never starts
+    # How long it waits for such a node.
+    monkeypatch.setitem(cluster._deployed._settings.__dict__, "startup_timeout_s", 1.0)
+    # And for each answer of the worker that never starts.
+    monkeypatch.setattr(deployment, "_CALL_S", 0.5)
     for _ in range(2):
-        with pytest.raises(InvalidConfig, match="no worker for step 'fly': it asks for wings 2, which no node .* has; add one"):
+        with pytest.raises(
+            InvalidConfig,
+            match="no worker for step 'fly': it asks for wings 2, which no node .* has; add one",
+        ):
             wrap(pipeline, cluster=cluster)
     assert [name for name in cluster.stats() if "wings" in name] == []
 
@@ -121,7 +169,9 @@ def test_a_coordinator_that_comes_back_knows_the_groups_that_were_added(
     assert {result.output for result in results} == nodes_with("accelerator")
 
 
-def test_a_step_that_hangs_in_a_worker_of_its_own_is_ended_for_good(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_step_that_hangs_in_a_worker_of_its_own_is_ended_for_good(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     tally = tmp_path / "tally"
     result = next(iter(cluster.map(HANGING, [Task("hang", {"tally": str(tally)})])))
     assert (result.output, result.steps[0].attempts) == ("done", 2)
@@ -135,19 +185,36 @@ def test_a_step_that_hangs_in_a_worker_of_its_own_is_ended_for_good(cluster: Clu
 
 
 def test_a_verifier_finds_a_place_where_workers_fill_the_nodes_and_a_worker_without_one_is_named(
-    add_node: Callable[..., Any], short_directory: Path, nodes: Any, caplog: pytest.LogCaptureFixture
+    add_node: Callable[..., Any],
+    short_directory: Path,
+    nodes: Any,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     head = nodes.head_node.node_id
     free = ray._private.state.available_resources_per_node()[head]["CPU"]
-    others = ray.remote(Others).options(num_cpus=free, scheduling_strategy=NodeAffinitySchedulingStrategy(head, soft=False)).remote()
+    others = (
+        ray.remote(Others)
+        .options(
+            num_cpus=free, scheduling_strategy=NodeAffinitySchedulingStrategy(head, soft=False)
+        )
+        .remote()
+    )
     ray.get(others.__ray_ready__.remote())
     node = add_node(num_cpus=1)
     with Cluster.launch(
-        name="full", directory=short_directory, workers=1, worker_cpus=0.5, verifier_cpus=0.5, startup_timeout_s=60
+        name="full",
+        directory=short_directory,
+        workers=1,
+        worker_cpus=0.5,
+        verifier_cpus=0.5,
+        startup_timeout_s=60,
     ) as cluster:
         nodes.remove_node(node)
         deadline = time.monotonic() + 60
-        while "full/worker//0 has waited 5 s for a node with 0.5 CPU free and does not run" not in caplog.text:
+        while (
+            "full/worker//0 has waited 5 s for a node with 0.5 CPU free and does not run"
+            not in caplog.text
+        ):
             assert time.monotonic() < deadline, caplog.text
             time.sleep(0.1)
         while "full/verifier/0" not in cluster.stats():

@@ -1,4 +1,6 @@
-"""Whole programs that are ended in the middle of their work: by Ctrl-C, by SIGTERM, by kill -9; another cluster resumes their runs."""
+"""Whole programs that are ended in the middle of their work: by Ctrl-C, by SIGTERM, by kill -9;
+another cluster resumes their runs.
+"""
 
 from __future__ import annotations
 
@@ -31,15 +33,35 @@ RUNS, STEPS, STEP_S = 10, 20, 0.15
 class Busy:
     """A program that has the counting pipeline run on a cluster of its own, with a Ray of its own."""
 
-    def __init__(self, name: str, directory: Path, tally: Path, environment: dict[str, str], program: str) -> None:
-        env = {**{name: value for name, value in environment.items() if name != "RAY_ADDRESS"}, "AGENTRAFT_LEASE_TTL_S": "2"}
-        command = [sys.executable, "-m", "tests.ray.programs", program, name, str(directory), str(tally), str(RUNS), str(STEP_S)]
-        self.process = subprocess.Popen(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    def __init__(
+        self, name: str, directory: Path, tally: Path, environment: dict[str, str], program: str
+    ) -> None:
+        env = {
+            **{name: value for name, value in environment.items() if name != "RAY_ADDRESS"},
+            "AGENTRAFT_LEASE_TTL_S": "2",
+        }
+        command = [
+            sys.executable,
+            "-m",
+            "tests.ray.programs",
+            program,
+            name,
+            str(directory),
+            str(tally),
+            str(RUNS),
+            str(STEP_S),
+        ]
+        self.process = subprocess.Popen(
+            command, cwd=ROOT, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        )
         self.tally = tally
         self.run_ids = [f"{name}-{number}" for number in range(RUNS)]
         self.said: list[dict[str, Any]] = []
         self.errors: list[str] = []
-        self._readers = [threading.Thread(target=self._hear, daemon=True), threading.Thread(target=self._hear_errors, daemon=True)]
+        self._readers = [
+            threading.Thread(target=self._hear, daemon=True),
+            threading.Thread(target=self._hear_errors, daemon=True),
+        ]
         for reader in self._readers:
             reader.start()
 
@@ -67,15 +89,23 @@ class Busy:
     def close(self) -> None:
         self.process.kill()
         self.process.wait(60)
-        for reader, pipe in zip(self._readers, (self.process.stdout, self.process.stderr), strict=True):
+        for reader, pipe in zip(
+            self._readers, (self.process.stdout, self.process.stderr), strict=True
+        ):
             reader.join(60)
             assert pipe is not None
             pipe.close()
 
     def wait_until_gone(self, timeout_s: float, of: bytes = b"") -> None:
-        """Until nothing is left of it: its Ray, its actors; `of` = only processes with this in their command line."""
+        """Until nothing is left of it: its Ray, its actors; `of` = only processes with this in
+        their command line.
+        """
         deadline = time.monotonic() + timeout_s
-        while left := [line for pid in self.said[0]["pids"] if not has_ended(pid) and of in (line := command_line(pid))]:
+        while left := [
+            line
+            for pid in self.said[0]["pids"]
+            if not has_ended(pid) and of in (line := command_line(pid))
+        ]:
             assert time.monotonic() < deadline, left
             time.sleep(0.05)
 
@@ -88,7 +118,9 @@ def command_line(pid: int) -> bytes:
 
 
 @pytest.fixture
-def start(short_directory: Path, tmp_path: Path, environment: dict[str, str]) -> Iterator[Callable[..., Busy]]:
+def start(
+    short_directory: Path, tmp_path: Path, environment: dict[str, str]
+) -> Iterator[Callable[..., Busy]]:
     """Starts a program; all of them use one data directory."""
     programs: list[Busy] = []
 
@@ -104,7 +136,9 @@ def start(short_directory: Path, tmp_path: Path, environment: dict[str, str]) ->
 @contextmanager
 def successor(directory: Path, **settings: Any) -> Iterator[Cluster]:
     """Another cluster over the same data."""
-    with Cluster.launch(name="successor", directory=directory, workers=1, worker_cpus=0.1, **settings) as cluster:
+    with Cluster.launch(
+        name="successor", directory=directory, workers=1, worker_cpus=0.1, **settings
+    ) as cluster:
         yield cluster
 
 
@@ -130,18 +164,27 @@ def test_programs_that_get_a_signal_drain_their_runs_for_another_cluster(
 ) -> None:
     interrupted, terminated = start("interrupted"), start("terminated")
     with ThreadPoolExecutor() as threads:
-        codes = [threads.submit(interrupted.end_when_busy, signal.SIGINT), threads.submit(terminated.end_when_busy, signal.SIGTERM)]
+        codes = [
+            threads.submit(interrupted.end_when_busy, signal.SIGINT),
+            threads.submit(terminated.end_when_busy, signal.SIGTERM),
+        ]
     assert codes[0].result() in {-signal.SIGINT, 130}, "".join(interrupted.errors)
     assert codes[1].result() in {signal.SIGTERM, 143}, "".join(terminated.errors)
-    assert "SIGTERM received" not in "".join(terminated.errors), "Ray's crash handler ran; it aborts a drain that takes more than 3 s"
+    assert "SIGTERM received" not in "".join(terminated.errors), (
+        "Ray's crash handler ran; it aborts a drain that takes more than 3 s"
+    )
     for program in (interrupted, terminated):
         program.wait_until_gone(60)
     with successor(short_directory) as cluster:
-        assert states(cluster, interrupted.run_ids + terminated.run_ids) == {("waiting", ("drained",))}
+        assert states(cluster, interrupted.run_ids + terminated.run_ids) == {
+            ("waiting", ("drained",))
+        }
         assert cluster.resume_all() == 2 * RUNS
         for program in (interrupted, terminated):
             check_all_end(cluster, program)
-            assert len(executions(program.tally)) <= RUNS * (STEPS + 1), "more ran again than was under way"
+            assert len(executions(program.tally)) <= RUNS * (STEPS + 1), (
+                "more ran again than was under way"
+            )
 
 
 def test_a_program_that_ends_without_closing_its_cluster_drains_its_runs_all_the_same(
@@ -158,7 +201,9 @@ def test_a_program_that_ends_without_closing_its_cluster_drains_its_runs_all_the
         check_all_end(cluster, program)
 
 
-def test_another_cluster_recovers_the_runs_of_one_that_was_killed(nodes: Any, start: Callable[[str], Busy], short_directory: Path) -> None:
+def test_another_cluster_recovers_the_runs_of_one_that_was_killed(
+    nodes: Any, start: Callable[[str], Busy], short_directory: Path
+) -> None:
     lost = start("lost")
     assert lost.end_when_busy(signal.SIGKILL) == -signal.SIGKILL
     lost.wait_until_gone(60, of=b"Actor")  # Ray's own agents take their time
@@ -168,6 +213,9 @@ def test_another_cluster_recovers_the_runs_of_one_that_was_killed(nodes: Any, st
             assert time.monotonic() < deadline, "they were not resumed"
             time.sleep(0.1)
         check_all_end(cluster, lost)
-        tasks = [Task("count", {"tally": str(lost.tally), "seconds": STEP_S}, id=run_id) for run_id in lost.run_ids]
+        tasks = [
+            Task("count", {"tally": str(lost.tally), "seconds": STEP_S}, id=run_id)
+            for run_id in lost.run_ids
+        ]
         assert [result.output for result in cluster.map(COUNT_20, tasks)] == [{"n": STEPS}] * RUNS
     assert len(executions(lost.tally)) <= RUNS * (STEPS + 2)

@@ -23,7 +23,8 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
 from tests.ray.pipelines import executions, note
 
-pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray.data")]  # about its own defaults
+# About its own defaults.
+pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray.data")]
 
 SENT = dt.datetime(2026, 11, 3, 9, 30, tzinfo=dt.UTC)
 
@@ -62,21 +63,34 @@ def cluster(two_cpus: Any, module_directory: Path) -> Iterator[Cluster]:
 
 def batch_on(cluster: Cluster, rows: Any = None, **options: Any) -> Batch:
     coordinator = wrap("tests.ray.test_ray_data:PIPELINE", cluster=cluster, **options)
-    return coordinator.batch(rows, name=uuid.uuid4().hex, id_column="id", goal="Answer", max_concurrency=20)
+    return coordinator.batch(
+        rows, name=uuid.uuid4().hex, id_column="id", goal="Answer", max_concurrency=20
+    )
 
 
-def test_every_row_runs_once_although_ray_repeats_its_task(cluster: Cluster, tmp_path: Path) -> None:
+def test_every_row_runs_once_although_ray_repeats_its_task(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     tally, ids = tmp_path / "tally", [None, *range(300)]
     cells = {"tags": ["late"], "sent": SENT, "total": Decimal("1.25"), "tally": str(tally)}
-    pq.write_table(pa.Table.from_pylist([{"id": row, **cells} for row in ids]), tmp_path / "in.parquet")
+    pq.write_table(
+        pa.Table.from_pylist([{"id": row, **cells} for row in ids]), tmp_path / "in.parquet"
+    )
     batch = batch_on(cluster)
-    results = batch.map_dataset(ray.data.read_parquet(str(tmp_path / "in.parquet"), override_num_blocks=1), keep_columns=["total"])
+    results = batch.map_dataset(
+        ray.data.read_parquet(str(tmp_path / "in.parquet"), override_num_blocks=1),
+        keep_columns=["total"],
+    )
     results.write_parquet(str(tmp_path / "out"))
 
     assert (tmp_path / "killed").exists()
     table = pq.read_table(tmp_path / "out")
-    assert sorted(table["id"].to_pylist(), key=str) == sorted((None if row is None else str(row) for row in ids), key=str)
-    assert [row["cause"] for row in table.to_pylist() if row["status"] != "succeeded"] == ["MissingId"]
+    assert sorted(table["id"].to_pylist(), key=str) == sorted(
+        (None if row is None else str(row) for row in ids), key=str
+    )
+    assert [row["cause"] for row in table.to_pylist() if row["status"] != "succeeded"] == [
+        "MissingId"
+    ]
     assert set(table["total"].to_pylist()) == {Decimal("1.25")}
     for file in (tmp_path / "out").iterdir():  # also the one without a refund or a cause
         assert pq.read_schema(file).remove(len(batch.schema())) == batch.schema()

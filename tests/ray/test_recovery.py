@@ -1,4 +1,6 @@
-"""Processes die by kill -9 while runs are under way: everything finishes, right, and no committed step runs again."""
+"""Processes die by kill -9 while runs are under way: everything finishes, right, and no committed
+step runs again.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,14 @@ def hardy(nodes: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clus
 
     place = tempfile.mkdtemp(prefix="ark", dir="/tmp")
     with Cluster.launch(
-        name="hardy", directory=place, workers=2, worker_cpus=0.25, verifiers=1, coordinators=2, lease_ttl_s=3.0, max_restarts=50
+        name="hardy",
+        directory=place,
+        workers=2,
+        worker_cpus=0.25,
+        verifiers=1,
+        coordinators=2,
+        lease_ttl_s=3.0,
+        max_restarts=50,
     ) as found:
         yield found
     shutil.rmtree(place, ignore_errors=True)
@@ -56,7 +65,9 @@ class Mapping(threading.Thread):
     def wait_for_steps(self, count: int, timeout_s: float = 150.0) -> None:
         deadline = time.monotonic() + timeout_s
         while len(executions(self.tally)) < count:
-            assert time.monotonic() < deadline, f"{len(executions(self.tally))} steps in {timeout_s} s"
+            assert time.monotonic() < deadline, (
+                f"{len(executions(self.tally))} steps in {timeout_s} s"
+            )
             time.sleep(0.02)
 
 
@@ -82,40 +93,58 @@ def commits(cluster: Cluster, tasks: list[Task]) -> dict[tuple[str, str], float]
 
 
 def check(mapping: Mapping, struck_at: float, what: str) -> None:
-    """Everything has come to its right end, nothing that was committed ran again; say how long it took to go on.
+    """Everything has come to its right end, nothing that was committed ran again; say how long it
+    took to go on.
 
-    The longest silence of one run says that best: runs that the killed process had nothing to do with go on as before.
+    The longest silence of one run says that best: runs that the killed process had nothing to do
+    with go on as before.
     """
     mapping.join(150)
     assert not mapping.is_alive(), f"{len(mapping.results)} of {len(mapping.tasks)} runs have ended"
-    assert [(one.success, one.output) for one in mapping.results] == [(True, {"n": STEPS})] * len(mapping.tasks), mapping.results
+    assert [(one.success, one.output) for one in mapping.results] == [(True, {"n": STEPS})] * len(
+        mapping.tasks
+    ), mapping.results
     committed = commits(mapping.cluster, mapping.tasks)
     assert len(committed) == STEPS * len(mapping.tasks)
     ran = executions(mapping.tally)
     again = [one for one in ran if one.at > committed[one.run_id, one.step]]
     assert again == [], "steps ran after they had been committed"
     nexts = [
-        min((at for (run_id, _), at in committed.items() if run_id == task.id and at > struck_at), default=struck_at)
+        min(
+            (at for (run_id, _), at in committed.items() if run_id == task.id and at > struck_at),
+            default=struck_at,
+        )
         for task in mapping.tasks
     ]
     first, last = min(nexts) - struck_at, max(nexts) - struck_at
-    print(f"\n{what}: runs went on after {first:.2f} to {last:.2f} s; {len(ran) - len(committed)} steps ran that were not committed")
+    print(
+        f"\n{what}: runs went on after {first:.2f} to {last:.2f} s; {len(ran) - len(committed)} "
+        "steps ran that were not committed"
+    )
 
 
 def connections_to(pid: int) -> int:
     """How many connections a process has accepted on its unix socket."""
     sockets = [line.split() for line in Path("/proc/net/unix").read_text().splitlines()]
-    return sum(words[5] == "03" and "/agentraft-sockets-" in words[-1] and f"/{pid}-" in words[-1] for words in sockets)
+    return sum(
+        words[5] == "03" and "/agentraft-sockets-" in words[-1] and f"/{pid}-" in words[-1]
+        for words in sockets
+    )
 
 
 def test_new_pipelines_reuse_worker_connections(hardy: Cluster) -> None:
     for retries in range(10):
-        assert all(one.success for one in hardy.map(QUICKSTART, [Task("connections")], max_retries=retries))
-    assert 1 <= connections_to(pid_of(hardy, "worker//0")) <= 2 * hardy.coordinators  # one for calls, one for requests
+        assert all(
+            one.success for one in hardy.map(QUICKSTART, [Task("connections")], max_retries=retries)
+        )
+    # One for calls, one for requests.
+    assert 1 <= connections_to(pid_of(hardy, "worker//0")) <= 2 * hardy.coordinators
 
 
 def test_takeover_needs_no_worker_connection(hardy: Cluster) -> None:
-    """A blocked worker accepts no connection, but must get this call. It is repeated every second while a coordinator is away."""
+    """A blocked worker accepts no connection, but must get this call. It is repeated every second
+    while a coordinator is away.
+    """
     pid = pid_of(hardy, "worker//0")
 
     async def disown() -> int:
@@ -164,7 +193,9 @@ def test_runs_outlive_the_kill_of_the_store_s_server(hardy: Cluster, tmp_path: P
     assert server_of(hardy) != pid
 
 
-def test_a_coordinator_that_slept_past_its_lease_finds_its_runs_taken(hardy: Cluster, tmp_path: Path) -> None:
+def test_a_coordinator_that_slept_past_its_lease_finds_its_runs_taken(
+    hardy: Cluster, tmp_path: Path
+) -> None:
     pid = pid_of(hardy, "coordinator/0")
     mapping = Mapping(hardy, tmp_path / "tally")
     mapping.wait_for_steps(RUNS * 4)
@@ -203,7 +234,9 @@ def eventually(holds: Callable[[], bool], timeout_s: float = 150.0) -> None:
         time.sleep(0.05)
 
 
-def test_an_agent_whose_worker_and_coordinator_are_killed_repeats_no_call(hardy: Cluster, tmp_path: Path) -> None:
+def test_an_agent_whose_worker_and_coordinator_are_killed_repeats_no_call(
+    hardy: Cluster, tmp_path: Path
+) -> None:
     tally = tmp_path / "calls"
     task = Task("find out", {"tally": str(tally)})
 
@@ -211,7 +244,12 @@ def test_an_agent_whose_worker_and_coordinator_are_killed_repeats_no_call(hardy:
         for number in (1, 2):
             held = Path(f"{tally}.{number}")
             eventually(held.exists)
-            os.kill(int(held.read_text()) if number == 1 else pid_of(hardy, f"coordinator/{shard_of(task.id, 2)}"), signal.SIGKILL)
+            os.kill(
+                int(held.read_text())
+                if number == 1
+                else pid_of(hardy, f"coordinator/{shard_of(task.id, 2)}"),
+                signal.SIGKILL,
+            )
 
     killer = threading.Thread(target=kill)
     killer.start()
@@ -221,8 +259,15 @@ def test_an_agent_whose_worker_and_coordinator_are_killed_repeats_no_call(hardy:
     assert tally.read_text().split() == ["0", "1", "2", "3", "pay"]
 
 
-def test_steps_that_run_other_pipelines_leave_their_workers_to_these(hardy: Cluster, tmp_path: Path) -> None:
+def test_steps_that_run_other_pipelines_leave_their_workers_to_these(
+    hardy: Cluster, tmp_path: Path
+) -> None:
     tally = tmp_path / "leaves"
-    results = list(hardy.map(FAN_OUT, [Task("fan out", {"tally": str(tally), "parent": number}) for number in range(3)]))
+    results = list(
+        hardy.map(
+            FAN_OUT,
+            [Task("fan out", {"tally": str(tally), "parent": number}) for number in range(3)],
+        )
+    )
     assert [result.output for result in results] == [6, 6, 6], [result.error for result in results]
     assert len(executions(tally)) == 12

@@ -11,12 +11,36 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray import Budget, Event, EventType, MockVerifier, Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Budget,
+    Event,
+    EventType,
+    MockVerifier,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.errors import ErrorType, InvalidConfig, MaxRetriesExceeded, RunIdConflict, RunNotFound
+from agentraft_ray.errors import (
+    ErrorType,
+    InvalidConfig,
+    MaxRetriesExceeded,
+    RunIdConflict,
+    RunNotFound,
+)
 from agentraft_ray.verifier import CallableVerifier
 from examples import fan_out, provider_outage
-from tests.ray.pipelines import COUNT_3, COUNT_3_ASKING, GRUMBLING, QUICKSTART, SHARING, VOTING, executions_of
+from tests.ray.pipelines import (
+    COUNT_3,
+    COUNT_3_ASKING,
+    GRUMBLING,
+    QUICKSTART,
+    SHARING,
+    VOTING,
+    executions_of,
+)
 
 pytestmark = pytest.mark.ray
 
@@ -26,7 +50,10 @@ def counting(tally: Path, seconds: float = 0.0) -> Task:
 
 
 def test_the_quickstart_gives_what_it_gives_in_one_process(cluster: Cluster) -> None:
-    here, there = wrap(QUICKSTART).run_sync(Task("durable agents")), wrap(QUICKSTART, cluster=cluster).run_sync(Task("durable agents"))
+    here, there = (
+        wrap(QUICKSTART).run_sync(Task("durable agents")),
+        wrap(QUICKSTART, cluster=cluster).run_sync(Task("durable agents")),
+    )
     assert there.success, there.error
     assert there.output == here.output == "A report on 5 words of findings."
     assert [(step.name, step.status, step.attempts, step.output) for step in there.steps] == [
@@ -36,7 +63,10 @@ def test_the_quickstart_gives_what_it_gives_in_one_process(cluster: Cluster) -> 
 
 
 def test_a_pipeline_may_be_named_by_its_path(cluster: Cluster) -> None:
-    assert wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster).run_sync(Task("paths")).output == "A report on 4 words of findings."
+    assert (
+        wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster).run_sync(Task("paths")).output
+        == "A report on 4 words of findings."
+    )
 
 
 def test_a_pipeline_of_the_program_itself_travels_by_value(cluster: Cluster) -> None:
@@ -62,22 +92,39 @@ def test_steps_run_pipelines_whose_steps_need_the_same_worker(cluster: Cluster) 
     async def report(ctx: StepContext) -> str:
         async with await asyncio.to_thread(Cluster.connect) as here:
             inner = Pipeline([Step("section", section, num_cpus=0.3)], name="chapter")
-            return ", ".join([result.output async for result in here.map(inner, [Task("tides"), Task("tides")])])
+            return ", ".join(
+                [result.output async for result in here.map(inner, [Task("tides"), Task("tides")])]
+            )
 
-    result = cluster.submit(Pipeline([Step("report", report, num_cpus=0.3, max_retries=0)], name="reports"), Task("the sea")).result(150)
+    result = cluster.submit(
+        Pipeline([Step("report", report, num_cpus=0.3, max_retries=0)], name="reports"),
+        Task("the sea"),
+    ).result(150)
     assert result.output == "text on tides, text on tides", result.error
 
 
-async def test_a_pipeline_that_was_edited_runs_its_new_code_and_so_does_a_fork(cluster: Cluster) -> None:
+async def test_a_pipeline_that_was_edited_runs_its_new_code_and_so_does_a_fork(
+    cluster: Cluster,
+) -> None:
     def edited(word: str) -> Pipeline:
         return Pipeline(
-            [Step("a", lambda ctx: f"{word} {ctx.task.goal}"), Step("b", lambda ctx: f"{ctx.outputs['a']}, {word}")], name="edited"
+            [
+                Step("a", lambda ctx: f"{word} {ctx.task.goal}"),
+                Step("b", lambda ctx: f"{ctx.outputs['a']}, {word}"),
+            ],
+            name="edited",
         )
 
     task = Task("goes")
     one, two, three = (wrap(edited(word), cluster=cluster) for word in ("one", "two", "three"))
-    results = [await made.run(task, run_id=f"{task.id}.{at}") for at, made in enumerate((one, two, one))]
-    assert [result.output for result in results] == ["one goes, one", "two goes, two", "one goes, one"]
+    results = [
+        await made.run(task, run_id=f"{task.id}.{at}") for at, made in enumerate((one, two, one))
+    ]
+    assert [result.output for result in results] == [
+        "one goes, one",
+        "two goes, two",
+        "one goes, one",
+    ]
     assert (await three.resume(await three.fork(f"{task.id}.0", "b"))).output == "one goes, three"
 
 
@@ -88,19 +135,27 @@ def test_what_cannot_travel_is_refused_with_the_way_out(cluster: Cluster) -> Non
         with lock:
             return "never"
 
-    with pytest.raises(InvalidConfig, match="cannot travel by value.*put the pipeline .* into a module"):
+    with pytest.raises(
+        InvalidConfig, match="cannot travel by value.*put the pipeline .* into a module"
+    ):
         wrap(Pipeline([Step("a", holding)]), cluster=cluster)
 
 
-async def test_run_gives_the_result_and_run_or_raise_the_output(cluster: Cluster, tmp_path: Path) -> None:
+async def test_run_gives_the_result_and_run_or_raise_the_output(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     coordinator = wrap(COUNT_3, cluster=cluster)
     result = await coordinator.run(counting(tmp_path / "tally"))
     assert (result.status, result.output, result.verified_count) == ("succeeded", {"n": 3}, 3)
     assert executions_of(tmp_path / "tally") == {"s00": 1, "s01": 1, "s02": 1}
-    assert await coordinator.run_or_raise(Task("count", {"tally": str(tmp_path / "tally"), "from": 10})) == {"n": 13}
+    assert await coordinator.run_or_raise(
+        Task("count", {"tally": str(tmp_path / "tally"), "from": 10})
+    ) == {"n": 13}
 
 
-async def test_a_step_that_fails_is_retried_and_one_out_of_retries_fails_the_run(cluster: Cluster) -> None:
+async def test_a_step_that_fails_is_retried_and_one_out_of_retries_fails_the_run(
+    cluster: Cluster,
+) -> None:
     result = await wrap(GRUMBLING, cluster=cluster).run(Task("work"))
     assert (result.output, result.steps[0].attempts) == ("fine", 2)
     with pytest.raises(MaxRetriesExceeded, match="not in the mood"):
@@ -112,15 +167,24 @@ async def test_the_place_that_raised_on_a_worker_is_in_the_result(cluster: Clust
         return 1 / ctx.task.inputs["count"]
 
     for step in (Step("sum", divides), Step("sum", divides, isolate="process")):
-        result = await wrap(Pipeline([step]), cluster=cluster, max_retries=0).run(Task("divide", {"count": 0}))
+        result = await wrap(Pipeline([step]), cluster=cluster, max_retries=0).run(
+            Task("divide", {"count": 0})
+        )
         assert result.failed_step is not None
-        assert f"({__file__}:{divides.__code__.co_firstlineno + 1} in divides)" in result.failed_step.error
+        assert (
+            f"({__file__}:{divides.__code__.co_firstlineno + 1} in divides)"
+            in result.failed_step.error
+        )
         assert "ZeroDivisionError" in result.failed_step.traceback
 
 
-async def test_a_verifier_that_rejects_is_asked_on_the_cluster(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_verifier_that_rejects_is_asked_on_the_cluster(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     verifier = MockVerifier({"s01": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
-    result = await wrap(COUNT_3, verifier=verifier, cluster=cluster).run(counting(tmp_path / "tally"))
+    result = await wrap(COUNT_3, verifier=verifier, cluster=cluster).run(
+        counting(tmp_path / "tally")
+    )
     assert (result.success, result.rollbacks, result.steps[1].attempts) == (True, 1, 2)
     assert executions_of(tmp_path / "tally") == {"s00": 1, "s01": 2, "s02": 1}
 
@@ -129,7 +193,9 @@ async def test_samples_are_voted_on(cluster: Cluster) -> None:
     assert (await wrap(VOTING, cluster=cluster).run(Task("vote"))).output == "yes"
 
 
-async def test_hooks_are_called_in_the_loop_and_the_order_of_the_caller(cluster: Cluster, tmp_path: Path) -> None:
+async def test_hooks_are_called_in_the_loop_and_the_order_of_the_caller(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     seen: dict[str, list[EventType]] = {"sync": [], "async": []}
     loop = asyncio.get_running_loop()
 
@@ -143,17 +209,27 @@ async def test_hooks_are_called_in_the_loop_and_the_order_of_the_caller(cluster:
         seen["async"].append(event.type)
 
     for hook in (sync_hook, async_hook):
-        assert (await wrap(COUNT_3, cluster=cluster, on_event=hook).run(counting(tmp_path / "tally"))).success
+        assert (
+            await wrap(COUNT_3, cluster=cluster, on_event=hook).run(counting(tmp_path / "tally"))
+        ).success
     here: list[EventType] = []
-    await wrap(COUNT_3, on_event=lambda event: here.append(event.type)).run(counting(tmp_path / "tally"))
+    await wrap(COUNT_3, on_event=lambda event: here.append(event.type)).run(
+        counting(tmp_path / "tally")
+    )
     assert seen["sync"] == seen["async"]
     assert [kind for kind in seen["sync"] if kind is not EventType.RUN_CLAIMED] == here
 
 
 async def test_stream_yields_events_while_the_run_goes_on(cluster: Cluster, tmp_path: Path) -> None:
-    events = [event async for event in wrap(COUNT_3, cluster=cluster).stream(counting(tmp_path / "tally"))]
+    events = [
+        event async for event in wrap(COUNT_3, cluster=cluster).stream(counting(tmp_path / "tally"))
+    ]
     assert (events[0].type, events[-1].type) == (EventType.RUN_START, EventType.RUN_SUCCESS)
-    assert [event.step_name for event in events if event.type is EventType.STEP_COMMITTED] == ["s00", "s01", "s02"]
+    assert [event.step_name for event in events if event.type is EventType.STEP_COMMITTED] == [
+        "s00",
+        "s01",
+        "s02",
+    ]
 
 
 async def test_a_stream_left_early_leaves_the_run_going(cluster: Cluster, tmp_path: Path) -> None:
@@ -165,7 +241,9 @@ async def test_a_stream_left_early_leaves_the_run_going(cluster: Cluster, tmp_pa
     assert [event.type async for event in coordinator.events(task.id)][-1] is EventType.RUN_SUCCESS
 
 
-async def test_submit_returns_a_handle_and_result_reads_the_log(cluster: Cluster, tmp_path: Path) -> None:
+async def test_submit_returns_a_handle_and_result_reads_the_log(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     coordinator, task = wrap(COUNT_3, cluster=cluster), counting(tmp_path / "tally", 0.2)
     handle = await coordinator.submit(task)
     assert (await coordinator.result(task.id)).status == "running"
@@ -175,7 +253,9 @@ async def test_submit_returns_a_handle_and_result_reads_the_log(cluster: Cluster
     assert executions_of(tmp_path / "tally").total() == 3
 
 
-async def test_a_run_that_waits_goes_on_when_it_is_approved(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_run_that_waits_goes_on_when_it_is_approved(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     coordinator, task = wrap(COUNT_3_ASKING, cluster=cluster), counting(tmp_path / "tally")
     waiting = await coordinator.run(task)
     assert (waiting.status, waiting.waiting_for) == ("waiting", ("approval:s01",)), waiting
@@ -204,7 +284,9 @@ async def test_a_run_is_cancelled_in_the_middle_of_a_step(cluster: Cluster, tmp_
     assert executions_of(tmp_path / "tally").total() <= 1
 
 
-async def test_a_run_that_failed_is_tried_again_where_it_failed(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_run_that_failed_is_tried_again_where_it_failed(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     repaired, paid = str(tmp_path / "repaired"), str(tmp_path / "paid")
 
     def pay(ctx: StepContext) -> str:
@@ -217,7 +299,11 @@ async def test_a_run_that_failed_is_tried_again_where_it_failed(cluster: Cluster
             raise ValueError("unknown account")
         return "booked"
 
-    coordinator = wrap(Pipeline([Step("pay", pay), Step("book", book)], name="books"), verifier=MockVerifier(), cluster=cluster)
+    coordinator = wrap(
+        Pipeline([Step("pay", pay), Step("book", book)], name="books"),
+        verifier=MockVerifier(),
+        cluster=cluster,
+    )
     task = Task("Pay it")
     assert (await coordinator.run(task)).error_kind == "MaxRetriesExceeded"
     assert (await coordinator.retry(task.id)).error_kind == "MaxRetriesExceeded"
@@ -230,8 +316,14 @@ async def test_a_finished_run_is_answered_whatever_was_deployed_since(cluster: C
     steps = [Step("read", lambda ctx: 1), Step("pay", lambda ctx: "paid")]
     task = Task("Pay it")
     assert (await wrap(Pipeline(steps, name="deployed"), cluster=cluster).run(task)).success
-    longer = wrap(Pipeline([*steps, Step("archive", lambda ctx: 3)], name="deployed"), cluster=cluster)
-    for result in (await longer.run(task), await longer.resume(task.id), await longer.result(task.id)):
+    longer = wrap(
+        Pipeline([*steps, Step("archive", lambda ctx: 3)], name="deployed"), cluster=cluster
+    )
+    for result in (
+        await longer.run(task),
+        await longer.resume(task.id),
+        await longer.result(task.id),
+    ):
         assert (result.output, [step.name for step in result.steps]) == ("paid", ["read", "pay"])
     with pytest.raises(RunIdConflict, match="its goal differs"):
         await longer.run(Task("Pay another"), run_id=task.id)
@@ -239,8 +331,13 @@ async def test_a_finished_run_is_answered_whatever_was_deployed_since(cluster: C
 
 async def test_a_step_that_insists_asks_a_person(cluster: Cluster) -> None:
     editor = CallableVerifier(lambda request: request.step.name != "date", "editor")
-    steps = [Step("date", lambda ctx: "2 May"), Step("letter", lambda ctx: f"See you on {ctx.outputs['date']}.")]
-    coordinator = wrap(Pipeline(steps, name="letters"), verifier=editor, cluster=cluster, max_retries=5)
+    steps = [
+        Step("date", lambda ctx: "2 May"),
+        Step("letter", lambda ctx: f"See you on {ctx.outputs['date']}."),
+    ]
+    coordinator = wrap(
+        Pipeline(steps, name="letters"), verifier=editor, cluster=cluster, max_retries=5
+    )
     task = Task("a date")
     waiting = await coordinator.run(task)
     assert waiting.waiting_for == ("approval:date (editor rejects it, the step insists on it)",)
@@ -256,7 +353,9 @@ async def test_a_fork_goes_on_from_a_step_of_another_run(cluster: Cluster, tmp_p
     assert executions_of(tmp_path / "tally") == {"s00": 1, "s01": 1, "s02": 2}
 
 
-async def test_an_id_belongs_to_one_task_and_one_that_nobody_gave_is_not_found(cluster: Cluster, tmp_path: Path) -> None:
+async def test_an_id_belongs_to_one_task_and_one_that_nobody_gave_is_not_found(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     coordinator, task = wrap(COUNT_3, cluster=cluster), counting(tmp_path / "tally")
     assert (await coordinator.run(task)).success
     with pytest.raises(RunIdConflict):
@@ -265,7 +364,9 @@ async def test_an_id_belongs_to_one_task_and_one_that_nobody_gave_is_not_found(c
         cluster.handle("no-such-run")
 
 
-def test_a_handle_of_the_cluster_gives_status_and_result_to_threads_and_coroutines(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_handle_of_the_cluster_gives_status_and_result_to_threads_and_coroutines(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     handle = cluster.submit(COUNT_3, counting(tmp_path / "tally", 0.1))
     with pytest.raises(TimeoutError):
         handle.result(0.01)
@@ -278,8 +379,12 @@ def test_a_handle_of_the_cluster_gives_status_and_result_to_threads_and_coroutin
     assert asyncio.run(awaited()) == {"n": 3}
 
 
-async def test_the_cluster_works_inside_a_running_loop_of_the_caller(cluster: Cluster, tmp_path: Path) -> None:
-    results = await asyncio.gather(*(wrap(COUNT_3, cluster=cluster).run(counting(tmp_path / "tally")) for _ in range(20)))
+async def test_the_cluster_works_inside_a_running_loop_of_the_caller(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    results = await asyncio.gather(
+        *(wrap(COUNT_3, cluster=cluster).run(counting(tmp_path / "tally")) for _ in range(20))
+    )
     assert [result.output for result in results] == [{"n": 3}] * 20
 
 
@@ -296,7 +401,9 @@ def test_runs_wait_for_a_provider_that_is_away_and_pay_once_each(cluster: Cluste
     assert (found["ends"], found["paid"], found["most_paid_by_a_run"]) == ({"succeeded": 30}, 30, 1)
 
 
-def test_a_step_fans_out_and_a_worker_that_is_killed_halfway_costs_no_document_twice(cluster: Cluster) -> None:
+def test_a_step_fans_out_and_a_worker_that_is_killed_halfway_costs_no_document_twice(
+    cluster: Cluster,
+) -> None:
     summaries, paid, was_killed = asyncio.run(fan_out.measure(12, cluster))
     assert was_killed
     assert summaries == [f"All is well in document {number}." for number in range(12)]
@@ -304,7 +411,9 @@ def test_a_step_fans_out_and_a_worker_that_is_killed_halfway_costs_no_document_t
 
 
 def test_runs_that_a_step_begins_share_its_budget(cluster: Cluster) -> None:
-    result = wrap(SHARING, cluster=cluster, budget=Budget(tokens=100)).run_sync(Task("spend it all"))
+    result = wrap(SHARING, cluster=cluster, budget=Budget(tokens=100)).run_sync(
+        Task("spend it all")
+    )
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", 120), result.error
 
 
@@ -315,7 +424,9 @@ async def test_recovered_run_executes_on_a_worker(cluster: Cluster, tmp_path: Pa
         repaired.read_text()
         return os.getpid()
 
-    async with wrap(Pipeline([Step("work", work, max_retries=0)]), verifier=MockVerifier(), cluster=cluster) as coordinator:
+    async with wrap(
+        Pipeline([Step("work", work, max_retries=0)]), verifier=MockVerifier(), cluster=cluster
+    ) as coordinator:
         failed = await coordinator.run(Task("Work"))
         assert failed.status == "failed"
         repaired.touch()

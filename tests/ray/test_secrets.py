@@ -1,4 +1,6 @@
-"""What a deployment is launched with stays in memory: no server, file, log or command line tells it, nor a hash of it."""
+"""What a deployment is launched with stays in memory: no server, file, log or command line tells
+it, nor a hash of it.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +18,8 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray.checkpoint.embedded import find_server
-from tests.ray.programs import descendants
 from tests.checkpoint.servers import free_port, running
+from tests.ray.programs import descendants
 
 pytestmark = pytest.mark.ray
 
@@ -32,8 +34,16 @@ SECRETS = {
 
 def forms(secret: bytes) -> Iterator[bytes]:
     """A secret as it may lie about: plain, in base64 or hex, or as one of the usual hashes."""
-    for one in (secret, *(hashlib.new(name, secret).digest() for name in ("md5", "sha1", "sha256", "sha512"))):
-        yield from (one, base64.b64encode(one).rstrip(b"="), base64.urlsafe_b64encode(one).rstrip(b"="), one.hex().encode())
+    for one in (
+        secret,
+        *(hashlib.new(name, secret).digest() for name in ("md5", "sha1", "sha256", "sha512")),
+    ):
+        yield from (
+            one,
+            base64.b64encode(one).rstrip(b"="),
+            base64.urlsafe_b64encode(one).rstrip(b"="),
+            one.hex().encode(),
+        )
 
 
 def found_in(places: Iterable[Path]) -> list[tuple[str, str]]:
@@ -54,12 +64,19 @@ def found_in(places: Iterable[Path]) -> list[tuple[str, str]]:
 
 
 @pytest.mark.drill
-def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(tmp_path: Path, short_directory: Path) -> None:
-    """Ray keeps its own state on a server, as it does on Kubernetes; actors are lost and come back meanwhile. An isolated step finds no
-    secret in its process either. This Ray is a stock one, with all its helpers: none of them outlives the cluster."""
+def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(
+    tmp_path: Path, short_directory: Path
+) -> None:
+    """Ray keeps its own state on a server, as it does on Kubernetes; actors are lost and come back
+    meanwhile. An isolated step finds no secret in its process either. This Ray is a stock one, with
+    all its helpers: none of them outlives the cluster.
+    """
     with ExitStack() as stack:
         words = {"bind": "127.0.0.1"}
-        of_ray, of_logs = (stack.enter_context(running(find_server().path, port=free_port(), **words)) for _ in range(2))
+        of_ray, of_logs = (
+            stack.enter_context(running(find_server().path, port=free_port(), **words))
+            for _ in range(2)
+        )
         with of_logs.client() as client:
             client.config_set("requirepass", SECRETS["password"])
         env = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")} | {
@@ -67,24 +84,35 @@ def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(tmp
             "RAY_worker_niceness": "5",
             "RAY_TMPDIR": str(short_directory),
             "RAY_REDIS_ADDRESS": f"127.0.0.1:{of_ray.settings['port']}",
-            "AGENTRAFT_STORE": f"redis://:{SECRETS['password']}@127.0.0.1:{of_logs.settings['port']}/0",
+            "AGENTRAFT_STORE": (
+                f"redis://:{SECRETS['password']}@127.0.0.1:{of_logs.settings['port']}/0"
+            ),
             "OPENAI_API_KEY": SECRETS["provider key"],
             "STEP_TOKEN": "of the step",
         }
         command = [sys.executable, "-m", "tests.ray.programs", "with_secrets"]
         errors = tmp_path / "stderr"
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": stack.enter_context(errors.open("w"))}
-        program = stack.enter_context(subprocess.Popen(command, cwd=ROOT, env=env, text=True, **pipes))  # type: ignore[call-overload]
+        pipes = {
+            "stdin": subprocess.PIPE,
+            "stdout": subprocess.PIPE,
+            "stderr": stack.enter_context(errors.open("w")),
+        }
+        program = stack.enter_context(
+            subprocess.Popen(command, cwd=ROOT, env=env, text=True, **pipes)
+        )  # type: ignore[call-overload]
         stack.callback(program.kill)  # a test that fails does not wait for it
         assert program.stdin is not None
         assert program.stdout is not None
         program.stdin.write(SECRETS["encryption key"] + "\n")
         program.stdin.flush()
-        said = (json.loads(line) for line in program.stdout if line.startswith("{"))  # Ray tells of lost actors there
+        # Ray tells of lost actors there.
+        said = (json.loads(line) for line in program.stdout if line.startswith("{"))
         in_reach = {"names": [], "key": False, "kept": "of the step", "first": 100_000}
         assert next(said, None) == {"isolated": [in_reach]}, errors.read_text()
         assert next(said, None) == {"outputs": ["ONE", "TWO"]}, errors.read_text()
-        assert "core_worker" not in errors.read_text(), "Ray complains about how actors get their arguments"
+        assert "core_worker" not in errors.read_text(), (
+            "Ray complains about how actors get their arguments"
+        )
         commands = [Path(f"/proc/{pid}/cmdline") for pid in descendants()]
         files = [
             path
@@ -92,11 +120,15 @@ def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(tmp
             for path in place.rglob("*")
             if path.is_file()
         ]
-        assert any(b"CoordinatorActor" in path.read_bytes() for path in files if path.is_relative_to(of_ray.directory)), (
-            "Ray keeps no state"
-        )
+        assert any(
+            b"CoordinatorActor" in path.read_bytes()
+            for path in files
+            if path.is_relative_to(of_ray.directory)
+        ), "Ray keeps no state"
         assert found_in([*files, *commands]) == []
         program.stdin.write("end\n")
         program.stdin.flush()
-        assert next(said, None) == {"left": [], "threads": [], "address": ["127.0.0.1"]}, errors.read_text()
+        assert next(said, None) == {"left": [], "threads": [], "address": ["127.0.0.1"]}, (
+            errors.read_text()
+        )
         program.communicate(timeout=100)

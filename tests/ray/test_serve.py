@@ -26,7 +26,9 @@ async def test_answer_to_child_resumes_parent(cluster: Cluster, through: str) ->
     settings, store, run_id = ServeSettings(), cluster.new_store(), f"served-{through}"
     await store.open()
     client = Client(store, cluster.cipher)
-    host = ClusterHost(cluster, client, {"delegating": await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)})
+    host = ClusterHost(
+        cluster, client, {"delegating": await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)}
+    )
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
@@ -42,12 +44,19 @@ async def test_answer_to_child_resumes_parent(cluster: Cluster, through: str) ->
 
     async with (
         serving(settings, opening) as address,
-        httpx.AsyncClient(base_url=address.url, headers={"Authorization": f"Bearer {address.token}"}, timeout=120) as http,
+        httpx.AsyncClient(
+            base_url=address.url, headers={"Authorization": f"Bearer {address.token}"}, timeout=120
+        ) as http,
     ):
-        await http.post("/v1/runs", json={"pipeline": "delegating", "goal": "ship", "run_id": run_id})
+        await http.post(
+            "/v1/runs", json={"pipeline": "delegating", "goal": "ship", "run_id": run_id}
+        )
         await until("waiting")
         [wait] = (await http.get(f"/v1/runs/{run_id}")).json()["child_waits"]
-        response = await http.post(f"/v1/runs/{run_id if through == 'parent' else wait['run_id']}/answer", json={"answer": "yes"})
+        response = await http.post(
+            f"/v1/runs/{run_id if through == 'parent' else wait['run_id']}/answer",
+            json={"answer": "yes"},
+        )
         assert response.status_code == 202, response.text
         await until("succeeded")
         assert (await client.output(run_id, "delegate")).value == "yes"

@@ -1,4 +1,6 @@
-"""What a real Ray cluster shows of its runs: one trace over its processes, metrics where Prometheus scrapes Ray, logs as JSON."""
+"""What a real Ray cluster shows of its runs: one trace over its processes, metrics where Prometheus
+scrapes Ray, logs as JSON.
+"""
 
 from __future__ import annotations
 
@@ -52,71 +54,144 @@ def until(found: Callable[[], Any], what: str) -> Any:
 
 
 def spans() -> list[dict[str, Any]]:
-    return [json.loads(line) for file in folder().glob("*.jsonl") for line in file.read_text().splitlines()]
+    return [
+        json.loads(line)
+        for file in folder().glob("*.jsonl")
+        for line in file.read_text().splitlines()
+    ]
 
 
 def scraped() -> dict[str, Sample]:
     """The series of ours that Ray's metrics endpoint gives: one of each name."""
     (node,) = (node for node in ray.nodes() if node["Alive"])
     url = f"http://{node['NodeManagerAddress']}:{node['MetricsExportPort']}/metrics"
-    asked = urllib.request.Request(url, headers={"Authorization": f"Bearer {os.environ['RAY_AUTH_TOKEN']}"})  # from Ray 2.61 on
+    # From Ray 2.61 on.
+    asked = urllib.request.Request(
+        url, headers={"Authorization": f"Bearer {os.environ['RAY_AUTH_TOKEN']}"}
+    )
     with urllib.request.urlopen(asked, timeout=5) as answer:
         text = answer.read().decode()
-    samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
+    samples = [
+        sample for family in text_string_to_metric_families(text) for sample in family.samples
+    ]
     return {one.name: one for one in samples if one.labels.get("deployment") == "watched"}
 
 
 def logged() -> list[dict[str, Any]]:
     logs = folder().parent / "logs"
-    lines = [line for file in logs.glob("worker-*.err") for line in file.read_text(errors="replace").splitlines()]
+    lines = [
+        line
+        for file in logs.glob("worker-*.err")
+        for line in file.read_text(errors="replace").splitlines()
+    ]
     return [json.loads(line) for line in lines if line.startswith('{"time"')]
 
 
 def test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs(short_directory: Path) -> None:
-    settings: dict[str, Any] = {"workers": 1, "worker_cpus": 0.25, "telemetry": "tests.ray.telemetry:set_up", "json_logs": True}
+    settings: dict[str, Any] = {
+        "workers": 1,
+        "worker_cpus": 0.25,
+        "telemetry": "tests.ray.telemetry:set_up",
+        "json_logs": True,
+    }
     with Cluster.launch(name="watched", directory=short_directory, **settings) as cluster:
-        result = wrap(WATCHED, verifier=JUDGE, cluster=cluster).run_sync(Task("goal", id="watched-run"))
+        result = wrap(WATCHED, verifier=JUDGE, cluster=cluster).run_sync(
+            Task("goal", id="watched-run")
+        )
         assert result.success
 
-        names = ["submit watched", "invoke_workflow watched", "step collect", "invoke_agent collect"]
+        names = [
+            "submit watched",
+            "invoke_workflow watched",
+            "step collect",
+            "invoke_agent collect",
+        ]
         names += ["execute collect", "evaluate collect", "judge collect"]
         found = until(lambda: len(made := spans()) >= len(names) and made, "trace")
         assert sorted(span["name"] for span in found) == sorted(names)
         assert len({span["context"]["trace_id"] for span in found}) == 1
         by_id = {span["context"]["span_id"]: span["name"] for span in found}
         above = {span["name"]: by_id.get(span["parent_id"]) for span in found}
-        assert [above[name] for name in names] == [None, *names[:3], "invoke_agent collect", "invoke_agent collect", "evaluate collect"]
+        assert [above[name] for name in names] == [
+            None,
+            *names[:3],
+            "invoke_agent collect",
+            "invoke_agent collect",
+            "evaluate collect",
+        ]
         assert len(list(folder().glob("*.jsonl"))) == 3, "the coordinator, a worker and a verifier"
 
-        wanted = {"ray_agentraft_steps_committed_total", "ray_agentraft_runs_live", "ray_agentraft_step_seconds_bucket"}
+        wanted = {
+            "ray_agentraft_steps_committed_total",
+            "ray_agentraft_runs_live",
+            "ray_agentraft_step_seconds_bucket",
+        }
         wanted |= {"ray_agentraft_store_appends_total", "ray_agentraft_verdict_seconds_count"}
         wanted |= {"ray_agentraft_step_seconds_count", "ray_agentraft_step_seconds_sum"}
         series = until(lambda: wanted <= (made := scraped()).keys() and made, "metrics")
         labels = series["ray_agentraft_steps_committed_total"].labels
         assert (labels["pipeline"], labels["step"]) == ("watched", "collect")
-        assert not any("watched-run" in value for one in series.values() for value in one.labels.values())
+        assert not any(
+            "watched-run" in value for one in series.values() for value in one.labels.values()
+        )
         assert series["ray_agentraft_step_seconds_count"].value == 1
         took_s = series["ray_agentraft_step_seconds_sum"].value
         assert 0 < took_s <= result.steps[0].cost.seconds
-        assert took_s not in [pytest.approx((low + high) / 2) for low, high in pairwise((0, *STEP_SECONDS.buckets))], "it is no estimate"
+        assert took_s not in [
+            pytest.approx((low + high) / 2) for low, high in pairwise((0, *STEP_SECONDS.buckets))
+        ], "it is no estimate"
 
-        (line,) = until(lambda: [line for line in logged() if line["logger"] == "theirs"], "line of the step")
-        assert (line["run_id"], line["step"], line["message"]) == ("watched-run", "collect", "collecting")
+        (line,) = until(
+            lambda: [line for line in logged() if line["logger"] == "theirs"], "line of the step"
+        )
+        assert (line["run_id"], line["step"], line["message"]) == (
+            "watched-run",
+            "collect",
+            "collecting",
+        )
         assert line["actor"] == "watched/worker//0"
-        assert line["span_id"] == next(span["context"]["span_id"] for span in found if span["name"] == "execute collect")[2:]
+        assert (
+            line["span_id"]
+            == next(
+                span["context"]["span_id"] for span in found if span["name"] == "execute collect"
+            )[2:]
+        )
 
 
-def test_a_program_that_ends_right_after_its_runs_leaves_their_whole_trace(short_directory: Path) -> None:
+def test_a_program_that_ends_right_after_its_runs_leaves_their_whole_trace(
+    short_directory: Path,
+) -> None:
     brief = Pipeline([Step("collect", collect)], "brief")
-    settings: dict[str, Any] = {"workers": 1, "worker_cpus": 0.25, "telemetry": "tests.ray.telemetry:set_up_batches"}
+    settings: dict[str, Any] = {
+        "workers": 1,
+        "worker_cpus": 0.25,
+        "telemetry": "tests.ray.telemetry:set_up_batches",
+    }
     with Cluster.launch(name="brief", directory=short_directory, **settings) as cluster:
-        assert wrap(brief, verifier=JUDGE, cluster=cluster).run_sync(Task("goal", id="brief-run")).success
+        assert (
+            wrap(brief, verifier=JUDGE, cluster=cluster)
+            .run_sync(Task("goal", id="brief-run"))
+            .success
+        )
     (root,) = [span for span in spans() if span["name"] == "submit brief"]
-    names = {span["name"] for span in spans() if span["context"]["trace_id"] == root["context"]["trace_id"]}
-    names_expected = {"submit brief", "invoke_workflow brief", "step collect", "invoke_agent collect"}
+    names = {
+        span["name"]
+        for span in spans()
+        if span["context"]["trace_id"] == root["context"]["trace_id"]
+    }
+    names_expected = {
+        "submit brief",
+        "invoke_workflow brief",
+        "step collect",
+        "invoke_agent collect",
+    }
     assert names == names_expected | {"execute collect", "evaluate collect", "judge collect"}
 
 
-def test_a_telemetry_function_that_cannot_be_imported_is_refused_at_launch(short_directory: Path) -> None:
+def test_a_telemetry_function_that_cannot_be_imported_is_refused_at_launch(
+    short_directory: Path,
+) -> None:
     with pytest.raises(InvalidConfig, match="has no 'nothing'"):
-        Cluster.launch(name="unwatched", directory=short_directory, telemetry="tests.ray.telemetry:nothing")
+        Cluster.launch(
+            name="unwatched", directory=short_directory, telemetry="tests.ray.telemetry:nothing"
+        )

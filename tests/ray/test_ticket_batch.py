@@ -1,4 +1,6 @@
-"""examples/ticket_batch.py from Parquet to Parquet on S3, with dirty rows, 429s, two kills and a new prompt."""
+"""examples/ticket_batch.py from Parquet to Parquet on S3, with dirty rows, 429s, two kills and a
+new prompt.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +34,34 @@ pytestmark = [pytest.mark.ray, pytest.mark.drill]
 
 ROOT = Path(__file__).resolve().parents[2]
 CLEAN_ROWS = 20
-STUBBORN = (6, 7)  # the first prompt makes the model promise a voucher for these orders, after their refunds
+# The first prompt makes the model promise a voucher for these orders, after their refunds.
+STUBBORN = (6, 7)
 IMPROVED = ticket_batch.triage(ticket_batch.PROMPT + " Never offer a voucher.")
 
 
 def tickets() -> pa.Table:
-    def ticket(ticket_id: str | None, order: object, text: str | None = "It arrived broken.") -> dict[str, Any]:
-        return {"ticket_id": ticket_id, "order_id": f"A-{order}", "text": text, "tags": ["web"], "paid": decimal.Decimal("9.90")}
+    def ticket(
+        ticket_id: str | None, order: object, text: str | None = "It arrived broken."
+    ) -> dict[str, Any]:
+        return {
+            "ticket_id": ticket_id,
+            "order_id": f"A-{order}",
+            "text": text,
+            "tags": ["web"],
+            "paid": decimal.Decimal("9.90"),
+        }
 
-    rows = [ticket(f"ZD #{number}/b", number) | {"opened": dt.datetime(2026, 11, 1, tzinfo=dt.UTC)} for number in range(CLEAN_ROWS)]
-    dirty = [ticket(None, 100), ticket("ZD #0/b", 101), ticket("empty", 102, None), ticket("long", 103, "x" * 50_000), ticket("bad", "?")]
+    rows = [
+        ticket(f"ZD #{number}/b", number) | {"opened": dt.datetime(2026, 11, 1, tzinfo=dt.UTC)}
+        for number in range(CLEAN_ROWS)
+    ]
+    dirty = [
+        ticket(None, 100),
+        ticket("ZD #0/b", 101),
+        ticket("empty", 102, None),
+        ticket("long", 103, "x" * 50_000),
+        ticket("bad", "?"),
+    ]
     return pa.Table.from_pylist(rows[:10] + dirty + rows[10:])
 
 
@@ -57,26 +77,61 @@ class Model:
         messages = asked.body["messages"]
         text = "\n".join(str(message["content"]) for message in messages)
         if self.requests % 9 == 0:
-            return Reply(status=429, code="rate_limit_exceeded", headers={"retry-after": "0.1", "x-should-retry": "false"})
+            return Reply(
+                status=429,
+                code="rate_limit_exceeded",
+                headers={"retry-after": "0.1", "x-should-retry": "false"},
+            )
         if len(text) > 40_000:
-            return Reply(status=400, code="context_length_exceeded", message="This model's maximum context length is 8192 tokens.")
+            return Reply(
+                status=400,
+                code="context_length_exceeded",
+                message="This model's maximum context length is 8192 tokens.",
+            )
         order = re.findall(r"A-([\d?]+)", text)[0]
-        called = {call["function"]["name"] for message in messages for call in message.get("tool_calls") or ()}
+        called = {
+            call["function"]["name"]
+            for message in messages
+            for call in message.get("tool_calls") or ()
+        }
         if "lookup_order" not in called:
             return Reply(tools=(("lookup_order", {"order_id": f"A-{order}"}),))
         if "arrived broken." not in text.replace(ticket_batch.PROMPT, ""):
-            return Reply(tools=(("final_result", {"category": "other", "reply": "How can we help?"}),))
-        if "issue_refund" not in called:  # also under the new prompt, for orders that have been refunded
+            return Reply(
+                tools=(("final_result", {"category": "other", "reply": "How can we help?"}),)
+            )
+        # Also under the new prompt, for orders that have been refunded.
+        if "issue_refund" not in called:
             return Reply(tools=(("issue_refund", {}),))
-        ending = " Sorry!" if "Never offer" in text else " Here is a voucher for 555 EUR." if int(order) in STUBBORN else ""
-        return Reply(tools=(("final_result", {"category": "refund", "reply": f"We have refunded {20 + int(order)} EUR.{ending}"}),))
+        ending = (
+            " Sorry!"
+            if "Never offer" in text
+            else " Here is a voucher for 555 EUR."
+            if int(order) in STUBBORN
+            else ""
+        )
+        return Reply(
+            tools=(
+                (
+                    "final_result",
+                    {
+                        "category": "refund",
+                        "reply": f"We have refunded {20 + int(order)} EUR.{ending}",
+                    },
+                ),
+            )
+        )
 
 
 def refunds(ledger: Path) -> list[tuple[str, int, int]]:
     """Return the order, the amount and the number of requests of each payment."""
     with contextlib.closing(sqlite3.connect(ledger, timeout=60)) as connection:
         has_table = connection.execute("SELECT 1 FROM sqlite_master").fetchone()
-        return connection.execute("SELECT order_id, amount, requests FROM refunds").fetchall() if has_table else []
+        return (
+            connection.execute("SELECT order_id, amount, requests FROM refunds").fetchall()
+            if has_table
+            else []
+        )
 
 
 @contextlib.asynccontextmanager
@@ -91,7 +146,10 @@ async def program(*arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
 
 
 async def kill_during_payment(
-    driver: asyncio.subprocess.Process, ledger: Path, count: int, pids: Callable[[], Awaitable[list[int]]]
+    driver: asyncio.subprocess.Process,
+    ledger: Path,
+    count: int,
+    pids: Callable[[], Awaitable[list[int]]],
 ) -> None:
     """Kill processes right after a payment, and after at least `count` payments in all."""
 
@@ -117,16 +175,27 @@ def read_results(url: str) -> list[dict[str, Any]]:
     return parquet.read_table(root, filesystem=system).to_pylist()
 
 
-async def test_every_row_appears_once_and_no_refund_is_paid_twice(s3: str, short_directory: Path) -> None:
+async def test_every_row_appears_once_and_no_refund_is_paid_twice(
+    s3: str, short_directory: Path
+) -> None:
     table, ledger, model = tickets(), short_directory / "refunds.db", Model()
     system, root = open_location(f"{s3}/in").arrow()
     for number, part in enumerate((table[:12], table[12:])):
         parquet.write_table(part, f"{root}/part-{number}.parquet", filesystem=system)
     job = ("examples.ticket_batch", f"{s3}/in/", f"{s3}/out/")
     async with ModelServer(model, keep_asked=False) as server:
-        variables = {"OPENAI_BASE_URL": server.base_url("openai"), "OPENAI_API_KEY": "none", "SHOP_LEDGER": str(ledger)}
-        variables |= {"AGENTRAFT_DIRECTORY": str(short_directory), "AGENTRAFT_LEASE_TTL_S": "3", "AGENTRAFT_WORKERS": "1"}
-        _open.close()  # a process uses one Ray at a time, and the workers of this one need the variables
+        variables = {
+            "OPENAI_BASE_URL": server.base_url("openai"),
+            "OPENAI_API_KEY": "none",
+            "SHOP_LEDGER": str(ledger),
+        }
+        variables |= {
+            "AGENTRAFT_DIRECTORY": str(short_directory),
+            "AGENTRAFT_LEASE_TTL_S": "3",
+            "AGENTRAFT_WORKERS": "1",
+        }
+        # A process uses one Ray at a time, and the workers of this one need the variables.
+        _open.close()
         with running_ray(lean_ray(preload=PYDANTIC_AI) | variables):
             async with program(*job) as driver:
                 await kill_during_payment(driver, ledger, 2, lambda: asyncio.to_thread(worker_pids))
@@ -137,19 +206,54 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(s3: str, short
                 assert await driver.wait() == 0
             first, paid = read_results(f"{s3}/out"), refunds(ledger)
 
-            retry = ("batch", "retry", "tickets", "--status", "failed", "--status", "waiting", "--status", "succeeded", "--no-cluster")
-            improved = ("--pipeline", f"{__name__}:IMPROVED", "--verifier", "examples.ticket_batch:verifier", "--budget", "tokens=1000000")
-            async with program("agentraft_ray", *retry, *improved, "--output", f"{s3}/out/") as driver:
+            retry = (
+                "batch",
+                "retry",
+                "tickets",
+                "--status",
+                "failed",
+                "--status",
+                "waiting",
+                "--status",
+                "succeeded",
+                "--no-cluster",
+            )
+            improved = (
+                "--pipeline",
+                f"{__name__}:IMPROVED",
+                "--verifier",
+                "examples.ticket_batch:verifier",
+                "--budget",
+                "tokens=1000000",
+            )
+            async with program(
+                "agentraft_ray", *retry, *improved, "--output", f"{s3}/out/"
+            ) as driver:
                 assert await driver.wait() == 1  # the dirty rows still fail
             second = read_results(f"{s3}/out")
 
-    dirty = [(None, "MissingId"), ("ZD #0/b", "DuplicateId"), ("long", "NonRetryableError:answer"), ("bad", "MaxRetriesExceeded:answer")]
+    dirty = [
+        (None, "MissingId"),
+        ("ZD #0/b", "DuplicateId"),
+        ("long", "NonRetryableError:answer"),
+        ("bad", "MaxRetriesExceeded:answer"),
+    ]
     for results in (first, second):
-        assert [(row["position"], row["id"]) for row in results] == list(enumerate(table["ticket_id"].to_pylist()))
+        assert [(row["position"], row["id"]) for row in results] == list(
+            enumerate(table["ticket_id"].to_pylist())
+        )
         assert [(row["id"], row["cause"]) for row in results if row["status"] == "failed"] == dirty
         assert sum(len(row["effects"]) for row in results) == CLEAN_ROWS
-    assert [row["id"] for row in first if row["status"] == "waiting"] == [f"ZD #{number}/b" for number in STUBBORN]
+    assert [row["id"] for row in first if row["status"] == "waiting"] == [
+        f"ZD #{number}/b" for number in STUBBORN
+    ]
     replies = [row["output_reply"] for row in second if row["output_category"] == "refund"]
-    assert replies == [f"We have refunded {20 + number} EUR. Sorry!" for number in range(CLEAN_ROWS)]
-    assert sorted((order, amount) for order, amount, _ in paid) == sorted((f"A-{number}", 20 + number) for number in range(CLEAN_ROWS))
-    assert refunds(ledger) == paid, "the new prompt must not send any payment again, even with the same key"
+    assert replies == [
+        f"We have refunded {20 + number} EUR. Sorry!" for number in range(CLEAN_ROWS)
+    ]
+    assert sorted((order, amount) for order, amount, _ in paid) == sorted(
+        (f"A-{number}", 20 + number) for number in range(CLEAN_ROWS)
+    )
+    assert refunds(ledger) == paid, (
+        "the new prompt must not send any payment again, even with the same key"
+    )

@@ -1,4 +1,6 @@
-"""On a cluster too, an output is the value that its step returned, and one that does not fit its type is rejected with its place."""
+"""On a cluster too, an output is the value that its step returned, and one that does not fit its
+type is rejected with its place.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ pytestmark = pytest.mark.ray
 DUE = dt.datetime(2026, 3, 1, 0, 30, tzinfo=ZoneInfo("Europe/Berlin"))
 
 
-def test_classes_that_no_process_can_import_come_back_and_what_does_not_fit_is_rejected(cluster: Cluster) -> None:
+def test_classes_that_no_process_can_import_come_back_and_what_does_not_fit_is_rejected(
+    cluster: Cluster,
+) -> None:
     class Line(msgspec.Struct):
         total: Decimal
 
@@ -45,8 +49,11 @@ def test_classes_that_no_process_can_import_come_back_and_what_does_not_fit_is_r
         return request.step.name == "tell" or request.output.total == 7
 
     steps = [Step("extract", extract), Step("tell", tell)]
-    for verifier in (RulesVerifier(), CallableVerifier(is_right)):  # judged by the coordinator, and by an actor for verifiers
-        result = wrap(Pipeline(steps, "invoices"), verifier=verifier, cluster=cluster).run_sync(Task("Pay", {"due": DUE}))
+    # Judged by the coordinator, and by an actor for verifiers.
+    for verifier in (RulesVerifier(), CallableVerifier(is_right)):
+        result = wrap(Pipeline(steps, "invoices"), verifier=verifier, cluster=cluster).run_sync(
+            Task("Pay", {"due": DUE})
+        )
         assert result.output == ["Invoice", Decimal(7), DUE, Decimal("1.10")], result.error
         assert result.output[2].tzinfo == DUE.tzinfo
         assert result.steps[0].output.total == 7

@@ -1,4 +1,6 @@
-"""People decide: approvals of outputs and of running, denials, cancelling; from this coordinator or another one on the same store."""
+"""People decide: approvals of outputs and of running, denials, cancelling; from this coordinator or
+another one on the same store.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ QUICK = Limits(lease_ttl_s=2.0)
 
 
 class Scene:
-    """A pipeline whose middle step needs a person, two coordinators on one store, and a tally of calls."""
+    """A pipeline whose middle step needs a person, two coordinators on one store, and a tally of
+    calls.
+    """
 
     def __init__(self, **options: Any) -> None:
         self.calls: list[str] = []
@@ -49,14 +53,20 @@ class Scene:
             self.hints.append(ctx.hint)
             return f"{ctx.step_name} {ctx.attempt}"
 
-        pipeline = Pipeline([Step("first", note), Step("asked", note, **self.options), Step("last", note)])
+        pipeline = Pipeline(
+            [Step("first", note), Step("asked", note, **self.options), Step("last", note)]
+        )
         return wrap(pipeline, store=self.store, limits=QUICK, **options)
 
 
 async def test_a_step_that_needs_approval_parks_the_run_until_someone_approves() -> None:
     scene = Scene(needs_approval=True)
     waiting = await scene.here.run(Task("t", id="r"))
-    assert (waiting.status, waiting.waiting_for, waiting.success) == ("waiting", ("approval:asked",), False)
+    assert (waiting.status, waiting.waiting_for, waiting.success) == (
+        "waiting",
+        ("approval:asked",),
+        False,
+    )
     assert (waiting.error or "").startswith("RunWaiting")
     assert waiting.summary()["verified"] == "1/3"
     assert waiting.steps[1].status == "waiting"
@@ -173,7 +183,9 @@ async def test_a_submitted_run_continues_by_itself_when_approved_elsewhere() -> 
 
 
 async def test_another_coordinator_resumes_a_parked_run_while_the_first_one_lives() -> None:
-    """A parked run is at nobody's work, so the first coordinator's lease, alive for other runs, holds nobody up."""
+    """A parked run is at nobody's work, so the first coordinator's lease, alive for other runs,
+    holds nobody up.
+    """
     scene = Scene(needs_approval=True)
     release = asyncio.Event()
     async with asyncio.timeout(5):
@@ -192,7 +204,7 @@ async def _hold(coordinator: Coordinator, release: asyncio.Event) -> None:
         await release.wait()
 
 
-# --- cancel ------------------------------------------------------------------------------------------------------------------
+# --- cancel ---
 
 
 async def test_a_parked_run_is_cancelled_from_anywhere() -> None:
@@ -221,7 +233,9 @@ async def test_a_running_run_is_cancelled(from_elsewhere: bool) -> None:
         return "never"
 
     def coordinator() -> Coordinator:
-        return wrap(Pipeline([Step("long", long), Step("next", lambda ctx: 1)]), store=store, limits=QUICK)
+        return wrap(
+            Pipeline([Step("long", long), Step("next", lambda ctx: 1)]), store=store, limits=QUICK
+        )
 
     here = coordinator()
     async with asyncio.timeout(5):
@@ -280,7 +294,11 @@ async def test_commands_are_announced() -> None:
 async def test_a_rejected_output_never_reaches_a_person() -> None:
     store = InMemoryCheckpointStore()
     verifier = MockVerifier({"asked": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
-    coordinator = wrap(Pipeline([Step("asked", lambda ctx: ctx.attempt, needs_approval=True)]), store=store, verifier=verifier)
+    coordinator = wrap(
+        Pipeline([Step("asked", lambda ctx: ctx.attempt, needs_approval=True)]),
+        store=store,
+        verifier=verifier,
+    )
     waiting = await coordinator.run(Task("t", id="r"))
     assert (waiting.status, waiting.rollbacks) == ("waiting", 1)
     await coordinator.approve("r", "asked")
@@ -290,7 +308,13 @@ async def test_a_rejected_output_never_reaches_a_person() -> None:
 async def test_passes_that_wait_for_a_person_keep_the_breaker_closed() -> None:
     verifier = MockVerifier({"asked": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     pipeline = Pipeline([Step("asked", lambda ctx: ctx.attempt, needs_approval=True)])
-    coordinator = wrap(pipeline, store=InMemoryCheckpointStore(), verifier=verifier, failure_threshold=3, limits=QUICK)
+    coordinator = wrap(
+        pipeline,
+        store=InMemoryCheckpointStore(),
+        verifier=verifier,
+        failure_threshold=3,
+        limits=QUICK,
+    )
     for run_id in ("r1", "r2", "r3", "r4"):
         waiting = await coordinator.run(Task("t", id=run_id))
         assert waiting.waiting_for == ("approval:asked",), waiting.error
@@ -300,8 +324,15 @@ async def test_passes_that_wait_for_a_person_keep_the_breaker_closed() -> None:
 
 async def test_two_steps_that_wait_side_by_side_are_decided_one_by_one() -> None:
     store = InMemoryCheckpointStore()
-    steps = [Step(name, lambda ctx: ctx.step_name, after=(), needs_approval=True) for name in ("left", "right")]
-    coordinator = wrap(Pipeline([*steps, Step("end", lambda ctx: "end", after=("left", "right"))]), store=store, limits=QUICK)
+    steps = [
+        Step(name, lambda ctx: ctx.step_name, after=(), needs_approval=True)
+        for name in ("left", "right")
+    ]
+    coordinator = wrap(
+        Pipeline([*steps, Step("end", lambda ctx: "end", after=("left", "right"))]),
+        store=store,
+        limits=QUICK,
+    )
     first = await coordinator.run(Task("t", id="r"))
     assert first.waiting_for == ("approval:left", "approval:right")
     await coordinator.approve("r", "right")
@@ -319,7 +350,10 @@ async def test_one_branch_works_on_while_another_waits_for_a_person() -> None:
         return "done"
 
     store = InMemoryCheckpointStore()
-    steps = [Step("asked", lambda ctx: "x", after=(), needs_approval=True), Step("long", long, after=())]
+    steps = [
+        Step("asked", lambda ctx: "x", after=(), needs_approval=True),
+        Step("long", long, after=()),
+    ]
     coordinator = wrap(Pipeline(steps), store=store, limits=QUICK)
     async with asyncio.timeout(5):
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))
@@ -342,10 +376,17 @@ async def test_what_was_approved_is_approved_anew_after_a_rollback() -> None:
         looks.append(request.step.name)
         if request.step.name == "last" and looks.count("last") == 1:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="asked")
-        return ErrorType.HALLUCINATION if request.step.name == "asked" and looks.count("asked") == 2 else ErrorType.NONE
+        return (
+            ErrorType.HALLUCINATION
+            if request.step.name == "asked" and looks.count("asked") == 2
+            else ErrorType.NONE
+        )
 
     pipeline = Pipeline(
-        [Step("asked", lambda ctx: f"try {ctx.attempt}", needs_approval=True), Step("last", lambda ctx: ctx.outputs["asked"])]
+        [
+            Step("asked", lambda ctx: f"try {ctx.attempt}", needs_approval=True),
+            Step("last", lambda ctx: ctx.outputs["asked"]),
+        ]
     )
     coordinator = wrap(pipeline, store=store, verifier=MockVerifier(fn=judge), limits=QUICK)
     await coordinator.run(Task("t", id="r"))
@@ -366,9 +407,13 @@ async def test_denials_use_up_the_retries() -> None:
 
 
 async def test_a_run_that_waits_for_its_delay_or_a_breaker_is_cancelled_at_once() -> None:
-    slow = AgentRaftConfig(retry=RetryPolicy(base_delay=60, max_delay=60), verifier=MockVerifier(default=ErrorType.GOAL_DRIFT))
+    slow = AgentRaftConfig(
+        retry=RetryPolicy(base_delay=60, max_delay=60),
+        verifier=MockVerifier(default=ErrorType.GOAL_DRIFT),
+    )
     breaker = AgentRaftConfig(
-        breaker=CircuitBreaker(failure_threshold=1, cooldown_seconds=60), verifier=MockVerifier(default=ErrorType.GOAL_DRIFT)
+        breaker=CircuitBreaker(failure_threshold=1, cooldown_seconds=60),
+        verifier=MockVerifier(default=ErrorType.GOAL_DRIFT),
     )
     for config in (slow, breaker):
         failed = asyncio.Event()
@@ -377,7 +422,9 @@ async def test_a_run_that_waits_for_its_delay_or_a_breaker_is_cancelled_at_once(
             config=config,
             on_breaker_open="park",
             limits=QUICK,
-            on_event=lambda event, failed=failed: failed.set() if event.type is EventType.STEP_FAILED else None,
+            on_event=lambda event, failed=failed: (
+                failed.set() if event.type is EventType.STEP_FAILED else None
+            ),
         )
         async with asyncio.timeout(5):
             work = asyncio.create_task(coordinator.run(Task("t", id="r")))
@@ -396,7 +443,9 @@ async def test_notes_are_bounded() -> None:
     assert max(len(record) for record in await scene.store.read("r")) < 10_000
 
 
-async def test_a_submitted_run_that_nobody_claimed_yet_is_taken_by_the_process_that_resumes_it() -> None:
+async def test_a_submitted_run_that_nobody_claimed_yet_is_taken_by_the_process_that_resumes_it() -> (
+    None
+):
     scene = Scene()
     manager = await scene.here.connection.manager()
     from agentraft_ray._runtime.run_log import task_record

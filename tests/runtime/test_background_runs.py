@@ -1,4 +1,6 @@
-"""Runs that a coordinator drives in the background: many that wait, runs that are recovered, and none that is begun twice."""
+"""Runs that a coordinator drives in the background: many that wait, runs that are recovered, and
+none that is begun twice.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ class Gated:
         self.calls: list[tuple[str, str]] = []
         self.store = InMemoryCheckpointStore(limits=QUICK)
         self.client = Client(self.store)
-        pipeline = Pipeline([Step("draft", self.step), Step("publish", self.step, needs_approval=True)])
+        pipeline = Pipeline(
+            [Step("draft", self.step), Step("publish", self.step, needs_approval=True)]
+        )
         self.coordinator = wrap(pipeline, store=self.store, limits=QUICK)
         self.other = wrap(pipeline, store=self.store, limits=QUICK)
 
@@ -64,7 +68,10 @@ async def test_many_waiting_runs_continue_when_approved() -> None:
 async def test_a_run_that_is_submitted_again_is_not_begun_a_second_time() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator:
-        first, second = await coordinator.submit(Task("t", id="r")), await coordinator.submit(Task("t", id="r"))
+        first, second = (
+            await coordinator.submit(Task("t", id="r")),
+            await coordinator.submit(Task("t", id="r")),
+        )
         assert (first.created, second.created) == (True, False)
         await gated.waiting("r")
         await gated.client.approve("r", "publish")
@@ -88,8 +95,12 @@ async def test_a_run_that_is_recovered_is_left_as_it_is_until_what_it_waits_for_
     assert gated.calls == [("r", "draft"), ("r", "publish")]
 
 
-@pytest.mark.parametrize("reason", ["poisoned:claimed 4 times without progress", "rewound: the log ends at record 3"])
-async def test_a_run_that_a_person_has_to_look_at_is_recovered_without_continuing(reason: str) -> None:
+@pytest.mark.parametrize(
+    "reason", ["poisoned:claimed 4 times without progress", "rewound: the log ends at record 3"]
+)
+async def test_a_run_that_a_person_has_to_look_at_is_recovered_without_continuing(
+    reason: str,
+) -> None:
     gated = Gated()
     asked = asyncio.Event()
     plain = gated.store.metas

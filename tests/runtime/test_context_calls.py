@@ -1,4 +1,6 @@
-"""What a step calls through its context is judged and recorded once; an effect happens once, whatever becomes of its step."""
+"""What a step calls through its context is judged and recorded once; an effect happens once,
+whatever becomes of its step.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +78,10 @@ class Desk:
         return f"paid {amount}"
 
     def coordinator(self, *steps: Step, **options: Any) -> Coordinator:
-        return wrap(Pipeline(list(steps), "desk"), **{"store": self.store, "verifier": RulesVerifier()} | options)
+        return wrap(
+            Pipeline(list(steps), "desk"),
+            **{"store": self.store, "verifier": RulesVerifier()} | options,
+        )
 
     async def run(self, *steps: Step, **options: Any) -> RunResult:
         return await self.coordinator(*steps, **options).run(Task("t", id="r"))
@@ -121,7 +126,9 @@ async def test_a_fork_does_not_repeat_an_effect_unless_it_has_new_keys() -> None
     assert desk.used == [120, 120]
 
 
-async def test_a_fork_knows_the_end_of_an_effect_that_another_branch_was_at_when_its_step_began() -> None:
+async def test_a_fork_knows_the_end_of_an_effect_that_another_branch_was_at_when_its_step_began() -> (
+    None
+):
     desk, is_paying, has_begun, has_paid = Desk(), asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def pay() -> str:
@@ -146,7 +153,11 @@ async def test_a_fork_knows_the_end_of_an_effect_that_another_branch_was_at_when
             raise ValueError("after the payment")
         return found
 
-    steps = [Step("payer", payer, after=(), max_errors=0), Step("first", first, after=()), Step("second", second, after=("first",))]
+    steps = [
+        Step("payer", payer, after=(), max_errors=0),
+        Step("first", first, after=()),
+        Step("second", second, after=("first",)),
+    ]
     coordinator = desk.coordinator(*steps)
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
     fork = await coordinator.resume(await coordinator.fork("r", "second", new_id="f"))
@@ -154,7 +165,9 @@ async def test_a_fork_knows_the_end_of_an_effect_that_another_branch_was_at_when
     assert sorted(desk.used) == [7, 8]
 
 
-async def test_time_and_chance_are_the_same_when_a_step_begins_again(caplog: pytest.LogCaptureFixture) -> None:
+async def test_time_and_chance_are_the_same_when_a_step_begins_again(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     seen: list[tuple[float, float, float]] = []
 
     async def agent(ctx: StepContext) -> str:
@@ -179,7 +192,11 @@ async def test_a_call_of_a_plain_step_blocks_and_returns_the_value() -> None:
     def agent(ctx: StepContext) -> list[Any]:
         me = threading.current_thread()
         here = ctx.call(lambda: threading.current_thread() is me, name="where")
-        return [ctx.call(desk.fetch, "x", name="fetch")[:10], ctx.call(desk.pay, 3, name="pay", timeout_s=5.0), here]
+        return [
+            ctx.call(desk.fetch, "x", name="fetch")[:10],
+            ctx.call(desk.pay, 3, name="pay", timeout_s=5.0),
+            here,
+        ]
 
     assert (await desk.run(Step("agent", agent))).output == ["the page x", "paid 3", True]
 
@@ -190,7 +207,9 @@ async def test_a_step_with_an_event_loop_of_its_own_can_call() -> None:
     def agent(ctx: StepContext) -> list[Any]:
         async def main() -> list[Any]:
             return await asyncio.gather(
-                ctx.call(desk.fetch, "x", name="fetch"), ctx.call(desk.pay, 3, name="pay"), ctx.once("b", desk.pay, 4)
+                ctx.call(desk.fetch, "x", name="fetch"),
+                ctx.call(desk.pay, 3, name="pay"),
+                ctx.once("b", desk.pay, 4),
             )
 
         return asyncio.run(main())
@@ -236,7 +255,11 @@ async def test_a_rejected_result_reaches_the_step_with_its_hint_and_is_not_recor
         raise AssertionError
 
     only_b = CallableVerifier(
-        lambda request: VerificationResult.ok() if "b" in request.output else VerificationResult.fail(ErrorType.INCOMPLETE, hint="Take b.")
+        lambda request: (
+            VerificationResult.ok()
+            if "b" in request.output
+            else VerificationResult.fail(ErrorType.INCOMPLETE, hint="Take b.")
+        )
     )
     result = await desk.run(Step("agent", agent))
     assert result.success
@@ -303,13 +326,19 @@ async def test_what_a_step_has_used_before_an_effect_that_has_happened_counts() 
 
     def judged(request: VerifyInput) -> VerificationResult:
         is_good = not str(request.output).endswith("?")
-        return VerificationResult.ok() if is_good else VerificationResult.fail(ErrorType.FORMAT, hint="No question marks.")
+        return (
+            VerificationResult.ok()
+            if is_good
+            else VerificationResult.fail(ErrorType.FORMAT, hint="No question marks.")
+        )
 
     result = await desk.run(Step("agent", agent), verifier=CallableVerifier(judged))
     assert (result.output, result.cost.tokens, desk.used) == ("paid 5", 20, [5])
 
 
-async def test_an_effect_whose_end_is_missing_is_repeated_with_its_key_and_else_people_are_asked() -> None:
+async def test_an_effect_whose_end_is_missing_is_repeated_with_its_key_and_else_people_are_asked() -> (
+    None
+):
     keys: list[str] = []
     reached = asyncio.Event()
 
@@ -324,11 +353,17 @@ async def test_an_effect_whose_end_is_missing_is_repeated_with_its_key_and_else_
         return f"result: {await ctx.once('pay', pay, 5, keyed=ctx.task.inputs['keyed'])}"
 
     paid, unknown = "result: paid 5", "result: None"
-    for keyed, answer, output, calls in ((True, "", paid, 2), (False, "yes", unknown, 1), (False, "no", paid, 2)):
+    for keyed, answer, output, calls in (
+        (True, "", paid, 2),
+        (False, "yes", unknown, 1),
+        (False, "no", paid, 2),
+    ):
         keys.clear()
         reached.clear()
         desk = Desk()
-        run = asyncio.create_task(desk.coordinator(Step("agent", agent)).run(Task("t", {"keyed": keyed}, id="r")))
+        run = asyncio.create_task(
+            desk.coordinator(Step("agent", agent)).run(Task("t", {"keyed": keyed}, id="r"))
+        )
         await reached.wait()
         run.cancel()
         await asyncio.gather(run, return_exceptions=True)
@@ -342,7 +377,9 @@ async def test_an_effect_whose_end_is_missing_is_repeated_with_its_key_and_else_
         assert ("none" in keys) is not keyed
 
 
-async def test_a_question_parks_the_run_and_its_answer_lets_the_step_continue_without_repeating_anything() -> None:
+async def test_a_question_parks_the_run_and_its_answer_lets_the_step_continue_without_repeating_anything() -> (
+    None
+):
     desk = Desk()
 
     async def agent(ctx: StepContext) -> str:
@@ -354,7 +391,12 @@ async def test_a_question_parks_the_run_and_its_answer_lets_the_step_continue_wi
     result = await coordinator.run(Task("t", id="r"))
     assert (result.status, result.waiting_for) == ("waiting", ("answer:agent: Pay 12,000?",))
     [wait] = (await Client(desk.store).view("r")).waits
-    assert (wait.about, wait.step, wait.question, wait.options) == ("question", "agent", "Pay 12,000?", ("pay", "refuse"))
+    assert (wait.about, wait.step, wait.question, wait.options) == (
+        "question",
+        "agent",
+        "Pay 12,000?",
+        ("pay", "refuse"),
+    )
     with pytest.raises(AgentRaftError, match="'pay', 'refuse'"):
         await coordinator.answer("r", "perhaps")
     await coordinator.answer("r", "pay", by="ann")
@@ -378,7 +420,9 @@ async def test_all_questions_of_a_step_are_shown_together_when_its_other_calls_h
             await asyncio.sleep(0.05)
             return await desk.fetch(url)
 
-        answers = await asyncio.gather(ctx.ask("Where?"), ctx.call(slowly, "x", name="slowly"), ctx.ask("When?"))
+        answers = await asyncio.gather(
+            ctx.ask("Where?"), ctx.call(slowly, "x", name="slowly"), ctx.ask("When?")
+        )
         return f"{answers[0]} {answers[2]}"
 
     coordinator = desk.coordinator(Step("agent", agent), Step("plain", plain))
@@ -406,7 +450,11 @@ async def test_people_can_be_asked_inside_of_a_call_as_tools_of_agents_do() -> N
         def plain_tool(name: str) -> str:
             return f"{name}: {ctx.ask(name)}"
 
-        calls = (ctx.call(tool, "Who?", name="tool"), ctx.call(plain_tool, "When?", name="plain"), ctx.call(desk.fetch, "x", name="fetch"))
+        calls = (
+            ctx.call(tool, "Who?", name="tool"),
+            ctx.call(plain_tool, "When?", name="plain"),
+            ctx.call(desk.fetch, "x", name="fetch"),
+        )
         return list(await asyncio.gather(*calls))[:2]
 
     coordinator = desk.coordinator(Step("agent", agent))
@@ -447,15 +495,23 @@ async def test_an_answer_has_the_type_that_the_step_asks_for() -> None:
     await coordinator.answer("r", '{"street": "Main street", "zip": 10115, "since": "2026-05-01"}')
     run = await coordinator.submit(Task("t", id="r"))
     result = await run.result()
-    assert result.output == "2 to Address(street='Main street', zip=10115, since=datetime.date(2026, 5, 1))", result.error
+    assert (
+        result.output
+        == "2 to Address(street='Main street', zip=10115, since=datetime.date(2026, 5, 1))"
+    ), result.error
     await coordinator.close()
 
 
 @pytest.mark.parametrize(
     ("words", "why"),
-    [({"schema": int, "options": ("1",)}, "not both"), ({"schema": int, "default": "x", "timeout_s": 1}, "must be valid for schema")],
+    [
+        ({"schema": int, "options": ("1",)}, "not both"),
+        ({"schema": int, "default": "x", "timeout_s": 1}, "must be valid for schema"),
+    ],
 )
-async def test_questions_that_cannot_be_answered_are_refused(words: dict[str, Any], why: str) -> None:
+async def test_questions_that_cannot_be_answered_are_refused(
+    words: dict[str, Any], why: str
+) -> None:
     result = await Desk().run(Step("ask", lambda ctx: ctx.ask("How many?", **words), max_retries=0))
     assert why in (result.error or "")
 
@@ -512,7 +568,9 @@ async def test_an_effect_that_failed_is_not_repeated_and_one_whose_service_was_a
                 return str(await ctx.once("pay", pay, "away"))
             raise
 
-    assert (await Desk().coordinator(Step("agent", agent)).run(Task("t", {"name": "away"}))).output == "paid"
+    assert (
+        await Desk().coordinator(Step("agent", agent)).run(Task("t", {"name": "away"}))
+    ).output == "paid"
     tried.clear()
     result = await Desk().coordinator(Step("agent", agent)).run(Task("t", {"name": "broken"}))
     assert result.status == "failed"
@@ -564,7 +622,9 @@ async def test_calls_of_encrypted_runs_can_be_read_by_nobody_without_the_key() -
 
     assert (await desk.run(Step("agent", agent), encryption_key=bytes(32))).output == "done"
     row = store.table.runs["r"]
-    assert not any(b"the page" in data or b"paid" in data for data in (*row.records, *row.blobs.values()))
+    assert not any(
+        b"the page" in data or b"paid" in data for data in (*row.records, *row.blobs.values())
+    )
 
 
 async def test_calls_that_cannot_be_known_again_are_refused() -> None:
@@ -607,14 +667,21 @@ async def test_a_step_that_is_called_by_hand_simply_calls() -> None:
     desk = Desk()
 
     async def agent(ctx: StepContext) -> str:
-        return str(await ctx.call(desk.fetch, "x", name="fetch"))[:10] + str(await ctx.once("pay", desk.pay, 5))
+        return str(await ctx.call(desk.fetch, "x", name="fetch"))[:10] + str(
+            await ctx.once("pay", desk.pay, 5)
+        )
 
     assert await Step("agent", agent).execute(StepContext(Task("t"))) == "the page xpaid 5"
 
 
 def test_a_plain_step_that_is_called_by_hand_simply_calls() -> None:
     desk = Desk()
-    assert Step("agent", lambda ctx: ctx.call(desk.fetch, "x", name="fetch"))(StepContext(Task("t")))[:10] == "the page x"
+    assert (
+        Step("agent", lambda ctx: ctx.call(desk.fetch, "x", name="fetch"))(StepContext(Task("t")))[
+            :10
+        ]
+        == "the page x"
+    )
 
 
 async def test_a_context_that_was_sent_to_another_process_records_nothing_there() -> None:
@@ -640,12 +707,18 @@ async def test_a_step_runs_other_pipelines_each_once_whatever_becomes_of_its_own
     doubling = Pipeline([Step("double", double)], "doubling")
 
     async def agent(ctx: StepContext) -> str:
-        found = await asyncio.gather(*(ctx.run(doubling, Task("Double it", {"n": n})) for n in (1, 2, 3)))
+        found = await asyncio.gather(
+            *(ctx.run(doubling, Task("Double it", {"n": n})) for n in (1, 2, 3))
+        )
         return f"{sum(found)}" + ("" if ctx.hint else "?")
 
     def judged(request: VerifyInput) -> VerificationResult:
         is_good = not str(request.output).endswith("?")
-        return VerificationResult.ok() if is_good else VerificationResult.fail(ErrorType.FORMAT, hint="No question marks.")
+        return (
+            VerificationResult.ok()
+            if is_good
+            else VerificationResult.fail(ErrorType.FORMAT, hint="No question marks.")
+        )
 
     coordinator = desk.coordinator(Step("agent", agent), verifier=CallableVerifier(judged))
     result = await coordinator.run(Task("t", id="r"))
@@ -655,7 +728,9 @@ async def test_a_step_runs_other_pipelines_each_once_whatever_becomes_of_its_own
     await coordinator.close()
 
 
-async def test_children_that_failed_are_tried_again_and_those_of_plain_steps_need_no_thread_of_theirs() -> None:
+async def test_children_that_failed_are_tried_again_and_those_of_plain_steps_need_no_thread_of_theirs() -> (
+    None
+):
     desk = Desk()
 
     def leaf(ctx: StepContext) -> str:
@@ -773,7 +848,9 @@ async def test_children_share_the_budget_of_their_parent() -> None:
     await coordinator.close()
 
 
-async def test_a_child_may_use_what_its_parent_has_left_and_no_more_when_it_is_tried_again() -> None:
+async def test_a_child_may_use_what_its_parent_has_left_and_no_more_when_it_is_tried_again() -> (
+    None
+):
     desk = Desk()
 
     async def agent(ctx: StepContext) -> str:
@@ -788,7 +865,9 @@ async def test_a_child_may_use_what_its_parent_has_left_and_no_more_when_it_is_t
     result = await coordinator.run(Task("t", id="r"))
     assert result.error_kind == "BudgetExhausted", result.error
     assert "budget of 60 tokens" in desk.used[0]
-    assert result.cost.tokens == 40 + 75, "three steps of the child, the last of which was under way when the rest was used up"
+    assert result.cost.tokens == 40 + 75, (
+        "three steps of the child, the last of which was under way when the rest was used up"
+    )
     await coordinator.close()
 
 
@@ -837,8 +916,19 @@ class _Witness(InMemoryCheckpointStore):
 
     async def append(self, entry: AppendEntry) -> Answer:
         if entry.status == "finished" and "." not in entry.run_id:
-            children = {run_id: row for run_id, row in self.table.runs.items() if run_id.startswith(f"{entry.run_id}.")}
-            self.told.append(sum([row.outcome == "cancelled" or bool(await self.inbox(run_id)) for run_id, row in children.items()]))
+            children = {
+                run_id: row
+                for run_id, row in self.table.runs.items()
+                if run_id.startswith(f"{entry.run_id}.")
+            }
+            self.told.append(
+                sum(
+                    [
+                        row.outcome == "cancelled" or bool(await self.inbox(run_id))
+                        for run_id, row in children.items()
+                    ]
+                )
+            )
         return await super().append(entry)
 
 
@@ -854,7 +944,9 @@ async def test_a_run_ends_after_its_children_were_asked_to(end: str) -> None:
         return "never"
 
     async def agent(ctx: StepContext) -> str:
-        waiting = asyncio.ensure_future(ctx.run(Pipeline([Step("hang", hang)], "inner"), Task("inner")))
+        waiting = asyncio.ensure_future(
+            ctx.run(Pipeline([Step("hang", hang)], "inner"), Task("inner"))
+        )
         await begun.wait()
         if end == "cancelled":
             await waiting
@@ -870,7 +962,9 @@ async def test_a_run_ends_after_its_children_were_asked_to(end: str) -> None:
     assert (await run.result()).status == end
     assert desk.store.told == [1]
     async with asyncio.timeout(10.0):
-        while {row.outcome for run_id, row in desk.store.table.runs.items() if run_id != "r"} != {"cancelled"}:
+        while {row.outcome for run_id, row in desk.store.table.runs.items() if run_id != "r"} != {
+            "cancelled"
+        }:
             await asyncio.sleep(0.01)
     await coordinator.close()
 
@@ -891,7 +985,9 @@ async def test_a_child_that_comes_to_exist_while_its_parent_ends_ends_too() -> N
         await asyncio.Event().wait()
         return "never"
 
-    coordinator = desk.coordinator(Step("agent", lambda ctx: ctx.run(Pipeline([Step("hang", hang)], "inner"), Task("inner"))))
+    coordinator = desk.coordinator(
+        Step("agent", lambda ctx: ctx.run(Pipeline([Step("hang", hang)], "inner"), Task("inner")))
+    )
     run = await coordinator.submit(Task("t", id="r"))
     await asyncio.wait_for(asked.wait(), 10.0)
     await run.cancel(by="ann")
@@ -930,7 +1026,9 @@ def test_a_call_that_returns_after_its_event_loop_has_ended_finds_its_attempt_ov
             raised.append(type(error).__name__)
         has_ended.set()
 
-    assert not asyncio.run(Desk().coordinator(Step("agent", agent, timeout_s=0.2, max_errors=0)).run(Task("t"))).success
+    assert not asyncio.run(
+        Desk().coordinator(Step("agent", agent, timeout_s=0.2, max_errors=0)).run(Task("t"))
+    ).success
     returns.set()
     assert has_ended.wait(10.0)
     assert raised == ["AttemptOver"]

@@ -41,7 +41,7 @@ async def run(steps: Any, **options: Any) -> RunResult:
         return await wrap(pipeline, limits=QUICK, **options).run(Task("t"))
 
 
-# --- graphs ------------------------------------------------------------------------------------------------------------------
+# --- graphs ---
 
 
 async def test_steps_that_do_not_need_each_other_overlap() -> None:
@@ -85,7 +85,13 @@ async def test_a_diamond_with_several_sinks_commits_every_step_once() -> None:
     assert result.summary()["verified"] == "5/5"
     assert sorted(calls) == sorted(step.name for step in steps)
     seen = {one.name: one.output for one in result.steps}
-    above = {"top": [], "left": ["top"], "right": ["top"], "join": ["top", "left", "right"], "sink": ["top", "left"]}
+    above = {
+        "top": [],
+        "left": ["top"],
+        "right": ["top"],
+        "join": ["top", "left", "right"],
+        "sink": ["top", "left"],
+    }
     assert seen == {name: [name, *ancestors] for name, ancestors in above.items()}
     assert result.output == ["sink", "top", "left"], "the output is that of the step listed last"
 
@@ -97,7 +103,9 @@ async def test_outputs_hold_all_committed_ancestors_and_nothing_else() -> None:
         assert outputs.get("nobody", 7) == 7
         return {"names": list(outputs), "n": len(outputs), "same": outputs == dict(outputs)}
 
-    result = await run([Step("a", look), Step("b", look), Step("c", look), Step("aside", look, after=())])
+    result = await run(
+        [Step("a", look), Step("b", look), Step("c", look), Step("aside", look, after=())]
+    )
     assert result.steps[2].output == {"names": ["a", "b"], "n": 2, "same": True}
     assert result.steps[3].output == {"names": [], "n": 0, "same": True}
 
@@ -128,7 +136,12 @@ async def test_outputs_are_isolated_copies() -> None:
 
 
 async def test_what_others_see_is_what_was_stored() -> None:
-    result = await run([Step("a", lambda ctx: [1, (2,)]), Step("b", lambda ctx: ctx.outputs["a"].append(3) or ctx.outputs["a"])])
+    result = await run(
+        [
+            Step("a", lambda ctx: [1, (2,)]),
+            Step("b", lambda ctx: ctx.outputs["a"].append(3) or ctx.outputs["a"]),
+        ]
+    )
     assert result.output == [1, (2,), 3]
     assert result.steps[0].output == [1, (2,)]
 
@@ -175,9 +188,19 @@ async def test_an_output_that_does_not_fit_its_declared_type_fails_the_attempt()
 
 async def test_a_repeated_block_runs_as_a_chain() -> None:
     started = time.monotonic()
-    pipeline = Pipeline.repeat(Step("count", lambda ctx: ctx.outputs[f"count[{len(ctx.outputs) - 1}]"] + 1 if ctx.outputs else 1), 50)
+    pipeline = Pipeline.repeat(
+        Step(
+            "count",
+            lambda ctx: ctx.outputs[f"count[{len(ctx.outputs) - 1}]"] + 1 if ctx.outputs else 1,
+        ),
+        50,
+    )
     result = await run(pipeline)
-    assert (result.output, result.steps[49].name, result.summary()["verified"]) == (50, "count[49]", "50/50")
+    assert (result.output, result.steps[49].name, result.summary()["verified"]) == (
+        50,
+        "count[49]",
+        "50/50",
+    )
     assert time.monotonic() - started < 5
 
 
@@ -189,7 +212,9 @@ async def test_five_thousand_steps_see_all_that_came_before() -> None:
     assert (result.success, result.output, len(result.steps)) == (True, 4_999, 5_000)
 
 
-async def test_a_result_of_a_very_long_run_reads_its_steps_from_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_result_of_a_very_long_run_reads_its_steps_from_the_log(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", 10)
 
     async def count(ctx: StepContext) -> int:
@@ -201,7 +226,7 @@ async def test_a_result_of_a_very_long_run_reads_its_steps_from_the_log(monkeypa
     assert [one.name for one in result.steps[:2]] == ["count[0]", "count[1]"]
 
 
-# --- samples -----------------------------------------------------------------------------------------------------------------
+# --- samples ---
 
 
 async def test_samples_vote_and_the_winner_is_verified_and_committed_once() -> None:
@@ -235,11 +260,13 @@ async def test_samples_that_never_agree_fail_the_attempt() -> None:
     assert "6 samples" in (result.error or "")
 
 
-# --- deep rollback -----------------------------------------------------------------------------------------------------------
+# --- deep rollback ---
 
 
 class Accuser(Verifier):
-    """`accuser` is rejected once and blames `suspect`; the suspect falls at the second look if it says "bad"."""
+    """`accuser` is rejected once and blames `suspect`; the suspect falls at the second look if it
+    says "bad".
+    """
 
     def __init__(self, suspect: str, accuser: str, *, falls: bool = True) -> None:
         self.suspect, self.accuser, self.falls = suspect, accuser, falls
@@ -248,9 +275,18 @@ class Accuser(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         name = request.step.name
         self.looks.append(name)
-        if name == self.accuser and dict(request.history).get(self.suspect) == "bad" and request.attempt == 0:
+        if (
+            name == self.accuser
+            and dict(request.history).get(self.suspect) == "bad"
+            and request.attempt == 0
+        ):
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame=self.suspect)
-        if name == self.suspect and self.looks.count(name) > 1 and request.output == "bad" and self.falls:
+        if (
+            name == self.suspect
+            and self.looks.count(name) > 1
+            and request.output == "bad"
+            and self.falls
+        ):
             return VerificationResult.fail(ErrorType.HALLUCINATION, hint="Only what was given.")
         return VerificationResult.ok()
 
@@ -259,7 +295,9 @@ def good_the_second_time(ctx: StepContext) -> str:
     return "good" if ctx.is_retry else "bad"
 
 
-async def test_a_blamed_ancestor_that_falls_is_removed_with_its_dependents_and_nothing_else() -> None:
+async def test_a_blamed_ancestor_that_falls_is_removed_with_its_dependents_and_nothing_else() -> (
+    None
+):
     calls: list[str] = []
     hints: list[str | None] = []
     keys: dict[str, set[tuple[str, str]]] = {}
@@ -286,13 +324,31 @@ async def test_a_blamed_ancestor_that_falls_is_removed_with_its_dependents_and_n
     events: list[Any] = []
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(5):
-        result = await wrap(Pipeline(steps), verifier=verifier, on_event=events.append, store=store).run(Task("t"))
+        result = await wrap(
+            Pipeline(steps), verifier=verifier, on_event=events.append, store=store
+        ).run(Task("t"))
     assert result.success, result.error
-    assert {name: calls.count(name) for name in calls} == {"root": 1, "aside": 1, "suspect": 2, "middle": 2, "accuser": 2}
+    assert {name: calls.count(name) for name in calls} == {
+        "root": 1,
+        "aside": 1,
+        "suspect": 2,
+        "middle": 2,
+        "accuser": 2,
+    }
     assert hints == [None, "Only what was given."]
     assert len(keys["suspect"]) == 2, "another lineage is another effect"
-    assert {one.name: one.attempts for one in result.steps} == {"root": 1, "aside": 1, "suspect": 2, "middle": 2, "accuser": 2}
-    back = next(event for event in events if event.type is EventType.STEP_ROLLBACK and event.step_name == "suspect")
+    assert {one.name: one.attempts for one in result.steps} == {
+        "root": 1,
+        "aside": 1,
+        "suspect": 2,
+        "middle": 2,
+        "accuser": 2,
+    }
+    back = next(
+        event
+        for event in events
+        if event.type is EventType.STEP_ROLLBACK and event.step_name == "suspect"
+    )
     assert "middle" in back.detail
     assert "aside" not in back.detail
     assert result.rollbacks == 2
@@ -311,7 +367,9 @@ async def test_a_blamed_ancestor_that_stands_is_cleared_and_the_accuser_tries_ag
     result = await run(steps, verifier=verifier, on_event=events.append)
     assert result.success, result.error
     assert calls == ["suspect", "accuser", "accuser"]
-    assert [event.step_name for event in events if event.type is EventType.SUSPECT_CLEARED] == ["suspect"]
+    assert [event.step_name for event in events if event.type is EventType.SUSPECT_CLEARED] == [
+        "suspect"
+    ]
 
 
 async def test_no_deep_rollback_where_its_depth_is_zero_or_the_suspect_is_too_far() -> None:
@@ -323,14 +381,23 @@ async def test_no_deep_rollback_where_its_depth_is_zero_or_the_suspect_is_too_fa
             return "bad" if ctx.step_name == "0" else f"{ctx.step_name} {ctx.attempt}"
 
         verifier = Accuser("0", str(steps - 1))
-        result = await run([Step(str(n), note) for n in range(steps)], verifier=verifier, max_rollback_depth=depth)
+        result = await run(
+            [Step(str(n), note) for n in range(steps)], verifier=verifier, max_rollback_depth=depth
+        )
         assert result.success
         assert calls.count("0") == 1
 
 
 async def test_blame_outside_the_ancestors_is_ignored() -> None:
     for blame in ("later", "aside", "nobody", "judge"):
-        verifier = MockVerifier({"judge": [VerificationResult.fail(ErrorType.CONTRADICTION, blame=blame), ErrorType.NONE]})
+        verifier = MockVerifier(
+            {
+                "judge": [
+                    VerificationResult.fail(ErrorType.CONTRADICTION, blame=blame),
+                    ErrorType.NONE,
+                ]
+            }
+        )
         steps = [
             Step("aside", lambda ctx: 1, after=()),
             Step("judge", lambda ctx: ctx.attempt, after=()),
@@ -351,9 +418,15 @@ async def test_a_step_out_of_retries_may_go_back_to_the_step_before_it() -> None
         async def verify(self, request: VerifyInput) -> VerificationResult:
             if request.step.name == "first":
                 self.looks += 1
-                return VerificationResult.fail(ErrorType.INCOMPLETE) if self.looks == 2 else VerificationResult.ok()
+                return (
+                    VerificationResult.fail(ErrorType.INCOMPLETE)
+                    if self.looks == 2
+                    else VerificationResult.ok()
+                )
             bad = "bad" in request.output
-            return VerificationResult.fail(ErrorType.CONTRADICTION) if bad else VerificationResult.ok()
+            return (
+                VerificationResult.fail(ErrorType.CONTRADICTION) if bad else VerificationResult.ok()
+            )
 
     steps = [Step("first", good_the_second_time), Step("second", second)]
     stuck = await run(steps, verifier=Judge(), max_retries=1)
@@ -372,10 +445,17 @@ async def test_a_step_that_only_raises_may_go_back_to_the_step_before_it_too() -
     steps = [Step("first", good_the_second_time), Step("parse", parse)]
     stuck = await run(steps, verifier=Accuser("first", "parse"), max_retries=1)
     assert not stuck.success
-    result = await run(steps, verifier=Accuser("first", "parse"), max_retries=1, rollback_on_exhaustion=True)
+    result = await run(
+        steps, verifier=Accuser("first", "parse"), max_retries=1, rollback_on_exhaustion=True
+    )
     assert result.success, result.error
     assert [one.output for one in result.steps] == ["good", "parsed"]
-    cleared = await run(steps, verifier=Accuser("first", "parse", falls=False), max_retries=1, rollback_on_exhaustion=True)
+    cleared = await run(
+        steps,
+        verifier=Accuser("first", "parse", falls=False),
+        max_retries=1,
+        rollback_on_exhaustion=True,
+    )
     assert "this is no table" in (cleared.error or "")
 
 
@@ -393,7 +473,9 @@ async def test_keys_stay_over_retries_and_change_with_the_lineage() -> None:
 
 
 async def test_rollbacks_of_a_run_are_bounded() -> None:
-    """A verifier that always blames and always fells the suspect ends in a failed run, not in a loop."""
+    """A verifier that always blames and always fells the suspect ends in a failed run, not in a
+    loop.
+    """
 
     class Furious(Verifier):
         def __init__(self) -> None:
@@ -404,15 +486,24 @@ async def test_rollbacks_of_a_run_are_bounded() -> None:
             self.looks[name] = self.looks.get(name, 0) + 1
             if name == "second":
                 return VerificationResult.fail(ErrorType.CONTRADICTION, blame="first")
-            return VerificationResult.fail(ErrorType.HALLUCINATION) if self.looks[name] % 2 == 0 else VerificationResult.ok()
+            return (
+                VerificationResult.fail(ErrorType.HALLUCINATION)
+                if self.looks[name] % 2 == 0
+                else VerificationResult.ok()
+            )
 
     count = iter(range(10_000))
-    result = await run([Step("first", lambda ctx: next(count)), Step("second", lambda ctx: next(count))], verifier=Furious())
+    result = await run(
+        [Step("first", lambda ctx: next(count)), Step("second", lambda ctx: next(count))],
+        verifier=Furious(),
+    )
     assert not result.success
     assert "MaxRetriesExceeded" in (result.error or "")
 
 
-@pytest.mark.parametrize("options", [{"margin": 0}, {"margin": 1.5}, {"margin": 3, "max_samples": 2}])
+@pytest.mark.parametrize(
+    "options", [{"margin": 0}, {"margin": 1.5}, {"margin": 3, "max_samples": 2}]
+)
 def test_invalid_vote_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidPipeline, match=r"Vote\.\w+ must be"):
         Vote(**options)

@@ -1,4 +1,6 @@
-"""What users' code may hand in, how time and threads are counted, what outlives an outage, and that no setting is ignored."""
+"""What users' code may hand in, how time and threads are counted, what outlives an outage, and that
+no setting is ignored.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,13 @@ from agentraft_ray import (
 )
 from agentraft_ray._runtime.commands import approval_command
 from agentraft_ray.checkpoint.base import Command
-from agentraft_ray.errors import InvalidConfig, InvalidPipeline, LogRewound, OutputNotEncodable, StoreUnavailable
+from agentraft_ray.errors import (
+    InvalidConfig,
+    InvalidPipeline,
+    LogRewound,
+    OutputNotEncodable,
+    StoreUnavailable,
+)
 from agentraft_ray.taxonomy import VerdictKind
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
@@ -58,11 +66,17 @@ class Judge(Verifier):
         return self._answer(request)
 
 
-async def run_and_read_again(step: Callable[[StepContext], Any], verifier: Verifier | None = None) -> RunResult:
+async def run_and_read_again(
+    step: Callable[[StepContext], Any], verifier: Verifier | None = None
+) -> RunResult:
     """The result of a run, whose log was read by another coordinator afterwards."""
     store = InMemoryCheckpointStore()
-    pipeline = Pipeline([Step("a", step, max_retries=0), Step("b", lambda ctx: "x", needs_approval=True)])
-    result = await wrap(pipeline, store=store, verifier=verifier, limits=QUICK).run(Task("t", id="r"))
+    pipeline = Pipeline(
+        [Step("a", step, max_retries=0), Step("b", lambda ctx: "x", needs_approval=True)]
+    )
+    result = await wrap(pipeline, store=store, verifier=verifier, limits=QUICK).run(
+        Task("t", id="r")
+    )
     again = await wrap(pipeline, store=store, verifier=verifier, limits=QUICK).result("r")
     assert (again.status, again.error, again.cost) == (result.status, result.error, result.cost)
     return result
@@ -74,16 +88,32 @@ async def until(condition: Callable[[], Any]) -> None:
             await asyncio.sleep(0.002)
 
 
-# --- what users' code hands in -----------------------------------------------------------------------------------------------
+# --- what users' code hands in ---
 
 
-@pytest.mark.parametrize("spent", [{"tokens": 1.5}, {"tokens": -5}, {"usd": float("nan")}, {"usd": float("inf")}, {"tokens": 2**70}])
+@pytest.mark.parametrize(
+    "spent",
+    [
+        {"tokens": 1.5},
+        {"tokens": -5},
+        {"usd": float("nan")},
+        {"usd": float("inf")},
+        {"tokens": 2**70},
+    ],
+)
 async def test_a_step_that_books_what_nothing_can_cost_fails(spent: dict[str, Any]) -> None:
     result = await run_and_read_again(lambda ctx: ctx.spend(**spent))
     assert (result.status, result.steps[0].status, result.cost.tokens) == ("failed", "failed", 0)
 
 
-@pytest.mark.parametrize("spent", [{"tokens": np.int64(5)}, {"tokens": np.int8(5), "usd": np.float32(0.5)}, {"tokens": 5, "usd": None}])
+@pytest.mark.parametrize(
+    "spent",
+    [
+        {"tokens": np.int64(5)},
+        {"tokens": np.int8(5), "usd": np.float32(0.5)},
+        {"tokens": 5, "usd": None},
+    ],
+)
 async def test_a_step_may_book_the_numbers_of_other_libraries(spent: dict[str, Any]) -> None:
     result = await run_and_read_again(lambda ctx: ctx.spend(**spent) or "done")
     assert (result.verified_count, result.cost.tokens) == (1, 5)
@@ -103,14 +133,20 @@ class Mute(Exception):
         raise ValueError("no words")
 
 
-@pytest.mark.parametrize("error", [ValueError("bad \udcff name"), Mute(), KeyError("\ud800")], ids=lambda error: type(error).__name__)
+@pytest.mark.parametrize(
+    "error",
+    [ValueError("bad \udcff name"), Mute(), KeyError("\ud800")],
+    ids=lambda error: type(error).__name__,
+)
 async def test_errors_of_any_text_fail_the_step_and_nothing_else(error: BaseException) -> None:
     assert (await run_and_read_again(raises(error))).status == "failed"
 
     def fault(request: VerifyInput) -> Any:
         raise error
 
-    assert (await run_and_read_again(lambda ctx: "x", Judge(fault))).error_kind == "VerifierUnavailable"
+    assert (
+        await run_and_read_again(lambda ctx: "x", Judge(fault))
+    ).error_kind == "VerifierUnavailable"
 
 
 @pytest.mark.parametrize("confidence", [np.float64(0.5), np.float32(0.5), np.int64(1), 1])
@@ -124,12 +160,20 @@ async def test_verdicts_of_other_libraries_numbers_pass(confidence: Any) -> None
 
 @pytest.mark.parametrize("cost", [Cost(1.5, 0.0, 0.0), Cost(-1), Cost(0, float("nan")), "dear"])  # type: ignore[arg-type]
 async def test_a_verdict_that_costs_what_nothing_can_cost_is_a_fault(cost: Any) -> None:
-    result = await run_and_read_again(lambda ctx: "x", Judge(lambda request: VerificationResult.ok(cost=cost)))
+    result = await run_and_read_again(
+        lambda ctx: "x", Judge(lambda request: VerificationResult.ok(cost=cost))
+    )
     assert result.error_kind == "VerifierUnavailable"
 
 
 async def test_a_verdict_with_surrogates_counts_and_is_stored_as_text() -> None:
-    bad = VerificationResult.fail(ErrorType.INCOMPLETE, hint="\udcff?", reasoning="\ud800", evidence=("\udcff",), verifier="\udcff")
+    bad = VerificationResult.fail(
+        ErrorType.INCOMPLETE,
+        hint="\udcff?",
+        reasoning="\ud800",
+        evidence=("\udcff",),
+        verifier="\udcff",
+    )
     result = await run_and_read_again(lambda ctx: "x", Judge(lambda request: bad))
     assert (result.status, result.error_fields["error_type"]) == ("failed", ErrorType.INCOMPLETE)
 
@@ -142,27 +186,40 @@ async def test_texts_of_verdicts_are_cut_as_the_limits_say() -> None:
         hints.append(ctx.hint)
         return ctx.attempt
 
-    bad = VerificationResult.fail(ErrorType.INCOMPLETE, hint="h" * 5_000, reasoning="r" * 5_000, evidence=("e" * 500,) * 9)
+    bad = VerificationResult.fail(
+        ErrorType.INCOMPLETE, hint="h" * 5_000, reasoning="r" * 5_000, evidence=("e" * 500,) * 9
+    )
     verifier = Judge(lambda request: bad)
-    await wrap(Pipeline([Step("a", step)]), verifier=verifier, max_retries=1, on_event=events.append).run(Task("t"))
+    await wrap(
+        Pipeline([Step("a", step)]), verifier=verifier, max_retries=1, on_event=events.append
+    ).run(Task("t"))
     assert hints == [None, "h" * 2_000]
-    assert [len(event.detail) for event in events if event.type is EventType.STEP_FAILED] == [2_000, 2_000]
+    assert [len(event.detail) for event in events if event.type is EventType.STEP_FAILED] == [
+        2_000,
+        2_000,
+    ]
 
 
-@pytest.mark.parametrize("task", [Task("g\udcff"), Task("g", {"a": "\udcff"}), Task("g", id="\udcff")])
+@pytest.mark.parametrize(
+    "task", [Task("g\udcff"), Task("g", {"a": "\udcff"}), Task("g", id="\udcff")]
+)
 async def test_a_task_that_is_no_text_is_the_callers_mistake(task: Task) -> None:
     with pytest.raises(OutputNotEncodable):
         await wrap(Pipeline([lambda ctx: 1])).run(task, run_id="r")
 
 
-@pytest.mark.parametrize("options", [{"name": "a\udcff"}, {"goal": "\udcff"}, {"version": "\udcff"}])
+@pytest.mark.parametrize(
+    "options", [{"name": "a\udcff"}, {"goal": "\udcff"}, {"version": "\udcff"}]
+)
 def test_a_pipeline_that_is_no_text_is_refused(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidPipeline):
         wrap(Pipeline([Step(**({"name": "a", "fn": lambda ctx: 1} | options))]))
 
 
 async def test_notes_of_any_text_reach_the_log() -> None:
-    coordinator = wrap(Pipeline([Step("a", lambda ctx: ctx.attempt, needs_approval=True)]), limits=QUICK)
+    coordinator = wrap(
+        Pipeline([Step("a", lambda ctx: ctx.attempt, needs_approval=True)]), limits=QUICK
+    )
     await coordinator.run(Task("t", id="r"))
     await coordinator.deny("r", "a", by="\udcff", note="bad \ud800")
     assert (await coordinator.resume("r")).waiting_for == ("approval:a",)
@@ -180,13 +237,20 @@ ANY_NUMBER = st.one_of(
     st.booleans(),
     st.none(),
 )
-ANY_SCALAR = st.one_of(ANY_TEXT, ANY_NUMBER, st.binary(max_size=4), st.just(object()), st.just(np.str_("x")))
+ANY_SCALAR = st.one_of(
+    ANY_TEXT, ANY_NUMBER, st.binary(max_size=4), st.just(object()), st.just(np.str_("x"))
+)
 ANY_VALUE = st.recursive(
     ANY_SCALAR,
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.one_of(ANY_TEXT, st.integers()), inner, max_size=3),
+    lambda inner: (
+        st.lists(inner, max_size=3)
+        | st.dictionaries(st.one_of(ANY_TEXT, st.integers()), inner, max_size=3)
+    ),
     max_leaves=5,
 )
-ANY_COST = st.one_of(st.builds(Cost, ANY_NUMBER, ANY_NUMBER, ANY_NUMBER), st.just(Cost()), ANY_SCALAR)
+ANY_COST = st.one_of(
+    st.builds(Cost, ANY_NUMBER, ANY_NUMBER, ANY_NUMBER), st.just(Cost()), ANY_SCALAR
+)
 ANY_VERDICT = st.one_of(
     ANY_VALUE,
     st.builds(
@@ -205,12 +269,24 @@ ANY_VERDICT = st.one_of(
         ANY_TEXT | ANY_SCALAR,
     ),
     st.builds(VerificationResult.ok, reasoning=ANY_TEXT, verifier=ANY_TEXT, cost=ANY_COST),
-    st.builds(VerificationResult.fail, st.sampled_from(ErrorType), hint=ANY_TEXT, reasoning=ANY_TEXT, cost=ANY_COST),
+    st.builds(
+        VerificationResult.fail,
+        st.sampled_from(ErrorType),
+        hint=ANY_TEXT,
+        reasoning=ANY_TEXT,
+        cost=ANY_COST,
+    ),
 )
 
 
 @settings(max_examples=120)
-@given(output=ANY_VALUE, tokens=ANY_NUMBER, usd=ANY_NUMBER, error=st.none() | ANY_TEXT, verdict=st.none() | ANY_VERDICT)
+@given(
+    output=ANY_VALUE,
+    tokens=ANY_NUMBER,
+    usd=ANY_NUMBER,
+    error=st.none() | ANY_TEXT,
+    verdict=st.none() | ANY_VERDICT,
+)
 def test_whatever_steps_and_verifiers_do_a_run_returns_and_its_log_can_be_read(
     output: Any, tokens: Any, usd: Any, error: str | None, verdict: Any
 ) -> None:
@@ -225,7 +301,7 @@ def test_whatever_steps_and_verifiers_do_a_run_returns_and_its_log_can_be_read(
     assert isinstance(asyncio.run(run_and_read_again(step, verifier)), RunResult)
 
 
-# --- time, threads and the bill ----------------------------------------------------------------------------------------------
+# --- time, threads and the bill ---
 
 
 async def test_what_a_step_booked_before_its_time_was_over_is_charged() -> None:
@@ -233,7 +309,9 @@ async def test_what_a_step_booked_before_its_time_was_over_is_charged() -> None:
         ctx.spend(tokens=600)
         await asyncio.sleep(60)
 
-    result = await wrap(Pipeline([Step("dear", dear, timeout_s=0.03)]), max_retries=1, limits=QUICK).run(Task("t"))
+    result = await wrap(
+        Pipeline([Step("dear", dear, timeout_s=0.03)]), max_retries=1, limits=QUICK
+    ).run(Task("t"))
     assert (result.error_kind, result.cost.tokens) == ("MaxRetriesExceeded", 1200)
     assert result.cost.seconds >= 0.06
 
@@ -284,13 +362,17 @@ async def test_waiting_for_a_thread_costs_a_step_none_of_its_time() -> None:
     assert [result.success for result in results] == [True] * 6
 
 
-async def test_threads_that_hang_keep_their_room_and_are_named(caplog: pytest.LogCaptureFixture) -> None:
+async def test_threads_that_hang_keep_their_room_and_are_named(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     release = threading.Event()
     most = 0
 
     def hang(ctx: StepContext) -> str:
         nonlocal most
-        most = max(most, sum(thread.name.startswith("agentraft-step") for thread in threading.enumerate()))
+        most = max(
+            most, sum(thread.name.startswith("agentraft-step") for thread in threading.enumerate())
+        )
         release.wait(30)
         return "done"
 
@@ -305,7 +387,7 @@ async def test_threads_that_hang_keep_their_room_and_are_named(caplog: pytest.Lo
     assert most <= 2
 
 
-# --- between the epochs of a run ---------------------------------------------------------------------------------------------
+# --- between the epochs of a run ---
 
 
 class Outage(InMemoryCheckpointStore):
@@ -334,7 +416,9 @@ class Outage(InMemoryCheckpointStore):
 
 async def test_a_submitted_run_outlives_an_outage_while_it_waits() -> None:
     store = Outage()
-    async with wrap(Pipeline([Step("a", lambda ctx: 1, needs_approval=True)]), store=store, limits=QUICK) as coordinator:
+    async with wrap(
+        Pipeline([Step("a", lambda ctx: 1, needs_approval=True)]), store=store, limits=QUICK
+    ) as coordinator:
         handle = await coordinator.submit(Task("t", id="r"))
         await until(lambda: store.table.runs["r"].status == "parked")
         store.down = True
@@ -349,7 +433,10 @@ async def test_a_submitted_run_asks_its_verifier_again_after_a_while() -> None:
     answers = iter([VerificationResult.fault("503")] * 4)
     verifier = Judge(lambda request: next(answers, VerificationResult.ok()))
     limits = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
-    async with wrap(Pipeline([lambda ctx: 1]), verifier=verifier, limits=limits) as coordinator, asyncio.timeout(5):
+    async with (
+        wrap(Pipeline([lambda ctx: 1]), verifier=verifier, limits=limits) as coordinator,
+        asyncio.timeout(5),
+    ):
         assert (await (await coordinator.submit(Task("t"))).result()).success
 
 
@@ -382,7 +469,9 @@ async def test_a_log_that_lost_its_tail_between_two_epochs_parks_the_run() -> No
     found = await scene.coordinator.resume("r")
     assert (found.error_kind, scene.calls) == ("LogRewound", ["first"])
     again = await scene.coordinator.resume("r")
-    assert (again.waiting_for, scene.calls) == (("approval:asked",), ["first", "first"]), "a person who resumes it accepts the loss"
+    assert (again.waiting_for, scene.calls) == (("approval:asked",), ["first", "first"]), (
+        "a person who resumes it accepts the loss"
+    )
 
 
 async def test_a_submitted_run_whose_log_lost_its_tail_is_given_back() -> None:
@@ -390,9 +479,12 @@ async def test_a_submitted_run_whose_log_lost_its_tail_is_given_back() -> None:
     async with scene.coordinator as coordinator, asyncio.timeout(5):
         handle = await coordinator.submit(Task("t", id="r"))
         await until(lambda: scene.store.table.runs["r"].status == "parked")
-        approval = approval_command(await coordinator.client.logs.fold("r"), "approve", "asked", "", "")
+        approval = approval_command(
+            await coordinator.client.logs.fold("r"), "approve", "asked", "", ""
+        )
         scene.lose_the_tail()
-        await scene.store.push_command("r", approval)  # so that the run appends, and finds another log
+        # So that the run appends, and finds another log.
+        await scene.store.push_command("r", approval)
         assert (await handle.result()).error_kind == "LogRewound"
         assert scene.calls == ["first"]
 
@@ -403,7 +495,11 @@ async def test_another_log_of_the_same_length_or_longer_is_a_rewind_too() -> Non
         await scene.coordinator.run(Task("t", id="r"))
         scene.lose_the_tail()
         for _ in range(more + 1):
-            elsewhere = wrap(Pipeline([scene.first, Step("asked", lambda ctx: "y", needs_approval=True)]), store=scene.store, limits=QUICK)
+            elsewhere = wrap(
+                Pipeline([scene.first, Step("asked", lambda ctx: "y", needs_approval=True)]),
+                store=scene.store,
+                limits=QUICK,
+            )
             scene.store.table.leases.clear()
             await elsewhere.resume("r")
         assert (await scene.coordinator.resume("r")).error_kind == "LogRewound"
@@ -415,7 +511,9 @@ async def test_a_log_that_vanished_is_a_rewind_and_no_unknown_run() -> None:
     scene.store.table.runs.clear()
     assert (await scene.coordinator.resume("r")).error_kind == "LogRewound"
     again = await scene.coordinator.run(Task("t", id="r"))
-    assert (again.error_kind, scene.calls) == ("LogRewound", ["first"]), "what was lost is not silently made anew"
+    assert (again.error_kind, scene.calls) == ("LogRewound", ["first"]), (
+        "what was lost is not silently made anew"
+    )
 
 
 async def test_a_waiter_that_gives_up_takes_nothing_from_the_run_it_waited_for() -> None:
@@ -429,7 +527,9 @@ async def test_a_waiter_that_gives_up_takes_nothing_from_the_run_it_waited_for()
     assert (await scene.coordinator.resume("r")).error_kind == "LogRewound"
 
 
-async def test_waiting_for_a_run_of_another_coordinator_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_waiting_for_a_run_of_another_coordinator_is_reported_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     gate = asyncio.Event()
 
     async def slow(ctx: StepContext) -> str:
@@ -469,14 +569,16 @@ async def test_a_lease_that_breaks_in_any_way_is_late_and_renewed_when_it_can_be
         store.broken = ctx.task.goal == "stays broken"
         return "done"
 
-    coordinator = wrap(Pipeline([first, Step("b", lambda ctx: 1)]), store=store, limits=Limits(lease_ttl_s=0.2))
+    coordinator = wrap(
+        Pipeline([first, Step("b", lambda ctx: 1)]), store=store, limits=Limits(lease_ttl_s=0.2)
+    )
     async with asyncio.timeout(5):
         assert (await coordinator.run(Task("heals"))).success
         result = await coordinator.run(Task("stays broken"))
     assert (result.error_kind, result.verified_count) == ("StoreError", 1)
 
 
-# --- nothing blocks the event loop -------------------------------------------------------------------------------------------
+# --- nothing blocks the event loop ---
 
 
 class NeverBlocks(InMemoryCheckpointStore):
@@ -509,7 +611,9 @@ class OwnStore(CheckpointStore):
 
 
 @pytest.mark.parametrize("size", [10, 100_000])
-async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(
+    size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 0)
     looks: list[str] = []
 
@@ -530,15 +634,21 @@ async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(s
 
     store = NeverBlocks()
     limits = Limits(verifier_retry_delay_s=0.001)
-    steps = [Step(name, step, after=after) for name, after in (("a", ()), ("x", ()), ("b", ("a", "x")))]
+    steps = [
+        Step(name, step, after=after) for name, after in (("a", ()), ("x", ()), ("b", ("a", "x")))
+    ]
     coordinator = wrap(Pipeline(steps), store=store, verifier=Async(), limits=limits)
     result = await coordinator.run(Task("t", id="r"))
     assert result.success, result.error
     assert (await coordinator.result("r")).output == "1" + "b" * size
-    assert (await wrap(Pipeline(steps), store=store, verifier=Async()).resume("r")).output == "1" + "b" * size
+    assert (
+        await wrap(Pipeline(steps), store=store, verifier=Async()).resume("r")
+    ).output == "1" + "b" * size
 
 
-async def test_a_mirror_that_hangs_holds_nothing_up_for_ever(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_mirror_that_hangs_holds_nothing_up_for_ever(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.observers._MIRROR_WAIT_S", 0.02)
 
     class Hanging(OwnStore):
@@ -550,13 +660,17 @@ async def test_a_mirror_that_hangs_holds_nothing_up_for_ever(caplog: pytest.LogC
     assert "failed to mirror" in caplog.text
 
 
-# --- events and status -------------------------------------------------------------------------------------------------------
+# --- events and status ---
 
 
 async def test_events_are_read_again_from_any_id() -> None:
     live: list[Event] = []
     verifier = MockVerifier({"b": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
-    coordinator = wrap(Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: ctx.attempt)]), verifier=verifier, on_event=live.append)
+    coordinator = wrap(
+        Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: ctx.attempt)]),
+        verifier=verifier,
+        on_event=live.append,
+    )
     await coordinator.run(Task("t", id="r"))
     logged = [event async for event in coordinator.events("r")]
     assert logged == [event for event in live if event.id]
@@ -588,7 +702,11 @@ async def test_a_run_starts_once_and_every_later_epoch_says_where_it_continues()
         assert (await wrap(pipeline, store=store, limits=QUICK).resume("r")).is_parked
         await handle.approve("b")
         await handle.result()
-    told = [(event.type.value, event.id, event.detail) for event in seen if event.type.value.startswith("run_")]
+    told = [
+        (event.type.value, event.id, event.detail)
+        for event in seen
+        if event.type.value.startswith("run_")
+    ]
     told = [one for one in told if one[0] != "run_parked"]
     assert [one[0] for one in told] == ["run_start", "run_claimed", "run_claimed", "run_success"]
     assert (told[0][1], told[1][2]) == ("r:0:0", "resumed from checkpoint 1 of 2")
@@ -606,7 +724,10 @@ async def test_a_resumed_run_starts_live_only_so_that_ids_stay_unique() -> None:
     assert len(ids) == len(set(ids))
     assert ids == [event.id async for event in coordinator.events("r")]
     starts = [event for event in seen if event.type is EventType.RUN_START]
-    assert [(event.id, event.detail) for event in starts] == [("r:0:0", ""), (None, "resumed from checkpoint 1 of 2")]
+    assert [(event.id, event.detail) for event in starts] == [
+        ("r:0:0", ""),
+        (None, "resumed from checkpoint 1 of 2"),
+    ]
     assert seen[seen.index(starts[1]) + 1].type is EventType.RUN_CLAIMED
 
 
@@ -617,10 +738,15 @@ async def test_a_run_that_works_is_running_and_waits_for_nothing() -> None:
     async with wrap(Pipeline([slow]), limits=QUICK) as coordinator:
         handle = await coordinator.submit(Task("t", id="r"))
         status = await handle.status()
-        assert (status.status, status.error, status.waiting_for, status.is_parked) == ("running", None, (), False)
+        assert (status.status, status.error, status.waiting_for, status.is_parked) == (
+            "running",
+            None,
+            (),
+            False,
+        )
 
 
-# --- decisions ---------------------------------------------------------------------------------------------------------------
+# --- decisions ---
 
 
 async def test_deciding_about_a_finished_run_is_refused() -> None:
@@ -639,13 +765,15 @@ async def test_a_run_is_cancelled_without_the_pipeline_it_was_admitted_with() ->
     events: list[Event] = []
     asked = Step("a", lambda ctx: calls.append("a"), approve_before=True)
     await wrap(Pipeline([asked]), store=store).run(Task("t", id="r"))
-    await wrap(Pipeline([Step("z", lambda ctx: calls.append("z"))]), store=store, on_event=events.append).cancel("r", by="ann")
+    await wrap(
+        Pipeline([Step("z", lambda ctx: calls.append("z"))]), store=store, on_event=events.append
+    ).cancel("r", by="ann")
     found = await wrap(Pipeline([Step("z", lambda ctx: 1)]), store=store).result("r")
     assert (found.status, calls) == ("cancelled", [])
     assert [event.type for event in events] == [EventType.COMMAND_TAKEN, EventType.RUN_FAILED]
 
 
-# --- settings ----------------------------------------------------------------------------------------------------------------
+# --- settings ---
 
 
 @pytest.mark.parametrize("durability", ["fsync", "replicated(2)", "trust-server"])
@@ -663,13 +791,17 @@ def test_resource_requests_are_rejected_in_one_process(request_: dict[str, Any])
 async def test_the_seeds_calls_read_an_encrypted_log() -> None:
     pytest.importorskip("cryptography")
     store, other = InMemoryCheckpointStore(), InMemoryCheckpointStore()
-    await wrap(Pipeline([Step("a", lambda ctx: "A" * 70_000)]), store=store, encryption_key=b"k" * 32).run(Task("t", id="r"))
-    await wrap(Pipeline([Step("a", lambda ctx: "B")]), store=other, encryption_key=b"q" * 32).run(Task("t", id="r"))
+    await wrap(
+        Pipeline([Step("a", lambda ctx: "A" * 70_000)]), store=store, encryption_key=b"k" * 32
+    ).run(Task("t", id="r"))
+    await wrap(Pipeline([Step("a", lambda ctx: "B")]), store=other, encryption_key=b"q" * 32).run(
+        Task("t", id="r")
+    )
     assert await store.outputs("r") == {"a": "A" * 70_000}
     assert await other.outputs("r") == {"a": "B"}
 
 
-# --- closing -----------------------------------------------------------------------------------------------------------------
+# --- closing ---
 
 
 async def test_close_drains_runs_in_flight_before_it_lets_go_of_the_store() -> None:
@@ -685,7 +817,10 @@ async def test_close_drains_runs_in_flight_before_it_lets_go_of_the_store() -> N
     async def stream() -> None:
         streamed.extend([event async for event in coordinator.stream(Task("t"))])
 
-    work, streaming = asyncio.create_task(coordinator.run(Task("t", id="r"))), asyncio.create_task(stream())
+    work, streaming = (
+        asyncio.create_task(coordinator.run(Task("t", id="r"))),
+        asyncio.create_task(stream()),
+    )
     await begun.wait()
     async with asyncio.timeout(3):
         await coordinator.close()

@@ -23,7 +23,9 @@ async def test_waiting_for_effect_of_earlier_attempt_uses_no_time() -> None:
             is_retried.set()
         return await ctx.once("pay", pay)
 
-    async with wrap(Pipeline([Step("pay", step, timeout_s=TIMEOUT_S)]), verifier=MockVerifier(), store="memory") as coordinator:
+    async with wrap(
+        Pipeline([Step("pay", step, timeout_s=TIMEOUT_S)]), verifier=MockVerifier(), store="memory"
+    ) as coordinator:
         result = await coordinator.run(Task("pay"))
     assert (result.output, payments) == ("paid", [1])
 
@@ -41,5 +43,7 @@ async def test_waiting_for_own_effect_times_out() -> None:
             has_timed_out.set()
         return ctx.attempt
 
-    async with wrap(Pipeline([Step("pay", step, timeout_s=TIMEOUT_S)]), verifier=MockVerifier(), store="memory") as coordinator:
+    async with wrap(
+        Pipeline([Step("pay", step, timeout_s=TIMEOUT_S)]), verifier=MockVerifier(), store="memory"
+    ) as coordinator:
         assert (await asyncio.wait_for(coordinator.run(Task("pay")), 20)).output >= 1

@@ -60,7 +60,7 @@ def two(ctx: StepContext) -> str:
     return f"two {ctx.attempt}"
 
 
-# --- events ------------------------------------------------------------------------------------------------------------------
+# --- events ---
 
 
 async def test_events_of_the_log_have_ids_in_its_order_and_live_ones_have_none() -> None:
@@ -97,7 +97,9 @@ async def test_async_hooks_are_awaited_in_order_before_run_returns() -> None:
 
 
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_errors_in_a_hook_never_break_a_run(is_async: bool, caplog: pytest.LogCaptureFixture) -> None:
+async def test_errors_in_a_hook_never_break_a_run(
+    is_async: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     def bad(event: Event) -> None:
         raise ValueError("the dashboard is down")
 
@@ -147,7 +149,7 @@ async def test_a_stream_raises_the_callers_mistakes() -> None:
             pass
 
 
-# --- budgets -----------------------------------------------------------------------------------------------------------------
+# --- budgets ---
 
 
 async def test_a_budget_of_attempts_counts_retries() -> None:
@@ -157,7 +159,12 @@ async def test_a_budget_of_attempts_counts_retries() -> None:
         calls.append(1)
         return f"try {ctx.attempt}"
 
-    result = await run([work], verifier=MockVerifier(default=ErrorType.GOAL_DRIFT), budget=Budget(attempts=2), max_retries=9)
+    result = await run(
+        [work],
+        verifier=MockVerifier(default=ErrorType.GOAL_DRIFT),
+        budget=Budget(attempts=2),
+        max_retries=9,
+    )
     assert len(calls) == 2
     with pytest.raises(BudgetExhausted, match="2 attempts") as caught:
         result.raise_for_error()
@@ -168,7 +175,9 @@ async def test_a_budget_of_attempts_counts_retries() -> None:
     ("spend", "budget", "resource"),
     [({"tokens": 60}, Budget(tokens=100), "tokens"), ({"usd": 0.6}, Budget(usd=1.0), "usd")],
 )
-async def test_what_steps_spend_counts_against_the_budget(spend: dict[str, Any], budget: Budget, resource: str) -> None:
+async def test_what_steps_spend_counts_against_the_budget(
+    spend: dict[str, Any], budget: Budget, resource: str
+) -> None:
     calls: list[int] = []
 
     def work(ctx: StepContext) -> int:
@@ -182,7 +191,11 @@ async def test_what_steps_spend_counts_against_the_budget(spend: dict[str, Any],
 
 async def test_what_verdicts_cost_counts_against_the_budget() -> None:
     verdict = VerificationResult.ok(cost=Cost(tokens=60))
-    result = await run(Pipeline.repeat(Step("work", one), 5), verifier=MockVerifier(fn=lambda request: verdict), budget=Budget(tokens=100))
+    result = await run(
+        Pipeline.repeat(Step("work", one), 5),
+        verifier=MockVerifier(fn=lambda request: verdict),
+        budget=Budget(tokens=100),
+    )
     assert result.error_fields["resource"] == "tokens"
     assert result.cost.tokens == 120
 
@@ -192,7 +205,9 @@ async def test_a_budget_with_a_reserve_is_never_overshot() -> None:
         ctx.spend(tokens=60)
         return 1
 
-    result = await run(Pipeline.repeat(Step("work", work), 5), budget=Budget(tokens=100, reserve=Cost(tokens=60)))
+    result = await run(
+        Pipeline.repeat(Step("work", work), 5), budget=Budget(tokens=100, reserve=Cost(tokens=60))
+    )
     assert (result.error_fields["resource"], result.cost.tokens) == ("tokens", 60)
 
 
@@ -202,7 +217,9 @@ async def test_an_unknown_price_keeps_its_reserve_charged_and_the_sum_unknown() 
         return 1
 
     assert (await run([work])).cost.usd is None
-    result = await run(Pipeline.repeat(Step("work", work), 5), budget=Budget(usd=1.0, reserve=Cost(usd=0.4)))
+    result = await run(
+        Pipeline.repeat(Step("work", work), 5), budget=Budget(usd=1.0, reserve=Cost(usd=0.4))
+    )
     assert (result.error_fields["resource"], result.verified_count) == ("usd", 2)
 
 
@@ -228,14 +245,16 @@ async def test_costs_are_summed_in_the_result() -> None:
     assert (result.cost.tokens, result.cost.usd, result.steps[0].cost.tokens) == (20, 0.5, 10)
 
 
-# --- breakers ----------------------------------------------------------------------------------------------------------------
+# --- breakers ---
 
 
 async def test_the_seeds_breaker_opens_after_failures_in_a_row_and_fails_the_run() -> None:
     breaker = CircuitBreaker(failure_threshold=2, cooldown_seconds=60)
     config = AgentRaftConfig(breaker=breaker, verifier=MockVerifier(default=ErrorType.GOAL_DRIFT))
     events: list[Event] = []
-    result = await run([one], config=config, max_retries=9, on_breaker_open="fail", on_event=events.append)
+    result = await run(
+        [one], config=config, max_retries=9, on_breaker_open="fail", on_event=events.append
+    )
     assert result.steps[0].attempts == 2
     assert breaker.state is BreakerState.OPEN
     assert (result.error or "").startswith("CircuitBreakerOpen")
@@ -247,7 +266,12 @@ async def test_the_seeds_breaker_opens_after_failures_in_a_row_and_fails_the_run
 
 async def test_the_seeds_breaker_closes_again_with_a_success() -> None:
     breaker = CircuitBreaker(failure_threshold=2, cooldown_seconds=0)
-    config = AgentRaftConfig(breaker=breaker, verifier=MockVerifier({"one": [ErrorType.GOAL_DRIFT, ErrorType.GOAL_DRIFT, ErrorType.NONE]}))
+    config = AgentRaftConfig(
+        breaker=breaker,
+        verifier=MockVerifier(
+            {"one": [ErrorType.GOAL_DRIFT, ErrorType.GOAL_DRIFT, ErrorType.NONE]}
+        ),
+    )
     assert (await run([one], config=config)).success
     assert (breaker.state, breaker.consecutive_failures) == (BreakerState.CLOSED, 0)
 
@@ -260,10 +284,22 @@ async def test_a_steps_own_breaker_needs_three_runs() -> None:
         return f"try {ctx.attempt}"
 
     verifier = MockVerifier(default=ErrorType.GOAL_DRIFT)
-    coordinator = wrap(Pipeline([work]), verifier=verifier, failure_threshold=3, max_retries=4, limits=QUICK, on_breaker_open="fail")
+    coordinator = wrap(
+        Pipeline([work]),
+        verifier=verifier,
+        failure_threshold=3,
+        max_retries=4,
+        limits=QUICK,
+        on_breaker_open="fail",
+    )
     results = [await coordinator.run(Task("t", id=f"r{n}")) for n in range(4)]
     kinds = [result.error_kind for result in results]
-    assert kinds == ["MaxRetriesExceeded", "MaxRetriesExceeded", "CircuitBreakerOpen", "CircuitBreakerOpen"]
+    assert kinds == [
+        "MaxRetriesExceeded",
+        "MaxRetriesExceeded",
+        "CircuitBreakerOpen",
+        "CircuitBreakerOpen",
+    ]
     assert [calls.count(f"r{n}") for n in range(4)] == [5, 5, 1, 0]
 
 
@@ -273,21 +309,26 @@ async def test_runs_park_at_an_open_breaker_and_continue_after_its_cooldown() ->
     verifier = MockVerifier({"one": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     async with asyncio.timeout(5):
         result = await run(
-            [one], config=AgentRaftConfig(breaker=breaker, verifier=verifier), on_breaker_open="park", on_event=events.append
+            [one],
+            config=AgentRaftConfig(breaker=breaker, verifier=verifier),
+            on_breaker_open="park",
+            on_event=events.append,
         )
     assert result.success
     assert EventType.RUN_PARKED in [event.type for event in events]
     assert breaker.state is BreakerState.CLOSED
 
 
-# --- nothing is left behind --------------------------------------------------------------------------------------------------
+# --- nothing is left behind ---
 
 
 async def test_a_run_leaves_no_task_and_no_thread_in_a_step() -> None:
     coordinator = wrap(Pipeline([one, two]))
     await asyncio.gather(*(coordinator.run(Task("t")) for _ in range(50)))
     assert asyncio.all_tasks() == {asyncio.current_task()}
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("agentraft-step")]
+    assert not [
+        thread for thread in threading.enumerate() if thread.name.startswith("agentraft-step")
+    ]
 
 
 def test_one_coordinator_serves_one_event_loop_after_another() -> None:
@@ -295,7 +336,12 @@ def test_one_coordinator_serves_one_event_loop_after_another() -> None:
     coordinator = wrap(Pipeline([one, two]), store=store)
 
     async def twice() -> list[bool]:
-        return [result.success for result in await asyncio.gather(coordinator.run(Task("t")), coordinator.run(Task("t")))]
+        return [
+            result.success
+            for result in await asyncio.gather(
+                coordinator.run(Task("t")), coordinator.run(Task("t"))
+            )
+        ]
 
     for _ in range(3):
         assert asyncio.run(twice()) == [True, True]
@@ -332,7 +378,7 @@ async def test_many_runs_at_once() -> None:
     assert all(result.success for result in results)
 
 
-# --- a user's own checkpoint store -------------------------------------------------------------------------------------------
+# --- a user's own checkpoint store ---
 
 
 class OwnStore(CheckpointStore):
@@ -354,7 +400,9 @@ class OwnStore(CheckpointStore):
 
     async def rollback_to(self, task_id: str, step_index: int) -> None:
         self.seen.append(f"back to {step_index}")
-        self.saved = [one for one in self.saved if one.task_id != task_id or one.step_index <= step_index]
+        self.saved = [
+            one for one in self.saved if one.task_id != task_id or one.step_index <= step_index
+        ]
 
     async def clear(self, task_id: str) -> None:
         self.saved = [one for one in self.saved if one.task_id != task_id]
@@ -376,20 +424,28 @@ async def test_a_users_own_store_follows_a_rollback() -> None:
         looks.append(request.step.name)
         if request.step.name == "two" and looks.count("two") == 1:
             return blame
-        return ErrorType.HALLUCINATION if request.step.name == "one" and looks.count("one") == 2 else ErrorType.NONE
+        return (
+            ErrorType.HALLUCINATION
+            if request.step.name == "one" and looks.count("one") == 2
+            else ErrorType.NONE
+        )
 
     assert (await run([one, two], task, store=store, verifier=MockVerifier(fn=judge))).success
     assert store.seen == ["one", "back to -1", "one", "two"]
 
 
-async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other_steps_continue(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other_steps_continue(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     class LogSoFar:
         async def read(self, run_id: str, start: int, count: int) -> list[bytes]:
             return log[start : start + count]
 
     steps = {"one": (), "late": (), "aside": (), "two": (0,)}
     policies = Policies(verifier="v1", max_rollback_depth=1)
-    scripted = ScriptedRun(policies, **{name: StepSpec(name, parents) for name, parents in steps.items()}).commits("1")
+    scripted = ScriptedRun(
+        policies, **{name: StepSpec(name, parents) for name, parents in steps.items()}
+    ).commits("1")
     late = scripted._next(RunStep)
     scripted.commits("2").returns("3").rejects(blame="one").rejects(verifier="v2")
     log = list(scripted.log)
@@ -399,10 +455,14 @@ async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other
     outputs = RunOutputs(state, [None], LogSoFar(), NoCipher(), 1_000)  # type: ignore[arg-type]
     mirror, first = Mirror(store), len(log) - 1
     await mirror.follow(state, outputs, first, (decode_record(log[-1]),))
-    assert store.seen == ["aside", "back to -1", "aside"], "it begins with what stands before the rollback"
+    assert store.seen == ["aside", "back to -1", "aside"], (
+        "it begins with what stands before the rollback"
+    )
     store.seen, log = [], list(scripted.log)
     await mirror.follow(state, outputs, first, tuple(map(decode_record, log[first:])))
-    assert store.seen == ["back to -1", "aside", "late"], "what comes with the rollback is saved once"
+    assert store.seen == ["back to -1", "aside", "late"], (
+        "what comes with the rollback is saved once"
+    )
     log = []
     with caplog.at_level(logging.ERROR, "agentraft_ray"):
         await mirror.follow(state, outputs, first, (decode_record(scripted.log[first]),))
@@ -412,15 +472,23 @@ async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other
 async def test_a_users_own_store_shows_nothing_of_an_earlier_run_of_the_same_id() -> None:
     store = OwnStore()
     for day in ("Monday", "Tuesday"):
-        steps = [Step("collect", lambda ctx, day=day: f"{day}'s figures."), Step("report", lambda ctx, day=day: f"{day}'s report.")]
+        steps = [
+            Step("collect", lambda ctx, day=day: f"{day}'s figures."),
+            Step("report", lambda ctx, day=day: f"{day}'s report."),
+        ]
         assert (await run(steps, Task("figures", id="daily"), store=store)).success
-    assert await store.outputs("daily") == {"collect": "Tuesday's figures.", "report": "Tuesday's report."}
+    assert await store.outputs("daily") == {
+        "collect": "Tuesday's figures.",
+        "report": "Tuesday's report.",
+    }
     assert len(await store.history("daily")) == 2
 
     def breaks(ctx: StepContext) -> str:
         raise OSError("no figures")
 
-    assert not (await run([Step("collect", breaks)], Task("figures", id="daily"), store=store)).success
+    assert not (
+        await run([Step("collect", breaks)], Task("figures", id="daily"), store=store)
+    ).success
     assert await store.history("daily") == []
 
 
@@ -437,7 +505,9 @@ async def test_a_users_own_store_gets_what_it_has_missed_while_it_failed() -> No
     assert [saved.step_name for saved in store.saved] == ["one", "mends", "two"]
 
 
-async def test_a_users_own_store_that_fails_is_reported_and_not_obeyed(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_users_own_store_that_fails_is_reported_and_not_obeyed(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     store = OwnStore()
     store.broken = True
     with caplog.at_level(logging.ERROR, "agentraft_ray"):

@@ -1,4 +1,6 @@
-"""A failed run is a value: steps and verifiers that raise, hang or answer nonsense, and what the retries make of it."""
+"""A failed run is a value: steps and verifiers that raise, hang or answer nonsense, and what the
+retries make of it.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,7 @@ def nothing_is_left() -> bool:
     return asyncio.all_tasks() == {asyncio.current_task()}
 
 
-# --- the step raises ---------------------------------------------------------------------------------------------------------
+# --- the step raises ---
 
 
 async def raise_async(error: BaseException) -> Any:
@@ -72,7 +74,9 @@ RAISED = [
 
 @pytest.mark.parametrize("error", RAISED, ids=lambda error: type(error).__name__)
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
-async def test_a_step_that_raises_fails_the_run_as_a_value(error: BaseException, is_async: bool) -> None:
+async def test_a_step_that_raises_fails_the_run_as_a_value(
+    error: BaseException, is_async: bool
+) -> None:
     def in_a_thread(ctx: StepContext) -> Any:
         raise error
 
@@ -87,7 +91,11 @@ async def test_a_step_that_raises_fails_the_run_as_a_value(error: BaseException,
     assert nothing_is_left()
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt(), GeneratorExit(), StopIteration()], ids=lambda error: type(error).__name__)
+@pytest.mark.parametrize(
+    "error",
+    [KeyboardInterrupt(), GeneratorExit(), StopIteration()],
+    ids=lambda error: type(error).__name__,
+)
 async def test_what_a_thread_raises_never_ends_the_event_loop(error: BaseException) -> None:
     def bad(ctx: StepContext) -> Any:
         raise error
@@ -122,7 +130,9 @@ async def test_rejections_and_raises_share_the_retries_unless_max_errors_is_give
     verifier = MockVerifier(default=ErrorType.GOAL_DRIFT)
     assert (await run([mixed], verifier=verifier, max_retries=3)).steps[0].attempts == 4
     apart = await run([Step("mixed", mixed, max_retries=1, max_errors=5)], verifier=verifier)
-    assert apart.steps[0].attempts == 3, "two rejections are the end, the raise between them has a budget of its own"
+    assert apart.steps[0].attempts == 3, (
+        "two rejections are the end, the raise between them has a budget of its own"
+    )
 
 
 async def test_a_steps_own_max_retries_wins() -> None:
@@ -136,7 +146,9 @@ async def test_a_steps_own_max_retries_wins() -> None:
 async def test_max_retries_exceeded_tells_the_attempts_really_made() -> None:
     calls = []
     with pytest.raises(MaxRetriesExceeded) as caught:
-        await wrap(Pipeline([Step("bad", lambda ctx: calls.append(1))]), max_retries=3).run_or_raise(Task("t"))
+        await wrap(
+            Pipeline([Step("bad", lambda ctx: calls.append(1))]), max_retries=3
+        ).run_or_raise(Task("t"))
     assert caught.value.attempts == len(calls) == 4
     assert caught.value.error_type is ErrorType.INCOMPLETE
 
@@ -149,7 +161,9 @@ async def test_the_hint_of_a_retry_is_the_verifiers_own_or_that_of_the_class() -
         return f"try {ctx.attempt}"
 
     own = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Name the author.")
-    await run([write], verifier=MockVerifier({"write": [own, ErrorType.CONTRADICTION, ErrorType.NONE]}))
+    await run(
+        [write], verifier=MockVerifier({"write": [own, ErrorType.CONTRADICTION, ErrorType.NONE]})
+    )
     assert hints[:2] == [None, "Name the author."]
     assert "earlier outputs" in (hints[2] or "")
 
@@ -161,7 +175,10 @@ async def test_retries_back_off_with_a_growing_delay() -> None:
         times.append(time.monotonic())
         raise ValueError
 
-    await run([bad], config=AgentRaftConfig(retry=RetryPolicy(max_retries=2, base_delay=0.04, max_delay=1.0)))
+    await run(
+        [bad],
+        config=AgentRaftConfig(retry=RetryPolicy(max_retries=2, base_delay=0.04, max_delay=1.0)),
+    )
     first, second = times[1] - times[0], times[2] - times[1]
     assert first >= 0.02, "half of the delay at the least"
     assert second >= 0.04
@@ -195,7 +212,7 @@ async def test_a_failed_run_does_not_start_the_steps_after_it_and_cancels_those_
     assert nothing_is_left()
 
 
-# --- time --------------------------------------------------------------------------------------------------------------------
+# --- time ---
 
 
 async def test_an_async_step_over_its_time_is_stopped_and_tried_again() -> None:
@@ -258,7 +275,9 @@ async def test_hanging_steps_leave_room_for_others() -> None:
 
     step = Step("a", hangs_at_first, timeout_s=0.05)
     async with asyncio.timeout(5):
-        assert (await wrap(Pipeline([step]), limits=Limits(max_step_threads=2)).run(Task("t"))).success
+        assert (
+            await wrap(Pipeline([step]), limits=Limits(max_step_threads=2)).run(Task("t"))
+        ).success
     release.set()
 
 
@@ -276,10 +295,13 @@ def test_a_hanging_sync_step_does_not_keep_the_process_from_ending() -> None:
     program = (
         "import time\n"
         "from agentraft_ray import *\n"
-        "r = wrap(Pipeline([Step('hang', lambda ctx: time.sleep(600), timeout_s=0.05, max_retries=0)])).run_sync(Task('t'))\n"
+        "r = wrap(Pipeline([Step('hang', lambda ctx: time.sleep(600), timeout_s=0.05, "
+        "max_retries=0)])).run_sync(Task('t'))\n"
         "print(r.success)"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=True
+    )
     assert done.stdout.strip() == "False"
     warnings = done.stderr.splitlines()
     assert len(warnings) == 2, "about the step and about the run, and nothing else"
@@ -287,7 +309,7 @@ def test_a_hanging_sync_step_does_not_keep_the_process_from_ending() -> None:
     assert "MaxRetriesExceeded" in warnings[1]
 
 
-# --- outputs that cannot be stored -------------------------------------------------------------------------------------------
+# --- outputs that cannot be stored ---
 
 
 async def test_an_output_that_does_not_encode_is_a_failure_that_names_its_field() -> None:
@@ -319,7 +341,7 @@ async def test_task_inputs_that_cannot_be_stored_are_the_callers_mistake() -> No
         await coordinator.run(Task("t", {"text": "x" * 2_000}))
 
 
-# --- the verifier fails ------------------------------------------------------------------------------------------------------
+# --- the verifier fails ---
 
 
 class Judge(Verifier):
@@ -378,7 +400,9 @@ async def test_a_verifier_that_fails_is_never_a_pass_nor_billed_to_the_agent(ans
     assert nothing_is_left()
 
 
-async def test_a_run_without_a_verifier_continues_when_there_is_one_without_running_the_step_again() -> None:
+async def test_a_run_without_a_verifier_continues_when_there_is_one_without_running_the_step_again() -> (
+    None
+):
     calls: list[int] = []
     broken = True
 
@@ -387,7 +411,11 @@ async def test_a_run_without_a_verifier_continues_when_there_is_one_without_runn
             raise OSError("no route")
         return VerificationResult.ok()
 
-    coordinator = wrap(Pipeline([Step("a", lambda ctx: calls.append(1) or "text")]), verifier=Judge(answer), limits=QUICK)
+    coordinator = wrap(
+        Pipeline([Step("a", lambda ctx: calls.append(1) or "text")]),
+        verifier=Judge(answer),
+        limits=QUICK,
+    )
     first = await coordinator.run(Task("t", id="r"))
     assert first.waiting_for
     broken = False
@@ -399,13 +427,17 @@ async def test_a_verifier_that_hangs_is_asked_again_and_then_waited_for() -> Non
     judge = Judge(lambda request: asyncio.sleep(60))
     limits = Limits(verifier_retry_delay_s=0.001, verifier_timeout_s=0.05, max_verifier_faults=2)
     async with asyncio.timeout(5):
-        result = await wrap(Pipeline([Step("a", lambda ctx: 1)]), verifier=judge, limits=limits).run(Task("t"))
+        result = await wrap(
+            Pipeline([Step("a", lambda ctx: 1)]), verifier=judge, limits=limits
+        ).run(Task("t"))
     assert result.status == "waiting"
     assert judge.calls == 2
     assert nothing_is_left()
 
 
-async def test_a_repeated_bad_output_goes_once_to_another_mechanism_and_is_then_rejected_unseen() -> None:
+async def test_a_repeated_bad_output_goes_once_to_another_mechanism_and_is_then_rejected_unseen() -> (
+    None
+):
     opinions: list[str] = []
 
     class Two(Judge):
@@ -460,7 +492,10 @@ async def test_verifiers_see_isolated_copies() -> None:
             output["rows"].append("spoilt")
         return VerificationResult.ok()
 
-    steps = [Step("a", lambda ctx: {"rows": [1]}), Step("b", lambda ctx: {"rows": ctx.outputs["a"]["rows"]})]
+    steps = [
+        Step("a", lambda ctx: {"rows": [1]}),
+        Step("b", lambda ctx: {"rows": ctx.outputs["a"]["rows"]}),
+    ]
     result = await run(steps, verifier=Judge(spoil))
     assert [one.output for one in result.steps] == [{"rows": [1]}, {"rows": [1]}]
 
@@ -469,14 +504,24 @@ async def test_a_verifier_sees_task_step_output_attempt_and_history() -> None:
     seen: list[Any] = []
 
     def look(request: VerifyInput) -> VerificationResult:
-        seen.append((request.task.goal, request.step.name, request.output, list(request.history), request.attempt))
+        seen.append(
+            (
+                request.task.goal,
+                request.step.name,
+                request.output,
+                list(request.history),
+                request.attempt,
+            )
+        )
         return VerificationResult.ok()
 
     await run([Step("a", lambda ctx: "A"), Step("b", lambda ctx: "B")], verifier=Judge(look))
     assert seen == [("t", "a", "A", [], 0), ("t", "b", "B", [("a", "A")], 0)]
 
 
-@pytest.mark.parametrize("number", ["\u00b2", "9" * 5_000, "7", ""], ids=["superscript", "endless", "too large", "none"])
+@pytest.mark.parametrize(
+    "number", ["\u00b2", "9" * 5_000, "7", ""], ids=["superscript", "endless", "too large", "none"]
+)
 async def test_blame_of_a_repeat_that_does_not_exist_is_ignored(number: str) -> None:
     blames = VerificationResult.fail(ErrorType.CONTRADICTION, blame=f"s[{number}]")
     verifier = MockVerifier({"s[1]": [blames, ErrorType.NONE]})
@@ -486,7 +531,12 @@ async def test_blame_of_a_repeat_that_does_not_exist_is_ignored(number: str) -> 
 
 
 async def test_long_verdict_texts_are_bounded() -> None:
-    long = VerificationResult.fail(ErrorType.INCOMPLETE, hint="h" * 10_000, reasoning="r" * 10_000, evidence=("e" * 9_000,) * 90)
+    long = VerificationResult.fail(
+        ErrorType.INCOMPLETE,
+        hint="h" * 10_000,
+        reasoning="r" * 10_000,
+        evidence=("e" * 9_000,) * 90,
+    )
     judge = Judge(lambda request: long)
     result = await run([Step("a", lambda ctx: "text")], verifier=judge, max_retries=0)
     assert result.steps[0].verification is not None
@@ -495,4 +545,6 @@ async def test_long_verdict_texts_are_bounded() -> None:
 
 async def test_rules_are_the_default() -> None:
     assert isinstance(RulesVerifier(), Verifier)
-    assert (await run([Step("a", lambda ctx: None)], max_retries=0)).error_fields["error_type"] is ErrorType.INCOMPLETE
+    assert (await run([Step("a", lambda ctx: None)], max_retries=0)).error_fields[
+        "error_type"
+    ] is ErrorType.INCOMPLETE

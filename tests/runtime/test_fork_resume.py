@@ -1,4 +1,6 @@
-"""Runs that continue: after a cancelled task, in another coordinator, with a changed pipeline, and as forks."""
+"""Runs that continue: after a cancelled task, in another coordinator, with a changed pipeline, and
+as forks.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,13 @@ from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint._codec import NoCipher, encode_output
 from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
 from agentraft_ray.client import Client, audit_file
-from agentraft_ray.errors import FingerprintMismatch, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
+from agentraft_ray.errors import (
+    FingerprintMismatch,
+    RunExpired,
+    RunIdConflict,
+    RunNotFound,
+    StoreUnavailable,
+)
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -82,13 +90,14 @@ class Chain:
         manager.scheduler.drain_s = 0.05
         self.store.table.release_lease(manager.owner.id)
         run = manager.runs["r"]
-        run.ready = object()  # a dead process appends nothing any more, not even that it was drained
+        # A dead process appends nothing any more, not even that it was drained.
+        run.ready = object()
         work.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await work
 
 
-# --- resume ------------------------------------------------------------------------------------------------------------------
+# --- resume ---
 
 
 async def test_a_cancelled_run_is_drained_and_resumes_where_its_log_ends() -> None:
@@ -97,7 +106,11 @@ async def test_a_cancelled_run_is_drained_and_resumes_where_its_log_ends() -> No
     await chain.cancelled(coordinator)
     assert asyncio.all_tasks() == {asyncio.current_task()}
     drained = await coordinator.result("r")
-    assert (drained.status, drained.waiting_for, drained.verified_count) == ("waiting", ("drained",), 1)
+    assert (drained.status, drained.waiting_for, drained.verified_count) == (
+        "waiting",
+        ("drained",),
+        1,
+    )
     chain.block = False
     result = await chain.coordinator().resume("r")
     assert (result.success, result.output) == (True, "c after ['a', 'b']")
@@ -142,14 +155,20 @@ async def test_a_run_id_stands_for_one_task_and_while_it_runs_for_one_pipeline()
         ("abc", Task("another goal", id="r"), r"'r' .* another task \(its goal differs\)"),
         ("abc", Task("t", {"x": 1}, id="r"), r"another task \(input 'x' is new\)"),
         ("ab", Task("t", id="r"), r"another pipeline \(step 'c' is gone\)"),
-        ("abcd", Task("u", id="r"), r"another task and pipeline \(its goal differs, step 'd' is new\)"),
+        (
+            "abcd",
+            Task("u", id="r"),
+            r"another task and pipeline \(its goal differs, step 'd' is new\)",
+        ),
     ):
         with pytest.raises(RunIdConflict, match=changed):
             await chain.coordinator(names).run(task)
     chain.block = False
     assert (await chain.coordinator().resume("r")).success
     calls = list(chain.calls)
-    assert (await chain.coordinator("abcd").run(Task("t", id="r"))).output == (await chain.coordinator("x").result("r")).output
+    assert (await chain.coordinator("abcd").run(Task("t", id="r"))).output == (
+        await chain.coordinator("x").result("r")
+    ).output
     with pytest.raises(RunIdConflict, match="its goal differs"):
         await chain.coordinator("abcd").run(Task("u", id="r"))
     assert chain.calls == calls
@@ -165,7 +184,9 @@ async def test_a_run_id_stands_for_one_task_and_while_it_runs_for_one_pipeline()
         ({"verifier": RulesVerifier(min_length=3)}, r"policies differ \(verifier\)"),
     ],
 )
-async def test_a_resume_with_a_changed_pipeline_names_what_changed(options: dict[str, Any], changed: str) -> None:
+async def test_a_resume_with_a_changed_pipeline_names_what_changed(
+    options: dict[str, Any], changed: str
+) -> None:
     chain = Chain()
     await chain.cancelled(chain.coordinator())
     with pytest.raises(FingerprintMismatch, match=changed):
@@ -175,18 +196,33 @@ async def test_a_resume_with_a_changed_pipeline_names_what_changed(options: dict
 
 async def test_a_changed_function_is_not_a_changed_pipeline_but_a_changed_version_is() -> None:
     store = InMemoryCheckpointStore()
-    waits = wrap(Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 2, needs_approval=True)]), store=store)
+    waits = wrap(
+        Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 2, needs_approval=True)]),
+        store=store,
+    )
     await waits.run(Task("t", id="r"))
     with pytest.raises(FingerprintMismatch, match="'a' differs"):
-        await wrap(Pipeline([Step("a", lambda ctx: 1, version="2"), Step("b", lambda ctx: 2, needs_approval=True)]), store=store).resume(
-            "r"
-        )
-    same = wrap(Pipeline([Step("a", lambda ctx: 99), Step("b", lambda ctx: 98, needs_approval=True)]), store=store)
+        await wrap(
+            Pipeline(
+                [
+                    Step("a", lambda ctx: 1, version="2"),
+                    Step("b", lambda ctx: 2, needs_approval=True),
+                ]
+            ),
+            store=store,
+        ).resume("r")
+    same = wrap(
+        Pipeline([Step("a", lambda ctx: 99), Step("b", lambda ctx: 98, needs_approval=True)]),
+        store=store,
+    )
     assert (await same.resume("r")).status == "waiting"
 
 
 async def test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on() -> None:
-    store, pipeline = InMemoryCheckpointStore(), Pipeline([Step("a", lambda ctx: 1, needs_approval=True)])
+    store, pipeline = (
+        InMemoryCheckpointStore(),
+        Pipeline([Step("a", lambda ctx: 1, needs_approval=True)]),
+    )
     await wrap(pipeline, store=store).run(Task("t", id="r"))
     keeping = wrap(pipeline, store=store, keep_rejected=True)
     assert (await keeping.resume("r")).status == "waiting"
@@ -198,7 +234,12 @@ async def test_limits_given_as_whole_numbers_are_the_same_limits_in_another_proc
     store = InMemoryCheckpointStore()
     step = Step("a", lambda ctx: 1, timeout_s=5, needs_approval=True)
     config = AgentRaftConfig(retry=RetryPolicy(base_delay=1, max_delay=2))
-    coordinator = wrap(Pipeline([step]), store=store, config=config, budget=Budget(seconds=60, usd=1, reserve=Cost(usd=0)))
+    coordinator = wrap(
+        Pipeline([step]),
+        store=store,
+        config=config,
+        budget=Budget(seconds=60, usd=1, reserve=Cost(usd=0)),
+    )
     await coordinator.run(Task("t", id="r"))
     plan_of.cache_clear()  # as in a process that has not wrapped this pipeline
     assert (await coordinator.result("r")).status == "waiting"
@@ -221,7 +262,7 @@ async def test_unknown_and_expired_runs() -> None:
             await ask("r")
 
 
-# --- two at once -------------------------------------------------------------------------------------------------------------
+# --- two at once ---
 
 
 async def both(one: Any, other: Any) -> tuple[RunResult, RunResult]:
@@ -234,7 +275,9 @@ async def test_the_same_task_twice_at_once_in_one_coordinator_runs_once() -> Non
     chain = Chain()
     chain.block = False
     coordinator = chain.coordinator()
-    first, second = await both(coordinator.run(Task("t", id="r")), coordinator.run(Task("t", id="r")))
+    first, second = await both(
+        coordinator.run(Task("t", id="r")), coordinator.run(Task("t", id="r"))
+    )
     assert first.output == second.output == "c after ['a', 'b']"
     assert chain.calls == ["a", "b", "c"]
 
@@ -260,7 +303,10 @@ async def test_submit_twice_is_one_run() -> None:
     chain = Chain()
     chain.block = False
     async with chain.coordinator() as coordinator:
-        first, second = await coordinator.submit(Task("t", id="r")), await coordinator.submit(Task("t", id="r"))
+        first, second = (
+            await coordinator.submit(Task("t", id="r")),
+            await coordinator.submit(Task("t", id="r")),
+        )
         await both(first.result(), second.result())
     assert chain.calls == ["a", "b", "c"]
 
@@ -274,10 +320,12 @@ async def test_a_run_claimed_again_and_again_without_progress_is_parked_as_poiso
     assert "poisoned" in (result.error or "")
     assert chain.calls == ["b"] * Limits().max_claims
     chain.block = False
-    assert (await chain.coordinator("bc").resume("r")).success, "a person who resumes it gives it another chance"
+    assert (await chain.coordinator("bc").resume("r")).success, (
+        "a person who resumes it gives it another chance"
+    )
 
 
-# --- forks -------------------------------------------------------------------------------------------------------------------
+# --- forks ---
 
 
 async def test_a_fork_reuses_what_was_committed_before_its_step() -> None:
@@ -287,7 +335,11 @@ async def test_a_fork_reuses_what_was_committed_before_its_step() -> None:
     first = await coordinator.run(Task("t", id="r"))
     fork = await coordinator.fork("r", "c")
     result = await coordinator.resume(fork)
-    assert (result.success, result.output, result.summary()["verified"]) == (True, first.output, "3/3")
+    assert (result.success, result.output, result.summary()["verified"]) == (
+        True,
+        first.output,
+        "3/3",
+    )
     assert chain.calls == ["a", "b", "c", "c"]
     assert (await coordinator.result("r")).success, "the first run is as it was"
 
@@ -357,7 +409,10 @@ async def test_a_fork_is_resumed_by_another_coordinator() -> None:
 async def test_a_fork_copies_blobs() -> None:
     store = InMemoryCheckpointStore()
     big = "x" * 200_000
-    coordinator = wrap(Pipeline([Step("big", lambda ctx: big), Step("size", lambda ctx: len(ctx.outputs["big"]))]), store=store)
+    coordinator = wrap(
+        Pipeline([Step("big", lambda ctx: big), Step("size", lambda ctx: len(ctx.outputs["big"]))]),
+        store=store,
+    )
     await coordinator.run(Task("t", id="r"))
     fork = await coordinator.fork("r", "size")
     await store.delete_run("r")
@@ -389,7 +444,12 @@ async def test_a_fork_in_a_graph_keeps_the_ancestors() -> None:
         calls.append(ctx.step_name)
         return ctx.step_name
 
-    steps = [Step("a", note, after=()), Step("b", note, after=()), Step("c", note, after=("a", "b")), Step("d", note, after="c")]
+    steps = [
+        Step("a", note, after=()),
+        Step("b", note, after=()),
+        Step("c", note, after=("a", "b")),
+        Step("d", note, after="c"),
+    ]
     coordinator = wrap(Pipeline(steps), store=store)
     await coordinator.run(Task("t", id="r"))
     assert (await coordinator.resume(await coordinator.fork("r", "d"))).success
@@ -424,13 +484,18 @@ async def test_a_fork_at_the_first_step_runs_everything_again() -> None:
 
 async def test_fork_with_renumbered_steps_releases_the_reserve_of_a_suspended_attempt() -> None:
     store, budget = InMemoryCheckpointStore(), Budget(tokens=1_000, reserve=Cost(tokens=100))
-    steps = [Step("ask", lambda ctx: ctx.ask("Which city?"), after=()), Step("book", lambda ctx: "booked", after=("ask",))]
+    steps = [
+        Step("ask", lambda ctx: ctx.ask("Which city?"), after=()),
+        Step("book", lambda ctx: "booked", after=("ask",)),
+    ]
     origin = wrap(Pipeline(steps), store=store, budget=budget)
     await origin.run(Task("t", id="r"))
     await origin.answer("r", "Lyon")
     assert (await origin.resume("r")).success
 
-    renumbered = wrap(Pipeline([Step("first", lambda ctx: "new", after=()), *steps]), store=store, budget=budget)
+    renumbered = wrap(
+        Pipeline([Step("first", lambda ctx: "new", after=()), *steps]), store=store, budget=budget
+    )
     fork = await RunLogs(store, NoCipher()).fold(await renumbered.fork("r", "book"))
     assert (fork.reservations, fork.charged.tokens) == ({}, 0)
 
@@ -440,12 +505,19 @@ async def test_a_fork_begins_at_a_step_that_the_run_did_not_have() -> None:
     chain.block = False
     await chain.coordinator().run(Task("t", id="r"))
     longer = chain.coordinator("abcde")
-    assert (await longer.resume(await longer.fork("r", "e"))).output == "e after ['a', 'b', 'c', 'd']"
+    assert (
+        await longer.resume(await longer.fork("r", "e"))
+    ).output == "e after ['a', 'b', 'c', 'd']"
     assert chain.calls == ["a", "b", "c", "d", "e"]
     store = InMemoryCheckpointStore()
     pair = [Step("left", lambda ctx: 1, after=()), Step("right", lambda ctx: 2, after=())]
     await wrap(Pipeline(pair), store=store).run(Task("t", id="r"))
-    joined = wrap(Pipeline([*pair, Step("join", lambda ctx: sum(ctx.outputs.values()), after=("left", "right"))]), store=store)
+    joined = wrap(
+        Pipeline(
+            [*pair, Step("join", lambda ctx: sum(ctx.outputs.values()), after=("left", "right"))]
+        ),
+        store=store,
+    )
     assert (await joined.resume(await joined.fork("r", "join"))).output == 3
 
 
@@ -479,7 +551,11 @@ async def test_a_fork_of_a_run_that_goes_back_meanwhile_runs_its_step() -> None:
         looks.append(request.step.name)
         if looks == ["a", "b", "c"]:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
-        return VerificationResult.fail(ErrorType.HALLUCINATION) if looks == ["a", "b", "c", "a"] else VerificationResult.ok()
+        return (
+            VerificationResult.fail(ErrorType.HALLUCINATION)
+            if looks == ["a", "b", "c", "a"]
+            else VerificationResult.ok()
+        )
 
     store = GoesOn()
     steps = [Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.lineage) for name in "abc"]
@@ -487,12 +563,16 @@ async def test_a_fork_of_a_run_that_goes_back_meanwhile_runs_its_step() -> None:
     assert (await coordinator.run(Task("t", id="r"))).success
     assert calls == [*"abcabc"]
     records = map(decode_record, store.table.runs["r"].records)
-    store.end = next(position for position, record in enumerate(records) if isinstance(record, RolledBack))
+    store.end = next(
+        position for position, record in enumerate(records) if isinstance(record, RolledBack)
+    )
     assert (await coordinator.resume(await coordinator.fork("r", "b"))).success
     assert calls == [*"abcabc", *"bc"]
 
 
-async def test_other_runs_continue_while_a_log_is_folded_for_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_runs_continue_while_a_log_is_folded_for_a_fork(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     loop, folds = asyncio.get_running_loop(), []
 
     def slow(*log: Any) -> RunState:
@@ -519,7 +599,11 @@ class GoesBack(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         self.looks += 1
         is_bad = request.output == "bad" and self.looks > 1
-        return VerificationResult.fail(ErrorType.CONTRADICTION, is_fact=True) if is_bad else VerificationResult.ok()
+        return (
+            VerificationResult.fail(ErrorType.CONTRADICTION, is_fact=True)
+            if is_bad
+            else VerificationResult.ok()
+        )
 
 
 async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> None:
@@ -529,7 +613,13 @@ async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> 
         first = Step("first", lambda ctx: "good" if ctx.lineage else "bad")
         second = Step("second", lambda ctx: ctx.outputs["first"], goal=goal)
         pipeline = Pipeline([first, second, Step("third", lambda ctx: "done")])
-        return wrap(pipeline, store=store, verifier=GoesBack(), max_retries=max_retries, rollback_on_exhaustion=True)
+        return wrap(
+            pipeline,
+            store=store,
+            verifier=GoesBack(),
+            max_retries=max_retries,
+            rollback_on_exhaustion=True,
+        )
 
     result = await coordinator().run(Task("t", id="r"))
     assert result.success, result.error
@@ -546,7 +636,7 @@ async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> 
         await coordinator(goal="another").fork("r", "third")
 
 
-# --- a store that fails ------------------------------------------------------------------------------------------------------
+# --- a store that fails ---
 
 
 class FailingStore(InMemoryCheckpointStore):
@@ -591,7 +681,9 @@ async def test_a_fork_that_broke_off_is_completed_under_its_id() -> None:
         await coordinator.fork("r", "b", new_id="f")
 
 
-async def test_a_lease_that_cannot_be_had_fails_the_run_as_a_value_and_the_next_one_continues() -> None:
+async def test_a_lease_that_cannot_be_had_fails_the_run_as_a_value_and_the_next_one_continues() -> (
+    None
+):
     chain = Chain()
     chain.block = False
     chain.store = store = FailingStore()
@@ -627,7 +719,9 @@ async def test_a_lease_that_is_late_starts_nothing_and_does_not_wait_for_ever() 
     assert calls == ["first", "second"]
 
 
-async def test_a_submitted_run_that_waits_for_a_person_waits_through_an_outage_of_the_store() -> None:
+async def test_a_submitted_run_that_waits_for_a_person_waits_through_an_outage_of_the_store() -> (
+    None
+):
     store = FailingStore()
     pipeline = Pipeline([Step("asked", lambda ctx: 1, needs_approval=True)])
     async with wrap(pipeline, store=store) as coordinator, asyncio.timeout(5):
@@ -671,6 +765,8 @@ async def test_outputs_that_left_memory_are_read_back(monkeypatch: pytest.Monkey
     async def later(ctx: StepContext) -> list[str]:
         return work(ctx)
 
-    result = await wrap(Pipeline([Step(name, work if name in "ac" else later) for name in "abcd"])).run(Task("t"))
+    result = await wrap(
+        Pipeline([Step(name, work if name in "ac" else later) for name in "abcd"])
+    ).run(Task("t"))
     assert result.output == ["d", "a", "b", "c"]
     assert result.steps[0].output == ["a"]

@@ -21,7 +21,9 @@ class Clock:
         return self.now
 
 
-async def test_who_comes_when_a_late_renewal_has_just_ended_late_asks_again_and_yields(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_who_comes_when_a_late_renewal_has_just_ended_late_asks_again_and_yields(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     clock, others = Clock(), list[asyncio.Task[None]]()
     monkeypatch.setattr(owner_module, "time", clock)
 
@@ -30,7 +32,9 @@ async def test_who_comes_when_a_late_renewal_has_just_ended_late_asks_again_and_
 
         async def renew_lease(self, owner_id: str, ttl_s: float) -> None:
             self.asked += 1
-            if self.asked == 2:  # it takes longer than the lease is fresh, and another process comes before it is seen to have ended
+            # It takes longer than the lease is fresh, and another process comes before it is seen
+            # to have ended.
+            if self.asked == 2:
                 clock.now += TTL_S
                 others.append(asyncio.create_task(owner.alive()))
 

@@ -1,10 +1,20 @@
-"""What a run keeps in memory does not grow with its steps, whether it was admitted here or read from its log."""
+"""What a run keeps in memory does not grow with its steps, whether it was admitted here or read
+from its log.
+"""
 
 from __future__ import annotations
 
 import pytest
 
-from agentraft_ray import InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    InMemoryCheckpointStore,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.result import Commits
 
 _STEPS = 60
@@ -14,14 +24,18 @@ async def _step(ctx: StepContext) -> str:
     return f"{ctx.step_name} is done."
 
 
-async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_the_log(monkeypatch) -> None:
+async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_the_log(
+    monkeypatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", _STEPS - 1)
     made: list[Commits] = []
 
     begin = Commits.__init__
     monkeypatch.setattr(Commits, "__init__", lambda self: begin(self) or made.append(self))
     store = InMemoryCheckpointStore()
-    coordinator = wrap(Pipeline.repeat(Step("step", _step), _STEPS), verifier=RulesVerifier(), store=store)
+    coordinator = wrap(
+        Pipeline.repeat(Step("step", _step), _STEPS), verifier=RulesVerifier(), store=store
+    )
     result = await coordinator.run(Task("go", id="long"))
     again = await coordinator.result("long")
     assert made
@@ -31,7 +45,9 @@ async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_th
         assert found.steps[7].output == "step[7] is done."
 
 
-async def test_small_outputs_do_not_fill_memory_beyond_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_small_outputs_do_not_fill_memory_beyond_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 2_600)
     seen: list[int] = []
 

@@ -36,8 +36,14 @@ async def work(ctx: StepContext) -> str:
     return "The work is done."
 
 
-def coordinator_for(store: InMemoryCheckpointStore, step: Callable[..., Any] = work, *, needs_approval: bool = True) -> Coordinator:
-    return wrap(Pipeline([Step("work", step, needs_approval=needs_approval)]), store=store, verifier=RulesVerifier())
+def coordinator_for(
+    store: InMemoryCheckpointStore, step: Callable[..., Any] = work, *, needs_approval: bool = True
+) -> Coordinator:
+    return wrap(
+        Pipeline([Step("work", step, needs_approval=needs_approval)]),
+        store=store,
+        verifier=RulesVerifier(),
+    )
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -89,7 +95,9 @@ async def test_inboxes_of_runs_that_start_to_wait_are_read_in_batches() -> None:
 
     store = GatedStore()
     async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
-        results = asyncio.gather(*(coordinator.run(Task("quick", id=f"r{number}")) for number in range(100)))
+        results = asyncio.gather(
+            *(coordinator.run(Task("quick", id=f"r{number}")) for number in range(100))
+        )
         await until(lambda: sum(row.status == "parked" for row in store.table.runs.values()) == 100)
         gate.set()
         assert all(result.is_parked for result in await results)
@@ -114,7 +122,8 @@ async def test_command_sent_before_the_admission_is_answered_is_taken() -> None:
             if admissions[0].run_id == "r":
                 await self.push_command("r", cancel_command("ann"))
                 await self.push_command("other", cancel_command("ann"))
-                await until(lambda: "other" in self.read_ids)  # so the entry for "r" has been read too
+                # So the entry for "r" has been read too.
+                await until(lambda: "other" in self.read_ids)
             return answers
 
     async with asyncio.timeout(WAIT_S), coordinator_for(SlowAdmission()) as coordinator:
@@ -135,7 +144,11 @@ async def test_command_queued_for_a_dead_owner_is_taken_at_the_next_claim() -> N
 @pytest.mark.usefixtures("without_sweeps")
 async def test_submitter_follows_a_waiting_run_that_another_owner_claims() -> None:
     store = InMemoryCheckpointStore()
-    async with asyncio.timeout(WAIT_S), coordinator_for(store) as first, coordinator_for(store) as second:
+    async with (
+        asyncio.timeout(WAIT_S),
+        coordinator_for(store) as first,
+        coordinator_for(store) as second,
+    ):
         handle = await first.submit(Task("quick", id="r"))
         manager = await first.connection.manager()
         await until(lambda: manager.runs["r"].is_reported)
@@ -143,7 +156,8 @@ async def test_submitter_follows_a_waiting_run_that_another_owner_claims() -> No
         assert (await second.resume("r")).is_parked
         await until(lambda: "r" in manager.pending and manager.pending["r"].watch)
         assert (await Client(store).audit("r")).owners == 2
-        await Client(store).approve("r", "work")  # queued for the second owner, which no longer holds the run
+        # Queued for the second owner, which no longer holds the run.
+        await Client(store).approve("r", "work")
         assert (await handle.result()).success
 
 
@@ -155,7 +169,10 @@ async def test_cancelling_one_of_two_callers_does_not_drain_the_run() -> None:
         await gate.wait()
         return "The work is done."
 
-    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), gated, needs_approval=False) as coordinator:
+    async with (
+        asyncio.timeout(WAIT_S),
+        coordinator_for(InMemoryCheckpointStore(), gated, needs_approval=False) as coordinator,
+    ):
         first, second = (asyncio.create_task(coordinator.run(Task("t", id="r"))) for _ in range(2))
         manager = await coordinator.connection.manager()
         await until(lambda: calls and len(manager.runs["r"].followers) == 2)
@@ -202,15 +219,23 @@ async def test_map_limits_concurrency_and_reports_invalid_tasks() -> None:
         return "The work is done."
 
     tasks = (Task("t", id=run_id) for run_id in ("a", "b", "c", "not an id", "d", "e"))
-    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), count, needs_approval=False) as coordinator:
-        results = {result.run_id: result.error_kind async for result in coordinator.map(tasks, max_concurrency=3)}
+    async with (
+        asyncio.timeout(WAIT_S),
+        coordinator_for(InMemoryCheckpointStore(), count, needs_approval=False) as coordinator,
+    ):
+        results = {
+            result.run_id: result.error_kind
+            async for result in coordinator.map(tasks, max_concurrency=3)
+        }
         with pytest.raises(InvalidConfig, match="needs a Task"):
             await anext(coordinator.map(["a"]))
     assert results == dict.fromkeys("abcde", "") | {"not an id": "InvalidConfig"}
     assert most == 3
 
 
-async def test_map_continues_decided_runs_and_yields_waiting_runs_last(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_map_continues_decided_runs_and_yields_waiting_runs_last(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.window._POLL_S", 0)  # as on a busy machine
 
     async def approve_first(ctx: StepContext) -> str:
@@ -218,9 +243,20 @@ async def test_map_continues_decided_runs_and_yields_waiting_runs_last(monkeypat
             await coordinator.approve("first", "work")
         return "The work is done."
 
-    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), approve_first) as coordinator:
-        results = [result async for result in coordinator.map([Task("t", id="first"), Task("t", id="second")], max_concurrency=1)]
-    assert [(result.run_id, result.status) for result in results] == [("first", "succeeded"), ("second", "waiting")]
+    async with (
+        asyncio.timeout(WAIT_S),
+        coordinator_for(InMemoryCheckpointStore(), approve_first) as coordinator,
+    ):
+        results = [
+            result
+            async for result in coordinator.map(
+                [Task("t", id="first"), Task("t", id="second")], max_concurrency=1
+            )
+        ]
+    assert [(result.run_id, result.status) for result in results] == [
+        ("first", "succeeded"),
+        ("second", "waiting"),
+    ]
 
 
 async def test_map_continues_a_decided_run_while_others_are_running() -> None:
@@ -232,12 +268,19 @@ async def test_map_continues_a_decided_run_while_others_are_running() -> None:
 
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(WAIT_S), coordinator_for(store, wait_for_first) as coordinator:
-        results = [result async for result in coordinator.map([Task("t", id="first"), Task("t", id="second")], max_concurrency=1)]
+        results = [
+            result
+            async for result in coordinator.map(
+                [Task("t", id="first"), Task("t", id="second")], max_concurrency=1
+            )
+        ]
         assert not coordinator.connection.follows("second")
     assert [result.status for result in results] == ["succeeded", "waiting"]
 
 
-async def test_map_returns_waiting_runs_when_too_many_are_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_map_returns_waiting_runs_when_too_many_are_held_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.window._MAX_WAITING", 2)
     async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore()) as coordinator:
         results = coordinator.map([Task("slow"), Task("t"), Task("t")])
@@ -252,7 +295,10 @@ async def test_handle_returns_the_result_of_a_retry(is_read_before: bool) -> Non
             raise NonRetryableError("not yet")
         return "The work is done."
 
-    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), fail_once, needs_approval=False) as coordinator:
+    async with (
+        asyncio.timeout(WAIT_S),
+        coordinator_for(InMemoryCheckpointStore(), fail_once, needs_approval=False) as coordinator,
+    ):
         handle = await coordinator.submit(Task("t", id="r"))
         if is_read_before:
             assert await handle.result() is await handle.result()

@@ -1,4 +1,6 @@
-"""`RunManager` when the store loses records or the lease lapses. The cluster simulation found these cases."""
+"""`RunManager` when the store loses records or the lease lapses. The cluster simulation found these
+cases.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,15 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, RulesVerifier, Step, StepContext, Task
+from agentraft_ray import (
+    InMemoryCheckpointStore,
+    Limits,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+)
 from agentraft_ray._api import pipeline_factory
 from agentraft_ray._protocol.records import CommandTaken
 from agentraft_ray._runtime.commands import wake_command
@@ -41,9 +51,20 @@ class Service:
         self.client = Client(self.store)
         self.may_return = asyncio.Event()
         self.executions = 0
-        compiled = compile_pipeline(Pipeline([Step("work", self._work, needs_approval=True)]), RulesVerifier(), RunSettings())
+        compiled = compile_pipeline(
+            Pipeline([Step("work", self._work, needs_approval=True)]),
+            RulesVerifier(),
+            RunSettings(),
+        )
         self.hosted = pipeline_factory(compiled, self.client, None)()
-        self.manager = RunManager(self.client.logs, Owner(self.store, 600.0), LocalExecutor, self._find, persistent=True, poll_s=0.002)
+        self.manager = RunManager(
+            self.client.logs,
+            Owner(self.store, 600.0),
+            LocalExecutor,
+            self._find,
+            persistent=True,
+            poll_s=0.002,
+        )
 
     @property
     def row(self) -> RunRow:
@@ -120,7 +141,9 @@ async def test_run_is_resumed_when_the_claim_of_its_next_owner_is_lost(service: 
     await until(lambda: service.row.status == "parked")
 
 
-async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
     restore = service.manager.recovery.restore
 
     async def restore_during_a_lapse(*args: Any) -> Any:
@@ -135,7 +158,9 @@ async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(servic
     assert service.executions == 1
 
 
-async def test_wait_is_reported_when_the_inboxes_cannot_be_read(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_is_reported_when_the_inboxes_cannot_be_read(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def fail(run_ids: object) -> None:
         raise StoreUnavailable("the store does not answer", url="")
 
@@ -144,7 +169,9 @@ async def test_wait_is_reported_when_the_inboxes_cannot_be_read(service: Service
     assert service.manager.runs["r"].is_reported
 
 
-async def test_inbox_that_was_read_in_an_earlier_epoch_is_ignored(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_inbox_that_was_read_in_an_earlier_epoch_is_ignored(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
     manager, inbox = service.manager, service.store.inbox
 
     async def reply_after_a_restart(run_id: str) -> list[Command]:
@@ -160,18 +187,27 @@ async def test_inbox_that_was_read_in_an_earlier_epoch_is_ignored(service: Servi
     monkeypatch.setattr(service.store, "inbox", reply_after_a_restart)
     await manager.deliver(["r"])
     await service.wait_for_approval()
-    assert sum(isinstance(record, CommandTaken) for record, _ in await service.client.logs.records("r")) == 1
+    assert (
+        sum(
+            isinstance(record, CommandTaken) for record, _ in await service.client.logs.records("r")
+        )
+        == 1
+    )
 
 
 async def test_run_that_the_manager_cannot_continue_waits_for_an_operator(service: Service) -> None:
     service.manager.interrupt(service.manager.runs["r"], RuntimeError("a secret"))
     await until(lambda: service.row.status == "parked")
-    assert (await service.client.result("r")).waiting_for == ("poisoned:its coordinator failed with RuntimeError",)
+    assert (await service.client.result("r")).waiting_for == (
+        "poisoned:its coordinator failed with RuntimeError",
+    )
     service.manager.recover(["r"])
     await until(lambda: service.executions == 2)
 
 
-async def test_run_that_cannot_be_restored_can_be_cancelled(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_that_cannot_be_restored_can_be_cancelled(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def fail(*_: object) -> None:
         raise RuntimeError("cannot restore")
 

@@ -7,13 +7,26 @@ import time
 from collections import Counter
 from typing import Any
 
-from agentraft_ray import Budget, Event, EventType, Pipeline, RulesVerifier, Step, StepContext, Task, VerifyInput, wrap
+from agentraft_ray import (
+    Budget,
+    Event,
+    EventType,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    VerifyInput,
+    wrap,
+)
 from agentraft_ray.pipeline import Vote
 from agentraft_ray.verifier import CallableVerifier
 
 
 class Provider:
-    """Refuses connections for a while; `paid` counts the calls that it has served, `refused` all others, each by run."""
+    """Refuses connections for a while; `paid` counts the calls that it has served, `refused` all
+    others, each by run.
+    """
 
     def __init__(self, away_s: float) -> None:
         self.is_back_at = time.monotonic() + away_s
@@ -30,8 +43,12 @@ class Provider:
 
 async def test_thirty_runs_wait_for_a_provider_and_pay_once_each() -> None:
     provider = Provider(away_s=1.5)
-    async with wrap(Pipeline([Step("ask", provider)]), verifier=RulesVerifier(), store="memory") as coordinator:
-        results = await asyncio.gather(*(coordinator.run(Task("t", id=f"r{number}")) for number in range(30)))
+    async with wrap(
+        Pipeline([Step("ask", provider)]), verifier=RulesVerifier(), store="memory"
+    ) as coordinator:
+        results = await asyncio.gather(
+            *(coordinator.run(Task("t", id=f"r{number}")) for number in range(30))
+        )
     assert {result.status for result in results} == {"succeeded"}
     assert provider.paid == {f"r{number}": 1 for number in range(30)}
     assert provider.refused.total() <= 30 + 5, "one run at a time tries for all"
@@ -44,9 +61,17 @@ async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too
         ran.append(time.monotonic())
         return "Something else."
 
-    steps = [Step("ask", provider, after=()), Step("other", other, after=()), Step("both", lambda ctx: "Both.", after=("ask", "other"))]
+    steps = [
+        Step("ask", provider, after=()),
+        Step("other", other, after=()),
+        Step("both", lambda ctx: "Both.", after=("ask", "other")),
+    ]
     events: list[Event] = []
-    words: dict[str, Any] = {"store": "memory", "budget": Budget(attempts=3, seconds=1), "on_event": events.append}
+    words: dict[str, Any] = {
+        "store": "memory",
+        "budget": Budget(attempts=3, seconds=1),
+        "on_event": events.append,
+    }
     async with wrap(Pipeline(steps), verifier=RulesVerifier(), **words) as coordinator:
         result = await coordinator.run(Task("t"))
     assert result.status == "succeeded", result.error
@@ -59,7 +84,9 @@ async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too
 async def test_outage_does_not_use_attempts_of_voting_steps() -> None:
     provider = Provider(away_s=1.0)
     steps = [Step(name, provider, vote=Vote(margin=2)) for name in ("one", "two", "three")]
-    async with wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", budget=Budget(attempts=6)) as coordinator:
+    async with wrap(
+        Pipeline(steps), verifier=RulesVerifier(), store="memory", budget=Budget(attempts=6)
+    ) as coordinator:
         result = await coordinator.run(Task("t"))
     assert result.status == "succeeded", result.error
     assert provider.paid.total() == 6
@@ -74,15 +101,24 @@ async def test_a_mistake_in_the_code_still_fails_every_run_at_once() -> None:
 
     began = time.monotonic()
     async with wrap(Pipeline([read]), verifier=RulesVerifier(), store="memory") as coordinator:
-        results = await asyncio.gather(*(coordinator.run(Task("t", id=f"r{number}")) for number in range(30)))
+        results = await asyncio.gather(
+            *(coordinator.run(Task("t", id=f"r{number}")) for number in range(30))
+        )
     assert {result.error_kind for result in results} == {"MaxRetriesExceeded"}
     assert set(calls.values()) == {3}
     assert time.monotonic() - began < 5.0
 
 
-async def test_a_run_that_has_waited_long_enough_says_for_what_and_continues_when_it_is_resumed() -> None:
+async def test_a_run_that_has_waited_long_enough_says_for_what_and_continues_when_it_is_resumed() -> (
+    None
+):
     provider = Provider(away_s=1.0)
-    async with wrap(Pipeline([Step("ask", provider)]), verifier=RulesVerifier(), store="memory", outage_timeout_s=0) as coordinator:
+    async with wrap(
+        Pipeline([Step("ask", provider)]),
+        verifier=RulesVerifier(),
+        store="memory",
+        outage_timeout_s=0,
+    ) as coordinator:
         waiting = await coordinator.run(Task("t", id="r"))
         assert waiting.status == "waiting"
         assert waiting.waiting_for[0].startswith("outage:ask: ConnectionRefusedError")
@@ -102,7 +138,11 @@ async def test_a_run_waits_for_its_judge_and_its_step_runs_once() -> None:
             raise ConnectionRefusedError(111, "Connection refused")
         return True
 
-    async with wrap(Pipeline([work]), verifier=CallableVerifier(judge), store="memory") as coordinator:
-        results = await asyncio.gather(*(coordinator.run(Task("t", id=f"r{number}")) for number in range(10)))
+    async with wrap(
+        Pipeline([work]), verifier=CallableVerifier(judge), store="memory"
+    ) as coordinator:
+        results = await asyncio.gather(
+            *(coordinator.run(Task("t", id=f"r{number}")) for number in range(10))
+        )
     assert {result.status for result in results} == {"succeeded"}
     assert set(ran.values()) == {1}

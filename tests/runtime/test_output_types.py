@@ -100,7 +100,10 @@ def test_conversion_keeps_the_container(value: Any, annotation: Any, expected: A
     assert repr(OutputType.of_annotation(annotation).validate(value, "it")) == repr(expected)
 
 
-@pytest.mark.parametrize(("value", "annotation"), [({"1": "a", "01": "b"}, dict[int, str]), ({"1.0", "1.00"}, set[Decimal])])
+@pytest.mark.parametrize(
+    ("value", "annotation"),
+    [({"1": "a", "01": "b"}, dict[int, str]), ({"1.0", "1.00"}, set[Decimal])],
+)
 def test_conversion_does_not_drop_items(value: Any, annotation: Any) -> None:
     with pytest.raises(OutputMismatch, match="that are equal"):
         verified(value, annotation)
@@ -108,7 +111,9 @@ def test_conversion_does_not_drop_items(value: Any, annotation: Any) -> None:
 
 def test_each_union_uses_its_own_order() -> None:
     key = uuid.uuid4()
-    assert verified({"source": str(key), "target": str(key)}, Reference) == Reference(key, Path(str(key)))
+    assert verified({"source": str(key), "target": str(key)}, Reference) == Reference(
+        key, Path(str(key))
+    )
 
 
 def test_instance_of_an_unknown_class_is_converted_once() -> None:
@@ -127,5 +132,10 @@ async def test_step_cannot_change_the_prices_of_other_runs() -> None:
         prices.clear()
         return known
 
-    async with wrap(Pipeline([count]), store="memory", prices={"model": Price(1.0, 2.0)}) as coordinator:
-        assert [(await coordinator.run(Task(goal))).output for goal in ("First", "Second")] == [1, 1]
+    async with wrap(
+        Pipeline([count]), store="memory", prices={"model": Price(1.0, 2.0)}
+    ) as coordinator:
+        assert [(await coordinator.run(Task(goal))).output for goal in ("First", "Second")] == [
+            1,
+            1,
+        ]

@@ -1,4 +1,6 @@
-"""A coordinator that stood still for longer than its lease: its runs are others' by now, and it writes and runs nothing of them."""
+"""A coordinator that stood still for longer than its lease: its runs are others' by now, and it
+writes and runs nothing of them.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,17 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import AgentRaftConfig, InMemoryCheckpointStore, Limits, Pipeline, RetryPolicy, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    AgentRaftConfig,
+    InMemoryCheckpointStore,
+    Limits,
+    Pipeline,
+    RetryPolicy,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray._protocol.records import OwnerClaimed, decode_record
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import end_unattended
@@ -32,7 +44,9 @@ async def until(condition: Callable[[], Any]) -> None:
 class StandsStill(RunLogs):
     """Reads its first log only after `meanwhile`."""
 
-    def __init__(self, store: InMemoryCheckpointStore, meanwhile: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, store: InMemoryCheckpointStore, meanwhile: Callable[[], Awaitable[None]]
+    ) -> None:
         super().__init__(store, NoCipher())
         self._meanwhile: Callable[[], Awaitable[None]] | None = meanwhile
 
@@ -43,7 +57,9 @@ class StandsStill(RunLogs):
         return await super().fold(run_id, note)
 
 
-async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owner(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owner(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     store, gate, ran = InMemoryCheckpointStore(), asyncio.Event(), list[str]()
 
     def coordinator(name: str) -> Coordinator:
@@ -52,7 +68,11 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
             await gate.wait()
             return "done"
 
-        return wrap(Pipeline([Step("ask", lambda ctx: "x", needs_approval=True), Step("work", work)]), store=store, limits=LIMITS)
+        return wrap(
+            Pipeline([Step("ask", lambda ctx: "x", needs_approval=True), Step("work", work)]),
+            store=store,
+            limits=LIMITS,
+        )
 
     here, there = coordinator("here"), coordinator("there")
     await here.run(Task("t", id="r"))
@@ -75,7 +95,9 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
 
 async def test_who_cancels_a_run_that_is_taken_meanwhile_leaves_it_to_its_new_owner() -> None:
     store = InMemoryCheckpointStore()
-    coordinator = wrap(Pipeline([Step("ask", lambda ctx: "x", needs_approval=True)]), store=store, limits=LIMITS)
+    coordinator = wrap(
+        Pipeline([Step("ask", lambda ctx: "x", needs_approval=True)]), store=store, limits=LIMITS
+    )
     await coordinator.run(Task("t", id="r"))
     await coordinator.approve("r", "ask")
     logs = RunLogs(store, NoCipher())
@@ -83,7 +105,9 @@ async def test_who_cancels_a_run_that_is_taken_meanwhile_leaves_it_to_its_new_ow
     async def taken_over() -> None:
         store.table.leases.clear()
         await store.renew_lease("successor", 60.0)
-        assert (await logs.claim("r", "successor", await logs.meta("r"), 0)).kind is AnswerKind.APPENDED
+        assert (
+            await logs.claim("r", "successor", await logs.meta("r"), 0)
+        ).kind is AnswerKind.APPENDED
 
     assert not await end_unattended(StandsStill(store, taken_over), "canceller", "r", poll_s=0.001)
     last = decode_record(store.table.runs["r"].records[-1])
@@ -91,7 +115,9 @@ async def test_who_cancels_a_run_that_is_taken_meanwhile_leaves_it_to_its_new_ow
     assert last.owner == "successor"
 
 
-async def test_a_step_that_another_coordinator_has_committed_is_not_tried_again_after_the_lease_had_ended() -> None:
+async def test_a_step_that_another_coordinator_has_committed_is_not_tried_again_after_the_lease_had_ended() -> (
+    None
+):
     store, ran = InMemoryCheckpointStore(), list[str]()
 
     def coordinator(name: str) -> Coordinator:
@@ -99,7 +125,10 @@ async def test_a_step_that_another_coordinator_has_committed_is_not_tried_again_
             ran.append(f"{name} {ctx.attempt}")
             return ran[-1]
 
-        verifier, retry = CallableVerifier(lambda request: request.attempt > 0, "second"), RetryPolicy(base_delay=0.2)
+        verifier, retry = (
+            CallableVerifier(lambda request: request.attempt > 0, "second"),
+            RetryPolicy(base_delay=0.2),
+        )
         config = AgentRaftConfig(verifier=verifier, store=store, limits=LIMITS, retry=retry)
         return wrap(Pipeline([Step("work", work)]), config=config)
 
@@ -139,7 +168,9 @@ async def test_a_run_that_is_taken_before_its_admission_is_answered_is_not_run_t
         ran.append(ctx.run_id)
         return "done"
 
-    here, there = (wrap(Pipeline([Step("work", work)]), store=store, limits=LIMITS) for _ in range(2))
+    here, there = (
+        wrap(Pipeline([Step("work", work)]), store=store, limits=LIMITS) for _ in range(2)
+    )
     first = asyncio.create_task(here.run(Task("t", id="r")))
     await store.written.wait()
     store.table.leases.clear()
@@ -158,8 +189,12 @@ async def test_a_run_whose_caller_is_cancelled_during_its_admission_is_free_for_
             await gate.wait()
         return "done"
 
-    here, there = (wrap(Pipeline([Step("work", work)]), store=store, limits=LIMITS) for _ in range(2))
-    keeps_the_lease, cancelled = (asyncio.create_task(here.run(Task("t", id=run_id))) for run_id in ("long", "r"))
+    here, there = (
+        wrap(Pipeline([Step("work", work)]), store=store, limits=LIMITS) for _ in range(2)
+    )
+    keeps_the_lease, cancelled = (
+        asyncio.create_task(here.run(Task("t", id=run_id))) for run_id in ("long", "r")
+    )
     await store.written.wait()
     cancelled.cancel()
     await asyncio.wait([cancelled])
@@ -178,6 +213,8 @@ async def test_a_step_that_has_not_started_when_its_run_fails_never_does() -> No
         ran.append("paid")
         return "paid"
 
-    pipeline = Pipeline([Step("fails", fails, after=(), max_retries=0), Step("pays", pays, after=())])
+    pipeline = Pipeline(
+        [Step("fails", fails, after=(), max_retries=0), Step("pays", pays, after=())]
+    )
     assert not (await wrap(pipeline, store="memory").run(Task("t"))).success
     assert not ran

@@ -1,4 +1,6 @@
-"""Properties over random graphs and random verdicts: who sees what, how often a step runs, what a resume repeats."""
+"""Properties over random graphs and random verdicts: who sees what, how often a step runs, what a
+resume repeats.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,10 @@ BAD = [one for one in ErrorType if one is not ErrorType.NONE]
 def graphs(draw: st.DrawFn) -> list[tuple[int, ...]]:
     """Parents of each step, earlier ones only."""
     size = draw(st.integers(1, 7))
-    return [tuple(sorted(draw(st.sets(st.integers(0, n - 1), max_size=3)))) if n else () for n in range(size)]
+    return [
+        tuple(sorted(draw(st.sets(st.integers(0, n - 1), max_size=3)))) if n else ()
+        for n in range(size)
+    ]
 
 
 def ancestors(graph: list[tuple[int, ...]], step: int) -> set[int]:
@@ -56,7 +61,12 @@ def pipeline(graph: list[tuple[int, ...]], calls: Counter[str]) -> Pipeline:
         await asyncio.sleep(0)
         return {"saw": sorted(ctx.outputs), "try": ctx.attempt, "lineage": ctx.lineage}
 
-    return Pipeline([Step(f"s{n}", work, after=[f"s{parent}" for parent in parents]) for n, parents in enumerate(graph)])
+    return Pipeline(
+        [
+            Step(f"s{n}", work, after=[f"s{parent}" for parent in parents])
+            for n, parents in enumerate(graph)
+        ]
+    )
 
 
 async def run_to_the_end(coordinator: Coordinator, **options: Any) -> RunResult:
@@ -77,11 +87,20 @@ def test_every_step_runs_once_and_sees_exactly_its_ancestors(graph: list[tuple[i
 
 @given(graphs(), st.data())
 @settings(max_examples=30)
-def test_attempts_are_those_that_the_verdicts_ask_for(graph: list[tuple[int, ...]], data: st.DataObject) -> None:
+def test_attempts_are_those_that_the_verdicts_ask_for(
+    graph: list[tuple[int, ...]], data: st.DataObject
+) -> None:
     rejections = [data.draw(st.integers(0, 3)) for _ in graph]
-    script = {f"s{n}": [*(data.draw(st.sampled_from(BAD)) for _ in range(count)), ErrorType.NONE] for n, count in enumerate(rejections)}
+    script = {
+        f"s{n}": [*(data.draw(st.sampled_from(BAD)) for _ in range(count)), ErrorType.NONE]
+        for n, count in enumerate(rejections)
+    }
     calls: Counter[str] = Counter()
-    result = asyncio.run(run_to_the_end(wrap(pipeline(graph, calls), verifier=MockVerifier(script), max_retries=2, limits=QUICK)))
+    result = asyncio.run(
+        run_to_the_end(
+            wrap(pipeline(graph, calls), verifier=MockVerifier(script), max_retries=2, limits=QUICK)
+        )
+    )
     assert result.success is all(count <= 2 for count in rejections)
     if result.success:
         assert [one.attempts for one in result.steps] == [count + 1 for count in rejections]
@@ -94,12 +113,16 @@ def test_attempts_are_those_that_the_verdicts_ask_for(graph: list[tuple[int, ...
 
 @given(graphs(), st.integers(1, 20))
 @settings(max_examples=30)
-def test_a_run_cancelled_anywhere_resumes_without_repeating_a_commit(graph: list[tuple[int, ...]], turns: int) -> None:
+def test_a_run_cancelled_anywhere_resumes_without_repeating_a_commit(
+    graph: list[tuple[int, ...]], turns: int
+) -> None:
     calls: Counter[str] = Counter()
 
     async def scene() -> None:
         store = InMemoryCheckpointStore()
-        work = asyncio.create_task(wrap(pipeline(graph, calls), store=store, limits=QUICK).run(Task("t", id="r")))
+        work = asyncio.create_task(
+            wrap(pipeline(graph, calls), store=store, limits=QUICK).run(Task("t", id="r"))
+        )
         for _ in range(turns):
             await asyncio.sleep(0)
         work.cancel()
@@ -120,17 +143,32 @@ def test_a_run_cancelled_anywhere_resumes_without_repeating_a_commit(graph: list
 
 @given(graphs(), st.integers(0, 12))
 @settings(max_examples=30)
-def test_a_budget_of_attempts_is_never_overshot(graph: list[tuple[int, ...]], attempts: int) -> None:
+def test_a_budget_of_attempts_is_never_overshot(
+    graph: list[tuple[int, ...]], attempts: int
+) -> None:
     calls: Counter[str] = Counter()
-    verifier = MockVerifier({f"s{n}": [ErrorType.GOAL_DRIFT, ErrorType.NONE] for n in range(len(graph))})
-    result = asyncio.run(run_to_the_end(wrap(pipeline(graph, calls), verifier=verifier, budget=Budget(attempts=attempts), limits=QUICK)))
+    verifier = MockVerifier(
+        {f"s{n}": [ErrorType.GOAL_DRIFT, ErrorType.NONE] for n in range(len(graph))}
+    )
+    result = asyncio.run(
+        run_to_the_end(
+            wrap(
+                pipeline(graph, calls),
+                verifier=verifier,
+                budget=Budget(attempts=attempts),
+                limits=QUICK,
+            )
+        )
+    )
     assert calls.total() <= attempts
     assert result.success is (attempts >= 2 * len(graph))
     assert result.success or result.error_kind == "BudgetExhausted"
 
 
 class Moody(Verifier):
-    """Verdicts drawn from a seed: passes, rejections with and without blame, abstentions, faults; also about suspects."""
+    """Verdicts drawn from a seed: passes, rejections with and without blame, abstentions, faults;
+    also about suspects.
+    """
 
     def __init__(self, seed: int, size: int) -> None:
         self._random = random.Random(seed)
@@ -148,11 +186,18 @@ class Moody(Verifier):
         blame = f"s{self._random.randrange(self._size)}" if dice < 0.9 else None
         return VerificationResult.fail(self._random.choice(BAD), blame=blame)
 
-    async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
+    async def second_opinion(
+        self, request: VerifyInput, previous: str
+    ) -> VerificationResult | None:
         return await self.verify(request) if self._random.random() < 0.7 else None
 
 
-@given(graphs(), st.integers(0, 2**32), st.booleans(), st.sampled_from([None, Vote(margin=2, max_samples=6)]))
+@given(
+    graphs(),
+    st.integers(0, 2**32),
+    st.booleans(),
+    st.sampled_from([None, Vote(margin=2, max_samples=6)]),
+)
 @settings(max_examples=40)
 def test_whatever_the_verdicts_a_run_ends_or_waits_and_its_log_folds(
     graph: list[tuple[int, ...]], seed: int, back: bool, vote: Vote | None
@@ -161,7 +206,12 @@ def test_whatever_the_verdicts_a_run_ends_or_waits_and_its_log_folds(
         store = InMemoryCheckpointStore()
         steps = [replace(step, vote=vote) for step in pipeline(graph, Counter()).steps]
         coordinator = wrap(
-            Pipeline(steps), store=store, verifier=Moody(seed, len(graph)), max_retries=3, rollback_on_exhaustion=back, limits=QUICK
+            Pipeline(steps),
+            store=store,
+            verifier=Moody(seed, len(graph)),
+            max_retries=3,
+            rollback_on_exhaustion=back,
+            limits=QUICK,
         )
         result = await run_to_the_end(coordinator)
         for _ in range(6):

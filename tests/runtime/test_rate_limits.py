@@ -49,9 +49,16 @@ async def server() -> AsyncIterator[ModelServer]:
         yield started
 
 
-def limited(step: Step | Callable[..., Any], rate_limits: dict[str, RateLimit], **options: Any) -> Coordinator:
+def limited(
+    step: Step | Callable[..., Any], rate_limits: dict[str, RateLimit], **options: Any
+) -> Coordinator:
     steps = [step if isinstance(step, Step) else Step("work", step)]
-    return wrap(Pipeline(steps), store="memory", rate_limits=rate_limits, **{"verifier": RulesVerifier(), **options})
+    return wrap(
+        Pipeline(steps),
+        store="memory",
+        rate_limits=rate_limits,
+        **{"verifier": RulesVerifier(), **options},
+    )
 
 
 def hello() -> str:
@@ -83,8 +90,12 @@ async def test_pipelines_share_a_limit_by_name(granted: Granted) -> None:
     async def work(ctx: StepContext) -> str:
         return await ctx.call(search, name="search", rate_limit="search")
 
-    runs = asyncio.gather(*(limited(work, {"search": RateLimit(max_concurrency=2)}).run(Task("go")) for _ in range(5)))
-    await until(lambda: granted.requested == 5 and len(running) >= 2, "all calls have requested a slot")
+    runs = asyncio.gather(
+        *(limited(work, {"search": RateLimit(max_concurrency=2)}).run(Task("go")) for _ in range(5))
+    )
+    await until(
+        lambda: granted.requested == 5 and len(running) >= 2, "all calls have requested a slot"
+    )
     assert len(running) == 2
     gate.set()
     assert {result.status for result in await runs} == {"succeeded"}
@@ -93,7 +104,9 @@ async def test_pipelines_share_a_limit_by_name(granted: Granted) -> None:
 @pytest.mark.parametrize("fn", [greet, greet_sync])
 async def test_waiting_does_not_use_the_step_timeout(fn: Any, granted: Granted) -> None:
     release = await take_slot("search")
-    run = asyncio.ensure_future(limited(Step("work", fn, timeout_s=0.5, max_retries=0), {"search": ONE}).run(Task("go")))
+    run = asyncio.ensure_future(
+        limited(Step("work", fn, timeout_s=0.5, max_retries=0), {"search": ONE}).run(Task("go"))
+    )
     await until(lambda: granted.requested == 2, "the step is waiting")
     assert not (await asyncio.wait([run], timeout=0.6))[0]
     release()
@@ -128,7 +141,9 @@ async def test_replayed_call_is_not_counted(granted: Granted) -> None:
 
 
 @pytest.mark.parametrize("client", ["async", "sync", "blocking", "httpx", "urllib3"])
-async def test_every_http_request_is_counted(client: str, server: ModelServer, granted: Granted) -> None:
+async def test_every_http_request_is_counted(
+    client: str, server: ModelServer, granted: Granted
+) -> None:
     server.script = lambda _: BUSY if len(server.asked) < 5 else Reply(text="Hello there.")
     url = server.base_url("openai")
 
@@ -148,10 +163,18 @@ async def test_every_http_request_is_counted(client: str, server: ModelServer, g
             return [http.post(f"{url}/chat/completions", json=CHAT).status_code for _ in range(5)]
 
     def with_urllib3() -> object:
-        with urllib3.PoolManager(retries=urllib3.Retry(9, status_forcelist=[429], allowed_methods=None)) as http:
+        with urllib3.PoolManager(
+            retries=urllib3.Retry(9, status_forcelist=[429], allowed_methods=None)
+        ) as http:
             return http.request("POST", f"{url}/chat/completions", json=CHAT).status
 
-    fns = {"async": with_async, "sync": with_sync, "blocking": lambda: asyncio.run(on_loop()), "httpx": with_httpx, "urllib3": with_urllib3}
+    fns = {
+        "async": with_async,
+        "sync": with_sync,
+        "blocking": lambda: asyncio.run(on_loop()),
+        "httpx": with_httpx,
+        "urllib3": with_urllib3,
+    }
 
     async def work(ctx: StepContext) -> object:
         return await ctx.call(fns[client], name="chat", rate_limit="api")
@@ -161,10 +184,14 @@ async def test_every_http_request_is_counted(client: str, server: ModelServer, g
     assert granted.requests("api") == len(server.asked) == 5
 
 
-async def test_late_request_needs_a_new_permit(server: ModelServer, granted: Granted, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_late_request_needs_a_new_permit(
+    server: ModelServer, granted: Granted, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limited_calls, "_MAX_PERMIT_AGE_S", -1.0)
     verifier = LLMVerifier.openai(model="small", base_url=server.base_url("openai"))
-    await limited(Step("work", lambda _: "Hello there."), {"openai": MANY}, verifier=verifier).run(Task("go"))
+    await limited(Step("work", lambda _: "Hello there."), {"openai": MANY}, verifier=verifier).run(
+        Task("go")
+    )
     assert granted.requests("openai") == 2 * len(server.asked)
 
 
@@ -180,21 +207,35 @@ async def test_nested_call_shares_the_slot(granted: Granted) -> None:
 
 
 @pytest.mark.parametrize("name", ["openai", "openai:small", "small", "127.0.0.1"])
-async def test_verifier_requests_are_counted(name: str, server: ModelServer, granted: Granted) -> None:
+async def test_verifier_requests_are_counted(
+    name: str, server: ModelServer, granted: Granted
+) -> None:
     verifier = LLMVerifier.openai(model="small", base_url=server.base_url("openai"))
-    result = await limited(Step("work", lambda _: "Hello there."), {name: MANY, "anthropic": ONE}, verifier=verifier).run(Task("go"))
+    result = await limited(
+        Step("work", lambda _: "Hello there."), {name: MANY, "anthropic": ONE}, verifier=verifier
+    ).run(Task("go"))
     assert result.status == "succeeded"
     assert granted.ended == [((name,), 150)] * len(server.asked)
 
 
-async def test_verdict_that_waits_too_long_is_requested_again(granted: Granted, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_verdict_that_waits_too_long_is_requested_again(
+    granted: Granted, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._providers.endpoint._BUSY_RETRY_S", 0.01)
     monkeypatch.setattr("agentraft_ray._providers.endpoint._RESPONSE_SHARE", 0.9995)
-    release, verifier = await take_slot("custom"), LLMVerifier(complete_fn=lambda *_: json.dumps(PASS))
-    run = asyncio.ensure_future(
-        limited(Step("work", lambda _: "Hello.", max_retries=0), {"custom": ONE}, verifier=verifier).run(Task("go"))
+    release, verifier = (
+        await take_slot("custom"),
+        LLMVerifier(complete_fn=lambda *_: json.dumps(PASS)),
     )
-    await until(lambda: granted.requested > 1 + Limits().max_verifier_faults, "the verdict has been requested several times")
+    run = asyncio.ensure_future(
+        limited(
+            Step("work", lambda _: "Hello.", max_retries=0), {"custom": ONE}, verifier=verifier
+        ).run(Task("go"))
+    )
+    await until(
+        lambda: granted.requested > 1 + Limits().max_verifier_faults,
+        "the verdict has been requested several times",
+    )
     release()
     assert (await run).status == "succeeded"
 
@@ -226,7 +267,12 @@ async def test_other_runs_overtake_a_batch_for_threads() -> None:
         return "Done."
 
     started: list[str] = []
-    coordinator = limited(work, {}, limits=Limits(max_step_threads=1), on_event=lambda event: started.append(event.type))
+    coordinator = limited(
+        work,
+        {},
+        limits=Limits(max_step_threads=1),
+        on_event=lambda event: started.append(event.type),
+    )
     runs = []
     for run_id in (*(f"batch.{row:024x}" for row in range(5)), "chat"):
         runs.append(asyncio.ensure_future(coordinator.run(Task("go", id=run_id))))
@@ -261,11 +307,22 @@ async def test_unused_limit_is_logged_once(caplog: pytest.LogCaptureFixture) -> 
     coordinator = limited(greet, {"search": ONE, "gpt-typo": ONE})
     for _ in range(2):
         await coordinator.run(Task("go"))
-    assert [record.args[0] for record in caplog.records if "has not matched" in record.message] == ["gpt-typo"]  # type: ignore[index]
+    assert [record.args[0] for record in caplog.records if "has not matched" in record.message] == [
+        "gpt-typo"
+    ]  # type: ignore[index]
 
 
 @pytest.mark.parametrize(
-    "limits", [[ONE], {"openai": 600}, {"": ONE}, {"https://api.openai.com": ONE}, {"OpenAI": ONE}, {"opnai": ONE}, {"antropic:small": ONE}]
+    "limits",
+    [
+        [ONE],
+        {"openai": 600},
+        {"": ONE},
+        {"https://api.openai.com": ONE},
+        {"OpenAI": ONE},
+        {"opnai": ONE},
+        {"antropic:small": ONE},
+    ],
 )
 def test_invalid_limits_are_rejected(limits: Any) -> None:
     with pytest.raises(InvalidConfig, match="rate_limits"):
@@ -273,10 +330,18 @@ def test_invalid_limits_are_rejected(limits: Any) -> None:
 
 
 def test_names_near_a_provider_can_be_valid() -> None:
-    limited(greet, dict.fromkeys(["gemini-3", "openai_2", "openrouter", "localhost:8000", "api.openai.com"], ONE))
+    limited(
+        greet,
+        dict.fromkeys(
+            ["gemini-3", "openai_2", "openrouter", "localhost:8000", "api.openai.com"], ONE
+        ),
+    )
 
 
-@pytest.mark.parametrize("fields", [{}, {"max_concurrency": 0}, {"requests_per_minute": 1.5}, {"tokens_per_minute": True}])
+@pytest.mark.parametrize(
+    "fields",
+    [{}, {"max_concurrency": 0}, {"requests_per_minute": 1.5}, {"tokens_per_minute": True}],
+)
 def test_invalid_limit_is_rejected(fields: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig, match="RateLimit"):
         RateLimit(**fields)
@@ -287,7 +352,10 @@ def test_invalid_limit_is_rejected(fields: dict[str, Any]) -> None:
     [
         (("google_genai", "flash"), {"gemini", "gemini:flash", "google_genai", "flash"}),
         (("", "anthropic/small-20260101"), {"anthropic", "anthropic:small", "small"}),
-        (("openai", "small", "https://user:secret@gateway:4000/v1"), {"gateway", "gateway:4000", "openai"}),
+        (
+            ("openai", "small", "https://user:secret@gateway:4000/v1"),
+            {"gateway", "gateway:4000", "openai"},
+        ),
     ],
 )
 def test_names_of_a_model_call(call: tuple[str, ...], expected: set[str]) -> None:

@@ -1,4 +1,6 @@
-"""Why something happened reaches every reader: the log of the program, events, results, and what `Client` shows."""
+"""Why something happened reaches every reader: the log of the program, events, results, and what
+`Client` shows.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,11 @@ from agentraft_ray import (
 from agentraft_ray.client import Client
 from agentraft_ray.verifier import AllOf, CallableVerifier, Verifier, VerifyInput
 
-WHY, HINT, EVIDENCE = "the sum differs from the order", "compare it with the order", ("1,249.50", "line 3")
+WHY, HINT, EVIDENCE = (
+    "the sum differs from the order",
+    "compare it with the order",
+    ("1,249.50", "line 3"),
+)
 REMARKS: dict[str, Any] = {"reasoning": WHY, "hint": HINT, "evidence": EVIDENCE}
 NO_DELAY = Limits(verifier_retry_delay_s=0.0)
 
@@ -52,10 +58,14 @@ async def adivide(ctx: Any) -> list[float]:
 
 
 @pytest.mark.parametrize("fn", [divide, adivide], ids=["in a thread", "async"])
-async def test_the_place_that_raised_is_in_log_event_result_and_ledger(fn: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_place_that_raised_is_in_log_event_result_and_ledger(
+    fn: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     store, events = InMemoryCheckpointStore(), list[Event]()
     with caplog.at_level(logging.WARNING):
-        result = await wrap(Pipeline([Step("sum", fn)]), store=store, max_retries=0, on_event=events.append).run(Task("t", id="r"))
+        result = await wrap(
+            Pipeline([Step("sum", fn)]), store=store, max_retries=0, on_event=events.append
+        ).run(Task("t", id="r"))
     assert result.failed_step is not None
     view, timeline = await Client(store).view("r"), await Client(store).timeline("r")
     told = [
@@ -67,8 +77,17 @@ async def test_the_place_that_raised_is_in_log_event_result_and_ledger(fn: Any, 
         view.steps_shown[0].error,
         next(entry.detail for entry in timeline.entries if entry.kind == "failed"),
     ]
-    assert [text for text in told if f"ZeroDivisionError: division by zero ({PLACE})" not in (text or "")] == []
-    tracebacks = [caplog.text, result.failed_step.traceback, view.steps_shown[0].traceback, timeline.entries[2].traceback]
+    assert [
+        text
+        for text in told
+        if f"ZeroDivisionError: division by zero ({PLACE})" not in (text or "")
+    ] == []
+    tracebacks = [
+        caplog.text,
+        result.failed_step.traceback,
+        view.steps_shown[0].traceback,
+        timeline.entries[2].traceback,
+    ]
     assert [text for text in tracebacks if 'return row["amount"] / row["count"]' not in text] == []
 
 
@@ -86,7 +105,9 @@ async def awaits_ahangs(ctx: Any) -> None:
     await ahangs(ctx)
 
 
-@pytest.mark.parametrize(("fn", "where", "line"), [(hangs, hangs, 1), (ahangs, ahangs, 2), (awaits_ahangs, ahangs, 2)])
+@pytest.mark.parametrize(
+    ("fn", "where", "line"), [(hangs, hangs, 1), (ahangs, ahangs, 2), (awaits_ahangs, ahangs, 2)]
+)
 async def test_a_step_whose_time_is_over_says_where_it_was(fn: Any, where: Any, line: int) -> None:
     result = await failed([Step("this", fn, timeout_s=0.1)])
     place = f"{__file__}:{where.__code__.co_firstlineno + line} in {where.__name__}"
@@ -105,7 +126,11 @@ async def test_what_a_verifier_says_is_in_event_result_and_ledger(kind: str) -> 
     store, events = InMemoryCheckpointStore(), list[Event]()
     verifier = CallableVerifier(lambda request: VERDICTS[kind], "judge")
     result = await wrap(
-        Pipeline([Step("pay", lambda ctx: 20_000)]), verifier=verifier, store=store, max_retries=0, on_event=events.append
+        Pipeline([Step("pay", lambda ctx: 20_000)]),
+        verifier=verifier,
+        store=store,
+        max_retries=0,
+        on_event=events.append,
     ).run(Task("t", id="r"))
     client = Client(store)
     view, timeline = await client.view("r"), await client.timeline("r")
@@ -118,7 +143,11 @@ async def test_what_a_verifier_says_is_in_event_result_and_ledger(kind: str) -> 
         told += [wait.verdict for wait in view.waits]
         assert all(WHY in reason and HINT in reason for reason in result.waiting_for)
     else:
-        told += [event.verification for event in events if event.type in {EventType.STEP_COMMITTED, EventType.STEP_FAILED}]
+        told += [
+            event.verification
+            for event in events
+            if event.type in {EventType.STEP_COMMITTED, EventType.STEP_FAILED}
+        ]
     assert len(told) == 4
     assert [(one.reasoning, one.hint, one.evidence) for one in told] == [(WHY, HINT, EVIDENCE)] * 4
     assert kind != "reject" or WHY in (result.error or "")
@@ -131,7 +160,10 @@ async def test_what_a_verifier_says_is_in_event_result_and_ledger(kind: str) -> 
             MockVerifier({"pay": [ErrorType.GOAL_DRIFT]}),
             "run r failed: MaxRetriesExceeded (step='pay', attempts=1, error_type='GOAL_DRIFT')",
         ),
-        (LLMVerifier(complete_fn=lambda system, user: "I cannot judge this."), "run r waits for verifier:pay: custom:custom malformed"),
+        (
+            LLMVerifier(complete_fn=lambda system, user: "I cannot judge this."),
+            "run r waits for verifier:pay: custom:custom malformed",
+        ),
     ],
     ids=["failed", "waiting"],
 )
@@ -140,7 +172,9 @@ async def test_a_program_that_logs_warnings_hears_of_runs_that_fail_or_wait_for_
 ) -> None:
     with caplog.at_level(logging.WARNING):
         pipeline = Pipeline([Step("pay", lambda ctx: 1)])
-        await wrap(pipeline, verifier=verifier, store="memory", max_retries=0, limits=NO_DELAY).run(Task("t", id="r"))
+        await wrap(pipeline, verifier=verifier, store="memory", max_retries=0, limits=NO_DELAY).run(
+            Task("t", id="r")
+        )
     assert said in caplog.text
     assert "I cannot judge" not in caplog.text
 
@@ -148,7 +182,9 @@ async def test_a_program_that_logs_warnings_hears_of_runs_that_fail_or_wait_for_
 async def test_an_approver_sees_why_an_output_passed_and_the_commit_keeps_it() -> None:
     store = InMemoryCheckpointStore()
     verifier = CallableVerifier(lambda request: VERDICTS["pass"], "judge")
-    async with wrap(Pipeline([Step("pay", lambda ctx: 1, needs_approval=True)]), verifier=verifier, store=store) as coordinator:
+    async with wrap(
+        Pipeline([Step("pay", lambda ctx: 1, needs_approval=True)]), verifier=verifier, store=store
+    ) as coordinator:
         waiting = await coordinator.run(Task("t", id="r"))
         assert waiting.steps[0].verification == VERDICTS["pass"].by("judge")
         await coordinator.approve("r", "pay")
@@ -157,8 +193,12 @@ async def test_an_approver_sees_why_an_output_passed_and_the_commit_keeps_it() -
 
 
 async def test_what_makes_a_judges_reply_unreadable_is_what_the_run_waits_for() -> None:
-    verifier = LLMVerifier(complete_fn=lambda system, user: '{"verdict": "PASS", "confidence": "sure"}')
-    result = await wrap(Pipeline([lambda ctx: "a draft"]), verifier=verifier, store="memory", limits=NO_DELAY).run(Task("t"))
+    verifier = LLMVerifier(
+        complete_fn=lambda system, user: '{"verdict": "PASS", "confidence": "sure"}'
+    )
+    result = await wrap(
+        Pipeline([lambda ctx: "a draft"]), verifier=verifier, store="memory", limits=NO_DELAY
+    ).run(Task("t"))
     assert result.status == "waiting"
     assert "the confidence is 'sure', not a number from 0 to 1" in str(result.waiting_for)
 
@@ -168,7 +208,9 @@ def breaks(ctx: Any) -> str:
 
 
 async def failed(steps: list[Step], **settings: Any) -> RunResult:
-    return await wrap(Pipeline(steps), **{"store": "memory", "max_retries": 0, **settings}).run(Task("t"))
+    return await wrap(Pipeline(steps), **{"store": "memory", "max_retries": 0, **settings}).run(
+        Task("t")
+    )
 
 
 UNSURE = VerificationResult.abstain(reasoning=WHY)
@@ -178,16 +220,31 @@ FIRST, LAST = Step("first", lambda ctx: "sources"), Step("last", lambda ctx: "do
 @pytest.mark.parametrize(
     ("step", "settings"),
     [
-        (Step("this", lambda ctx: "a draft"), {"verifier": MockVerifier({"this": [ErrorType.GOAL_DRIFT]})}),
+        (
+            Step("this", lambda ctx: "a draft"),
+            {"verifier": MockVerifier({"this": [ErrorType.GOAL_DRIFT]})},
+        ),
         (Step("this", breaks), {}),
         (Step("this", lambda ctx: open), {}),
         (Step("this", breaks), {"max_retries": 3, "budget": Budget(attempts=2)}),
         (Step("this", lambda ctx: "never runs"), {"budget": Budget(attempts=1)}),
-        (Step("this", lambda ctx: "a draft", verifier=CallableVerifier(lambda request: UNSURE)), {"on_undecided": "fail"}),
+        (
+            Step("this", lambda ctx: "a draft", verifier=CallableVerifier(lambda request: UNSURE)),
+            {"on_undecided": "fail"},
+        ),
     ],
-    ids=["rejected", "raised", "no plain data", "budget after a failure", "budget before it ran", "nobody to ask"],
+    ids=[
+        "rejected",
+        "raised",
+        "no plain data",
+        "budget after a failure",
+        "budget before it ran",
+        "nobody to ask",
+    ],
 )
-async def test_the_step_at_which_a_run_failed_is_named(step: Step, settings: dict[str, Any]) -> None:
+async def test_the_step_at_which_a_run_failed_is_named(
+    step: Step, settings: dict[str, Any]
+) -> None:
     result = await failed([FIRST, step, LAST], **settings)
     assert result.status == "failed"
     assert result.failed_step is not None
@@ -197,7 +254,9 @@ async def test_the_step_at_which_a_run_failed_is_named(step: Step, settings: dic
 
 async def test_a_step_that_a_person_did_not_let_run_is_the_one_that_failed() -> None:
     store = InMemoryCheckpointStore()
-    async with wrap(Pipeline([FIRST, Step("this", breaks, approve_before=True)]), store=store) as coordinator:
+    async with wrap(
+        Pipeline([FIRST, Step("this", breaks, approve_before=True)]), store=store
+    ) as coordinator:
         waiting = await coordinator.run(Task("t", id="r"))
         assert waiting.failed_step is None
         await coordinator.deny("r", "this", note="not today")
@@ -224,8 +283,12 @@ def breaks_in_a_judge(request: Any) -> bool:
     ],
     ids=["alone", "tier", "panel", "model"],
 )
-async def test_the_place_in_a_verifier_that_raised_is_what_the_run_waits_for(verifier: Any, caplog: pytest.LogCaptureFixture) -> None:
-    result = await wrap(Pipeline([lambda ctx: 1]), verifier=verifier, store="memory", limits=NO_DELAY).run(Task("t"))
+async def test_the_place_in_a_verifier_that_raised_is_what_the_run_waits_for(
+    verifier: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    result = await wrap(
+        Pipeline([lambda ctx: 1]), verifier=verifier, store="memory", limits=NO_DELAY
+    ).run(Task("t"))
     assert f"division by zero ({PLACE})" in str(result.waiting_for)
     assert isinstance(verifier, LLMVerifier) or 'return row["amount"] / row["count"]' in caplog.text
 
@@ -235,19 +298,31 @@ class PlainJudge(Verifier):
 
     def verify(self, request: VerifyInput) -> VerificationResult:  # type: ignore[override]
         assert threading.current_thread() is not threading.main_thread()  # where it may block
-        return VerificationResult.ok() if request.output == "right" else VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=HINT)
+        return (
+            VerificationResult.ok()
+            if request.output == "right"
+            else VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=HINT)
+        )
 
 
-@pytest.mark.parametrize("judge", [PlainJudge(), TieredVerifier(l2=PlainJudge()), AllOf(PlainJudge())], ids=["alone", "tier", "panel"])
+@pytest.mark.parametrize(
+    "judge",
+    [PlainJudge(), TieredVerifier(l2=PlainJudge()), AllOf(PlainJudge())],
+    ids=["alone", "tier", "panel"],
+)
 async def test_a_verifier_may_be_written_without_async(judge: Verifier) -> None:
-    result = await wrap(Pipeline([lambda ctx: "right" if ctx.hint else "wrong"]), verifier=judge, store="memory").run(Task("t"))
+    result = await wrap(
+        Pipeline([lambda ctx: "right" if ctx.hint else "wrong"]), verifier=judge, store="memory"
+    ).run(Task("t"))
     assert (result.output, result.rollbacks) == ("right", 1)
 
 
 @pytest.mark.parametrize("kind", VERDICTS)
 async def test_a_panel_gives_on_what_its_members_say(kind: str) -> None:
     panel = AllOf(RulesVerifier(), CallableVerifier(lambda request: VERDICTS[kind], "judge"))
-    result = await wrap(Pipeline([lambda ctx: 1]), verifier=panel, store="memory", max_retries=0).run(Task("t"))
+    result = await wrap(
+        Pipeline([lambda ctx: 1]), verifier=panel, store="memory", max_retries=0
+    ).run(Task("t"))
     verdict = result.steps[0].verification
     assert verdict is not None
     assert WHY in verdict.reasoning
@@ -265,7 +340,9 @@ class Totals(Verifier):
 
 
 async def test_rules_that_answer_at_once_say_where_they_raised() -> None:
-    result = await wrap(Pipeline([Step("sum", lambda ctx: {"x": 1})]), verifier=Totals(), limits=NO_DELAY).run(Task("t"))
+    result = await wrap(
+        Pipeline([Step("sum", lambda ctx: {"x": 1})]), verifier=Totals(), limits=NO_DELAY
+    ).run(Task("t"))
     assert "KeyError: 'total'" in str(result.error)
     assert f"{__file__}:" in str(result.error)
     assert "in verify_now" in str(result.error)

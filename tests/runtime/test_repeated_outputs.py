@@ -1,4 +1,6 @@
-"""A step that insists on an output that was rejected: a person decides, unless the rejection is no matter of opinion."""
+"""A step that insists on an output that was rejected: a person decides, unless the rejection is no
+matter of opinion.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,11 @@ def editor(name: str = "editor") -> Verifier:
     """A person with an opinion."""
 
     def judge(request: VerifyInput) -> VerificationResult:
-        return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the year is missing") if request.step.name == "date" else _OK
+        return (
+            VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the year is missing")
+            if request.step.name == "date"
+            else _OK
+        )
 
     return CallableVerifier(judge, name)
 
@@ -54,7 +60,9 @@ def editor(name: str = "editor") -> Verifier:
 _OK = VerificationResult.ok()
 
 
-def dates(verifier: Verifier, answer: Callable[[StepContext], Any] = lambda ctx: "2 May", **options: Any) -> tuple[Coordinator, list[int]]:
+def dates(
+    verifier: Verifier, answer: Callable[[StepContext], Any] = lambda ctx: "2 May", **options: Any
+) -> tuple[Coordinator, list[int]]:
     """A pipeline whose first step gives `answer`, and the attempts at it."""
     attempts: list[int] = []
 
@@ -64,7 +72,9 @@ def dates(verifier: Verifier, answer: Callable[[StepContext], Any] = lambda ctx:
 
     step = Step("date", date, vote=options.pop("vote", None))
     pipeline = Pipeline([step, Step("letter", lambda ctx: f"See you on {ctx.outputs['date']}.")])
-    return wrap(pipeline, verifier=verifier, store="memory", **{"max_retries": 5, **options}), attempts
+    return wrap(
+        pipeline, verifier=verifier, store="memory", **{"max_retries": 5, **options}
+    ), attempts
 
 
 async def test_a_person_is_asked_at_the_first_repeat_and_may_let_it_pass() -> None:
@@ -84,7 +94,11 @@ async def test_what_a_person_has_refused_is_not_asked_about_again() -> None:
     await coordinator.run(Task("t", id="r"))
     await coordinator.deny("r", "date", by="ann", note="which year?")
     result = await coordinator.resume("r")
-    assert (result.status, result.error_kind, attempts) == ("failed", "MaxRetriesExceeded", [0, 1, 2, 3])
+    assert (result.status, result.error_kind, attempts) == (
+        "failed",
+        "MaxRetriesExceeded",
+        [0, 1, 2, 3],
+    )
 
 
 async def test_a_step_that_comes_back_to_a_rejected_output_insists_too() -> None:
@@ -128,7 +142,11 @@ FACTS = {
 
 @pytest.mark.parametrize("verifier", FACTS.values(), ids=FACTS)
 async def test_what_is_no_matter_of_opinion_fails_after_its_retries(verifier: Verifier) -> None:
-    for judge in (verifier, AllOf(RulesVerifier(), verifier), TieredVerifier(l1=verifier, l2=editor())):
+    for judge in (
+        verifier,
+        AllOf(RulesVerifier(), verifier),
+        TieredVerifier(l1=verifier, l2=editor()),
+    ):
         coordinator, attempts = dates(judge, max_retries=2)
         result = await coordinator.run(Task("t"))
         assert (result.error_kind, attempts) == ("MaxRetriesExceeded", [0, 1, 2]), judge.name
@@ -137,7 +155,9 @@ async def test_what_is_no_matter_of_opinion_fails_after_its_retries(verifier: Ve
 OPINIONS = {
     "tiered": TieredVerifier(l2=editor()),
     "all of": AllOf(RulesVerifier(), editor()),
-    "a majority with one fact in it": QuorumVerifier([RulesVerifier(min_length=100), editor(), editor("reader")], rule="k_of_n"),
+    "a majority with one fact in it": QuorumVerifier(
+        [RulesVerifier(min_length=100), editor(), editor("reader")], rule="k_of_n"
+    ),
     "cached": CachedVerifier(editor()),
 }
 
@@ -157,25 +177,48 @@ async def test_another_judge_above_is_asked_first() -> None:
     both = TieredVerifier(l2=editor(), l3=editor("chief"))
     coordinator, attempts = dates(both)
     waiting = await coordinator.run(Task("t"))
-    assert (waiting.waiting_for, attempts) == (("approval:date (chief rejects it, the step insists on it: the year is missing)",), [0, 1])
+    assert (waiting.waiting_for, attempts) == (
+        ("approval:date (chief rejects it, the step insists on it: the year is missing)",),
+        [0, 1],
+    )
 
 
 @pytest.mark.parametrize("says", ["the pipeline", "wrap"])
-async def test_where_nobody_can_be_asked_the_run_fails_at_once_and_keeps_the_output(says: str) -> None:
-    pipeline = Pipeline([Step("date", lambda ctx: "2 May")], on_undecided="fail" if says == "the pipeline" else "ask")
+async def test_where_nobody_can_be_asked_the_run_fails_at_once_and_keeps_the_output(
+    says: str,
+) -> None:
+    pipeline = Pipeline(
+        [Step("date", lambda ctx: "2 May")],
+        on_undecided="fail" if says == "the pipeline" else "ask",
+    )
     on_undecided: Any = None if says == "the pipeline" else "fail"
-    coordinator = wrap(pipeline, verifier=editor(), store="memory", max_retries=5, on_undecided=on_undecided)
+    coordinator = wrap(
+        pipeline, verifier=editor(), store="memory", max_retries=5, on_undecided=on_undecided
+    )
     result = await coordinator.run(Task("t", id="r"))
-    assert (result.status, result.error_kind, result.steps[0].attempts) == ("failed", "OutputUndecided", 2)
-    assert (result.steps[0].status, result.steps[0].error) == ("failed", "INCOMPLETE: the year is missing")
+    assert (result.status, result.error_kind, result.steps[0].attempts) == (
+        "failed",
+        "OutputUndecided",
+        2,
+    )
+    assert (result.steps[0].status, result.steps[0].error) == (
+        "failed",
+        "INCOMPLETE: the year is missing",
+    )
     with pytest.raises(OutputUndecided, match=r"'date'.*editor"):
         result.raise_for_error()
 
 
 async def test_an_abstention_too_fails_a_run_without_people() -> None:
-    verifier = CallableVerifier(lambda request: VerificationResult.abstain("over 10,000 a person decides"), "limit")
+    verifier = CallableVerifier(
+        lambda request: VerificationResult.abstain("over 10,000 a person decides"), "limit"
+    )
     result = await dates(verifier, on_undecided="fail")[0].run(Task("t"))
-    assert (result.status, result.error_kind, result.error_fields["verifier"]) == ("failed", "OutputUndecided", "limit")
+    assert (result.status, result.error_kind, result.error_fields["verifier"]) == (
+        "failed",
+        "OutputUndecided",
+        "limit",
+    )
 
 
 async def test_an_earlier_step_is_judged_again_before_anybody_is_asked() -> None:
@@ -184,9 +227,18 @@ async def test_an_earlier_step_is_judged_again_before_anybody_is_asked() -> None
 
     def judge(request: VerifyInput) -> bool:
         looks.append(request.step.name)
-        return request.output != "bad" or len(looks) == 1  # the first look at it was not close enough
+        # The first look at it was not close enough.
+        return request.output != "bad" or len(looks) == 1
 
-    steps = [Step("first", lambda ctx: "good" if ctx.lineage else "bad"), Step("second", lambda ctx: ctx.outputs["first"])]
-    coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge), store="memory", rollback_on_exhaustion=True)
+    steps = [
+        Step("first", lambda ctx: "good" if ctx.lineage else "bad"),
+        Step("second", lambda ctx: ctx.outputs["first"]),
+    ]
+    coordinator = wrap(
+        Pipeline(steps),
+        verifier=CallableVerifier(judge),
+        store="memory",
+        rollback_on_exhaustion=True,
+    )
     result = await coordinator.run(Task("t"))
     assert (result.output, looks) == ("good", ["first", "second", "first", "first", "second"])

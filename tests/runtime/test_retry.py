@@ -1,4 +1,6 @@
-"""A run that failed is tried again: under its own id and keys, from where it failed, with fresh retries."""
+"""A run that failed is tried again: under its own id and keys, from where it failed, with fresh
+retries.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,12 @@ class Invoices:
 
     def coordinator(self, *more: Step) -> Coordinator:
         steps = [Step("pay", self.work), Step("book", self.work), *more]
-        return wrap(Pipeline(steps, "invoices"), store=self.store, on_event=self.events.append, **self.options)
+        return wrap(
+            Pipeline(steps, "invoices"),
+            store=self.store,
+            on_event=self.events.append,
+            **self.options,
+        )
 
     def work(self, ctx: StepContext) -> str:
         self.keys[ctx.step_name].append(ctx.idempotency_key)
@@ -58,12 +65,22 @@ async def test_it_continues_where_it_failed_with_the_same_keys_and_fresh_retries
     coordinator = scene.coordinator()
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
     again = await coordinator.retry("r", by="ann")
-    assert (again.status, again.error_kind, len(scene.keys["book"])) == ("failed", "MaxRetriesExceeded", 4)
+    assert (again.status, again.error_kind, len(scene.keys["book"])) == (
+        "failed",
+        "MaxRetriesExceeded",
+        4,
+    )
     scene.repaired = True
     result = await scene.coordinator().retry("r")  # from another process
     assert (result.output, result.task_id) == ("book is done", "r")
-    assert (len(scene.keys["pay"]), len(scene.keys["book"]), len(set(scene.keys["book"]))) == (1, 5, 1)
-    assert await coordinator.run(Task("t", id="r")) == await coordinator.result("r") or result.success
+    assert (len(scene.keys["pay"]), len(scene.keys["book"]), len(set(scene.keys["book"]))) == (
+        1,
+        5,
+        1,
+    )
+    assert (
+        await coordinator.run(Task("t", id="r")) == await coordinator.result("r") or result.success
+    )
     told = [event.type async for event in coordinator.events("r")]
     assert told.count(EventType.RUN_REOPENED) == 2
     assert told[-1] is EventType.RUN_SUCCESS
@@ -81,7 +98,9 @@ async def test_runs_that_have_not_failed_are_refused_with_clear_words() -> None:
     coordinator = scene.coordinator(Step("ask", scene.work, approve_before=True))
     scene.keys["ask"] = []
     await coordinator.run(Task("t", id="waits"))
-    with pytest.raises(AgentRaftError, match="waits for approval:ask before it runs. Resume it instead"):
+    with pytest.raises(
+        AgentRaftError, match="waits for approval:ask before it runs. Resume it instead"
+    ):
         await coordinator.retry("waits")
     await coordinator.approve("waits", "ask")
     assert (await coordinator.resume("waits")).success
@@ -126,28 +145,42 @@ async def test_an_output_is_judged_again_since_the_verifier_may_have_been_repair
     is_strict = [True]
 
     def judge(request: VerifyInput) -> VerificationResult:
-        return VerificationResult.fail(ErrorType.FORMAT, is_fact=True) if is_strict[0] else VerificationResult.ok()
+        return (
+            VerificationResult.fail(ErrorType.FORMAT, is_fact=True)
+            if is_strict[0]
+            else VerificationResult.ok()
+        )
 
-    coordinator = wrap(Pipeline([Step("letter", lambda ctx: "Dear")]), verifier=CallableVerifier(judge), store="memory")
+    coordinator = wrap(
+        Pipeline([Step("letter", lambda ctx: "Dear")]),
+        verifier=CallableVerifier(judge),
+        store="memory",
+    )
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
     is_strict[0] = False
     assert (await coordinator.retry("r")).success
 
 
 async def test_a_cancelled_run_continues() -> None:
-    scene = Invoices(verifier=CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "v"))
+    scene = Invoices(
+        verifier=CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "v")
+    )
     coordinator = scene.coordinator()
     await coordinator.run(Task("t", id="r"))
     await coordinator.cancel("r")
     assert (await coordinator.result("r")).status == "cancelled"
-    assert (await coordinator.retry("r")).waiting_for == ("approval:pay (the verifier abstained: who knows)",)
+    assert (await coordinator.retry("r")).waiting_for == (
+        "approval:pay (the verifier abstained: who knows)",
+    )
 
 
 async def test_an_output_that_nobody_was_asked_about_can_be_approved_or_denied_later() -> None:
     answers = iter(["draft", "final"])
     judge = CallableVerifier(lambda request: VerificationResult.abstain("taste"), "critic")
     store = InMemoryCheckpointStore()
-    pipeline = Pipeline([Step("letter", lambda ctx: next(answers)), Step("send", lambda ctx: "sent", max_retries=0)])
+    pipeline = Pipeline(
+        [Step("letter", lambda ctx: next(answers)), Step("send", lambda ctx: "sent", max_retries=0)]
+    )
     coordinator = wrap(pipeline, verifier=judge, store=store, on_undecided="fail")
     assert (await coordinator.run(Task("t", id="r"))).error_kind == "OutputUndecided"
     client = Client(store)

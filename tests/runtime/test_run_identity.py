@@ -1,4 +1,6 @@
-"""What makes a run the same run: its task and its pipeline, not how it waits; and a finished one is answered from its log."""
+"""What makes a run the same run: its task and its pipeline, not how it waits; and a finished one is
+answered from its log.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,13 @@ TASK = Task("Write it", {"pages": 2}, id="r")
 
 
 def steps(**options: Any) -> Pipeline:
-    return Pipeline([Step("write", lambda ctx: "text", **options), Step("send", lambda ctx: "sent", needs_approval=True)], "memo")
+    return Pipeline(
+        [
+            Step("write", lambda ctx: "text", **options),
+            Step("send", lambda ctx: "sent", needs_approval=True),
+        ],
+        "memo",
+    )
 
 
 def coordinator(store: Any, pipeline: Pipeline | None = None, **options: Any) -> Coordinator:
@@ -40,7 +48,11 @@ WAYS_TO_WAIT: dict[str, dict[str, Any]] = {
     "back-off": {"config": AgentRaftConfig(retry=RetryPolicy(3, 0.5, 2.0))},
     "the breaker": {"on_breaker_open": "park", "failure_threshold": 9, "cooldown_seconds": 1.0},
     "a budget": {"budget": Budget(attempts=9)},
-    "rollbacks": {"rollback_on_failure": False, "max_rollback_depth": 0, "rollback_on_exhaustion": True},
+    "rollbacks": {
+        "rollback_on_failure": False,
+        "max_rollback_depth": 0,
+        "rollback_on_exhaustion": True,
+    },
     "what is kept": {"keep_rejected": True},
     "no people": {"on_undecided": "fail"},
     "limits": {"limits": Limits(verifier_timeout_s=9.0, max_worker_losses=1)},
@@ -49,7 +61,9 @@ WAYS_TO_WAIT: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("options", WAYS_TO_WAIT.values(), ids=WAYS_TO_WAIT)
-async def test_how_a_run_waits_and_retries_is_no_part_of_what_it_is(options: dict[str, Any]) -> None:
+async def test_how_a_run_waits_and_retries_is_no_part_of_what_it_is(
+    options: dict[str, Any],
+) -> None:
     store = InMemoryCheckpointStore()
     assert (await coordinator(store).run(TASK)).status == "waiting"
     other = coordinator(store, **options)
@@ -60,7 +74,9 @@ async def test_how_a_run_waits_and_retries_is_no_part_of_what_it_is(options: dic
 
 async def test_a_run_keeps_the_settings_that_it_began_with() -> None:
     store = InMemoryCheckpointStore()
-    pipeline = Pipeline([Step("go", lambda ctx: 1, approve_before=True), Step("fail", lambda ctx: 1 / 0)])
+    pipeline = Pipeline(
+        [Step("go", lambda ctx: 1, approve_before=True), Step("fail", lambda ctx: 1 / 0)]
+    )
     await coordinator(store, pipeline, max_retries=1).run(TASK)
     patient = coordinator(store, pipeline, max_retries=9)
     await patient.approve("r", "go")
@@ -88,13 +104,25 @@ def priced(ctx: Any) -> Priced:
 
 async def test_a_finished_run_is_answered_from_its_log_whatever_was_deployed_since() -> None:
     store = InMemoryCheckpointStore()
-    await coordinator(store, Pipeline([Step("count", lambda ctx: 3), Step("quote", offer)])).run(TASK)
-    longer = Pipeline([Step("new", lambda ctx: "n"), Step("quote", offer), Step("mail", lambda ctx: "m"), Step("count", lambda ctx: 4)])
+    await coordinator(store, Pipeline([Step("count", lambda ctx: 3), Step("quote", offer)])).run(
+        TASK
+    )
+    longer = Pipeline(
+        [
+            Step("new", lambda ctx: "n"),
+            Step("quote", offer),
+            Step("mail", lambda ctx: "m"),
+            Step("count", lambda ctx: 4),
+        ]
+    )
     result = await coordinator(store, longer).run(TASK)
     assert (await coordinator(store, longer).resume("r")).output == result.output
     async with coordinator(store, longer) as server:
         assert (await (await server.recover("r")).result()).output == result.output
-    assert (result.output, [step.output for step in result.steps]) == (Offer(10.0), [3, Offer(10.0)])
+    assert (result.output, [step.output for step in result.steps]) == (
+        Offer(10.0),
+        [3, Offer(10.0)],
+    )
     changed = await coordinator(store, Pipeline([Step("quote", priced)])).run(TASK)
     assert (changed.status, changed.output) == ("succeeded", {"price": 10.0})
     with pytest.raises(RunIdConflict, match="input 'pages' differs"):
@@ -129,7 +157,10 @@ def release(*, is_new: bool) -> Pipeline:
 
 async def test_a_release_that_cannot_read_the_outputs_of_a_waiting_run_leaves_it_as_it_is() -> None:
     store = InMemoryCheckpointStore()
-    before, after = coordinator(store, release(is_new=False)), coordinator(store, release(is_new=True))
+    before, after = (
+        coordinator(store, release(is_new=False)),
+        coordinator(store, release(is_new=True)),
+    )
     await before.run(TASK)
     await before.approve("r", "mail")
     meta = await store.meta("r")

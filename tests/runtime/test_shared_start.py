@@ -1,10 +1,20 @@
-"""Runs of one coordinator that start together: one opening of the store, one lease, and no hang when either fails at first."""
+"""Runs of one coordinator that start together: one opening of the store, one lease, and no hang
+when either fails at first.
+"""
 
 from __future__ import annotations
 
 import asyncio
 
-from agentraft_ray import InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    InMemoryCheckpointStore,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.errors import StoreUnavailable
 
 _DEADLINE_S = 10.0

@@ -1,4 +1,6 @@
-"""Steps with a verifier of their own beside the pipeline's: who is asked, who is heard, what is named, and what a fork keeps."""
+"""Steps with a verifier of their own beside the pipeline's: who is asked, who is heard, what is
+named, and what a fork keeps.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,9 @@ def wants(word: str, name: str = "", version: str = "") -> CallableVerifier:
     def check(request: VerifyInput) -> VerificationResult:
         if word in request.output:
             return VerificationResult.ok()
-        return VerificationResult.fail(ErrorType.INCOMPLETE, hint=f"Say {word}.", reasoning=f"no {word}")
+        return VerificationResult.fail(
+            ErrorType.INCOMPLETE, hint=f"Say {word}.", reasoning=f"no {word}"
+        )
 
     return CallableVerifier(check, name or f"wants-{word}", version=version)
 
@@ -65,28 +69,45 @@ class Writer:
 
 
 async def run(*steps: Step, verifier: Any = None, **options: Any) -> RunResult:
-    async with wrap(Pipeline(list(steps), "letters"), verifier=verifier or RulesVerifier(), store="memory", **options) as coordinator:
+    async with wrap(
+        Pipeline(list(steps), "letters"),
+        verifier=verifier or RulesVerifier(),
+        store="memory",
+        **options,
+    ) as coordinator:
         return await coordinator.run(Task("Write"))
 
 
 async def test_the_hints_of_both_reach_the_retry_and_the_certificate_names_both() -> None:
     writer = Writer()
-    result = await run(Step("letter", writer, verifier=wants("thanks")), Step("send", Writer("interest")), verifier=wants("interest"))
+    result = await run(
+        Step("letter", writer, verifier=wants("thanks")),
+        Step("send", Writer("interest")),
+        verifier=wants("interest"),
+    )
     assert writer.hints == [None, "Say interest. Say thanks."]
     letter, send = result.steps
-    assert (letter.verification.verifier, send.verification.verifier) == ("wants-interest+step:wants-thanks", "wants-interest")
+    assert (letter.verification.verifier, send.verification.verifier) == (
+        "wants-interest+step:wants-thanks",
+        "wants-interest",
+    )
 
 
 async def test_what_a_cheap_verifier_rejects_is_not_shown_to_a_model() -> None:
     for own, general in [(judge, wants("thanks")), (lambda _: wants("thanks"), None)]:
         model = Model(says())
-        result = await run(Step("letter", Writer(), verifier=own(model)), verifier=general or judge(model))
+        result = await run(
+            Step("letter", Writer(), verifier=own(model)), verifier=general or judge(model)
+        )
         assert (result.success, result.steps[0].attempts, model.asked) == (True, 2, 1)
         assert result.cost.tokens == 1_010
 
 
 async def test_two_models_are_both_asked_and_both_are_paid_for() -> None:
-    general, own = Model(says("GOAL_DRIFT", hint="Stay with it."), says()), Model(says("INCOMPLETE", hint="Say more."), says())
+    general, own = (
+        Model(says("GOAL_DRIFT", hint="Stay with it."), says()),
+        Model(says("INCOMPLETE", hint="Say more."), says()),
+    )
     writer = Writer()
     result = await run(Step("letter", writer, verifier=judge(own)), verifier=judge(general))
     assert writer.hints == [None, "Stay with it. Say more."]
@@ -94,19 +115,39 @@ async def test_two_models_are_both_asked_and_both_are_paid_for() -> None:
 
 
 async def test_neither_can_pass_what_the_other_one_cannot_judge() -> None:
-    silent = CallableVerifier(lambda _: VerificationResult.abstain("no such letters are known"), "silent")
+    silent = CallableVerifier(
+        lambda _: VerificationResult.abstain("no such letters are known"), "silent"
+    )
     result = await run(Step("letter", Writer(), verifier=silent))
-    assert (result.status, result.waiting_for) == ("waiting", ("approval:letter (the verifier abstained: no such letters are known)",))
+    assert (result.status, result.waiting_for) == (
+        "waiting",
+        ("approval:letter (the verifier abstained: no such letters are known)",),
+    )
 
 
 async def test_a_panel_tiers_votes_budgets_and_repeats_know_the_step_verifier() -> None:
     model = Model(says())
-    tiers = TieredVerifier(l1=AllOf(RulesVerifier(), CompletenessVerifier(values=["Dear"])), l2=judge(model))
-    voted = Step("letter", Writer(), vote=Vote(margin=2), verifier=wants("thanks"), criticality=Criticality.HIGH)
-    async with wrap(Pipeline.repeat(voted, 2, "many"), verifier=tiers, budget=Budget(tokens=10_000), store="memory") as coordinator:
+    tiers = TieredVerifier(
+        l1=AllOf(RulesVerifier(), CompletenessVerifier(values=["Dear"])), l2=judge(model)
+    )
+    voted = Step(
+        "letter",
+        Writer(),
+        vote=Vote(margin=2),
+        verifier=wants("thanks"),
+        criticality=Criticality.HIGH,
+    )
+    async with wrap(
+        Pipeline.repeat(voted, 2, "many"),
+        verifier=tiers,
+        budget=Budget(tokens=10_000),
+        store="memory",
+    ) as coordinator:
         result = await coordinator.run(Task("Write"))
     assert result.success, result.error
-    assert [step.verification.verifier for step in result.steps] == ["llm-custom:m+step:wants-thanks"] * 2
+    assert [step.verification.verifier for step in result.steps] == [
+        "llm-custom:m+step:wants-thanks"
+    ] * 2
     assert model.asked == 2
 
 
@@ -117,19 +158,32 @@ async def test_what_the_own_verifier_has_rejected_the_other_one_cannot_pass() ->
 
 async def test_a_second_opinion_that_raises_is_a_fault_and_never_a_pass() -> None:
     class Breaks(RulesVerifier):
-        async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
+        async def second_opinion(
+            self, request: VerifyInput, previous: str
+        ) -> VerificationResult | None:
             raise OSError("no route")
 
     asked = request("Dear supplier")
     verdict = await StepVerifier(RulesVerifier(), Breaks()).second_opinion(asked, "step:rules-l1")
     assert verdict is not None
-    assert (str(verdict.kind.value), verdict.reasoning) == ("fault", "rules-l1 raised OSError: no route")
+    assert (str(verdict.kind.value), verdict.reasoning) == (
+        "fault",
+        "rules-l1 raised OSError: no route",
+    )
 
 
-async def test_what_one_rejects_as_a_fact_and_the_other_as_an_opinion_is_no_question_for_a_person() -> None:
+async def test_what_one_rejects_as_a_fact_and_the_other_as_an_opinion_is_no_question_for_a_person() -> (
+    None
+):
     facts, opinion = CompletenessVerifier(values=["thanks"]), wants("interest")
-    for own, general, status in [(facts, opinion, "failed"), (opinion, facts, "failed"), (opinion, RulesVerifier(), "waiting")]:
-        assert (await run(Step("letter", lambda ctx: "the same", verifier=own), verifier=general)).status == status
+    for own, general, status in [
+        (facts, opinion, "failed"),
+        (opinion, facts, "failed"),
+        (opinion, RulesVerifier(), "waiting"),
+    ]:
+        assert (
+            await run(Step("letter", lambda ctx: "the same", verifier=own), verifier=general)
+        ).status == status
 
 
 async def test_a_model_above_may_pass_what_the_own_tiers_have_rejected_below() -> None:
@@ -159,10 +213,22 @@ def test_calibrations_are_wanted_of_the_models_of_single_steps_too() -> None:
         Step("letter", Writer(), criticality=Criticality.HIGH, verifier=judge(Model())),
         Step("send", Writer(), verifier=judge(Model())),
     ]
-    with pytest.raises(InvalidConfig, match=r"HIGH steps \(letter\) are to be judged by calibrated models only"):
-        wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", require_calibration=FreshCalibration())
+    with pytest.raises(
+        InvalidConfig, match=r"HIGH steps \(letter\) are to be judged by calibrated models only"
+    ):
+        wrap(
+            Pipeline(steps),
+            verifier=RulesVerifier(),
+            store="memory",
+            require_calibration=FreshCalibration(),
+        )
     steps[0].criticality = Criticality.MEDIUM
-    assert wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", require_calibration=FreshCalibration())
+    assert wrap(
+        Pipeline(steps),
+        verifier=RulesVerifier(),
+        store="memory",
+        require_calibration=FreshCalibration(),
+    )
 
 
 class Forks:
@@ -178,7 +244,9 @@ class Forks:
             return "thanks"
 
         steps = [Step(name, step, verifier=own if name == "b" else None) for name in "abc"]
-        return wrap(Pipeline(steps, "letters"), verifier=verifier or RulesVerifier(), store=self.store)
+        return wrap(
+            Pipeline(steps, "letters"), verifier=verifier or RulesVerifier(), store=self.store
+        )
 
 
 async def test_another_verifier_of_a_step_opens_that_step_again_and_no_other() -> None:
@@ -200,7 +268,11 @@ async def test_another_verifier_of_a_step_leaves_the_branches_beside_it_as_they_
             return "thanks"
 
         own = wants("thanks", version=version)
-        steps = [Step("left", step, after=(), verifier=own), Step("right", step, after=()), Step("join", step, after=("left", "right"))]
+        steps = [
+            Step("left", step, after=(), verifier=own),
+            Step("right", step, after=()),
+            Step("join", step, after=("left", "right")),
+        ]
         return wrap(Pipeline(steps), verifier=RulesVerifier(), store=store)
 
     store = InMemoryCheckpointStore()
@@ -211,8 +283,13 @@ async def test_another_verifier_of_a_step_leaves_the_branches_beside_it_as_they_
 
 
 async def test_a_waiting_run_says_which_step_has_another_verifier_now() -> None:
-    store, steps = InMemoryCheckpointStore(), [Step("a", Writer(), needs_approval=True, verifier=RulesVerifier())]
-    assert (await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).run(Task("t", id="r"))).status == "waiting"
+    store, steps = (
+        InMemoryCheckpointStore(),
+        [Step("a", Writer(), needs_approval=True, verifier=RulesVerifier())],
+    )
+    assert (
+        await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).run(Task("t", id="r"))
+    ).status == "waiting"
     steps[0].verifier = RulesVerifier(min_length=2)
     with pytest.raises(FingerprintMismatch, match="step 'a' has another `verifier`"):
         await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).resume("r")
@@ -227,11 +304,17 @@ async def test_a_fork_keeps_what_an_earlier_verifier_of_the_pipeline_has_passed(
     stricter = forks.coordinator(wants("thanks"), RulesVerifier(min_length=4))
     result = await stricter.resume(await stricter.fork("first", "c", new_id="second"))
     assert forks.calls == ["a", "b", "c", "c", "c"]
-    assert [step.verification.verifier for step in result.steps] == ["mock", "mock+step:wants-thanks", "rules-l1"]
-    assert [(await Client(forks.store).audit(run_id)).problems for run_id in ("r", "first", "second")] == [()] * 3
+    assert [step.verification.verifier for step in result.steps] == [
+        "mock",
+        "mock+step:wants-thanks",
+        "rules-l1",
+    ]
+    assert [
+        (await Client(forks.store).audit(run_id)).problems for run_id in ("r", "first", "second")
+    ] == [()] * 3
 
 
-# --- approval by a function of the output -------------------------------------------------------------------------------------
+# --- approval by a function of the output ---
 
 
 def pay(ctx: StepContext) -> Invoice:
@@ -239,7 +322,11 @@ def pay(ctx: StepContext) -> Invoice:
 
 
 async def paid(needs_approval: Callable[[Any], Any], eur: float = 120) -> RunResult:
-    async with wrap(Pipeline([Step("pay", pay, needs_approval=needs_approval)]), verifier=RulesVerifier(), store="memory") as coordinator:
+    async with wrap(
+        Pipeline([Step("pay", pay, needs_approval=needs_approval)]),
+        verifier=RulesVerifier(),
+        store="memory",
+    ) as coordinator:
         return await coordinator.run(Task("Pay", {"eur": eur}))
 
 
@@ -256,13 +343,23 @@ async def test_a_function_of_the_output_says_which_ones_a_person_must_approve() 
 @pytest.mark.parametrize(
     ("needs_approval", "why"),
     [
-        (lambda output: output["total"] > 1, "needs_approval raised TypeError: 'Invoice' object is not subscriptable"),
+        (
+            lambda output: output["total"] > 1,
+            "needs_approval raised TypeError: 'Invoice' object is not subscriptable",
+        ),
         (lambda output: None, "needs_approval returned None, not True or False"),
     ],
 )
-async def test_a_function_that_does_not_answer_spares_nobody_and_the_person_learns_why(needs_approval: Any, why: str) -> None:
-    store, pipeline = InMemoryCheckpointStore(), Pipeline([Step("pay", pay, needs_approval=needs_approval)])
-    first = await wrap(pipeline, verifier=RulesVerifier(), store=store).run(Task("Pay", {"eur": 1}, id="r"))
+async def test_a_function_that_does_not_answer_spares_nobody_and_the_person_learns_why(
+    needs_approval: Any, why: str
+) -> None:
+    store, pipeline = (
+        InMemoryCheckpointStore(),
+        Pipeline([Step("pay", pay, needs_approval=needs_approval)]),
+    )
+    first = await wrap(pipeline, verifier=RulesVerifier(), store=store).run(
+        Task("Pay", {"eur": 1}, id="r")
+    )
     assert first.waiting_for == (f"approval:pay ({why})",)
     later = wrap(pipeline, verifier=RulesVerifier(), store=store)  # from the log alone
     assert (await later.resume("r")).waiting_for == first.waiting_for
@@ -270,19 +367,36 @@ async def test_a_function_that_does_not_answer_spares_nobody_and_the_person_lear
     assert (await later.resume("r")).output == Invoice("17", 1)
 
 
-async def test_the_function_sees_the_value_that_was_judged_whatever_the_verifier_did_to_its_copy() -> None:
+async def test_the_function_sees_the_value_that_was_judged_whatever_the_verifier_did_to_its_copy() -> (
+    None
+):
     def halves(request: VerifyInput) -> bool:
         request.output.total /= 1_000
         return True
 
     pipeline = Pipeline([Step("pay", pay, needs_approval=large, verifier=CallableVerifier(halves))])
-    result = await wrap(pipeline, verifier=RulesVerifier(), store="memory").run(Task("Pay", {"eur": 20_000}))
+    result = await wrap(pipeline, verifier=RulesVerifier(), store="memory").run(
+        Task("Pay", {"eur": 20_000})
+    )
     assert result.waiting_for == ("approval:pay",)
 
 
 async def test_after_a_denial_the_function_is_asked_about_the_next_output() -> None:
-    pipeline = Pipeline([Step("pay", lambda ctx: 120 if ctx.is_retry else 20_000, needs_approval=lambda eur: eur > 10_000)])
-    async with wrap(pipeline, verifier=RulesVerifier(), store="memory", budget=Budget(usd=1, reserve=Cost(usd=0.1))) as coordinator:
+    pipeline = Pipeline(
+        [
+            Step(
+                "pay",
+                lambda ctx: 120 if ctx.is_retry else 20_000,
+                needs_approval=lambda eur: eur > 10_000,
+            )
+        ]
+    )
+    async with wrap(
+        pipeline,
+        verifier=RulesVerifier(),
+        store="memory",
+        budget=Budget(usd=1, reserve=Cost(usd=0.1)),
+    ) as coordinator:
         assert (await coordinator.run(Task("Pay", id="r"))).status == "waiting"
         await coordinator.deny("r", "pay", note="too much")
         assert (await coordinator.resume("r")).output == 120

@@ -63,7 +63,9 @@ def test_trim_ends_only_idle_threads(release: threading.Event) -> None:
     pool.shutdown()
 
 
-def test_full_pool_queues_calls_and_warns_once(release: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
+def test_full_pool_queues_calls_and_warns_once(
+    release: threading.Event, caplog: pytest.LogCaptureFixture
+) -> None:
     pool, calls = ThreadPool("bounded", 1, "Raise the limit.", idle_timeout_s=0.01), list[int]()
     pool.submit(release.wait)
     futures = [pool.submit(calls.append, number) for number in range(3)]
@@ -72,7 +74,9 @@ def test_full_pool_queues_calls_and_warns_once(release: threading.Event, caplog:
     release.set()
     futures[2].result(60)
     assert calls == [0, 2]
-    assert caplog.messages == ["Calls are waiting because all 1 bounded threads are busy. Raise the limit."]
+    assert caplog.messages == [
+        "Calls are waiting because all 1 bounded threads are busy. Raise the limit."
+    ]
 
 
 def test_calls_queue_when_the_system_has_no_more_threads(
@@ -91,7 +95,10 @@ def test_calls_queue_when_the_system_has_no_more_threads(
 
 
 async def test_run_passes_context_and_exceptions() -> None:
-    pool, variable = ThreadPool("calling", idle_timeout_s=0.01), contextvars.ContextVar[int]("variable")
+    pool, variable = (
+        ThreadPool("calling", idle_timeout_s=0.01),
+        contextvars.ContextVar[int]("variable"),
+    )
     variable.set(7)
     assert await pool.run(variable.get) == 7
     with pytest.raises(ZeroDivisionError):
@@ -102,7 +109,9 @@ async def test_run_passes_context_and_exceptions() -> None:
 
 async def test_sync_steps_run_concurrently_by_default(caplog: pytest.LogCaptureFixture) -> None:
     barrier = threading.Barrier(100)
-    coordinator = wrap(Pipeline([Step("meet", lambda ctx: barrier.wait(60), max_retries=0)]), store="memory")
+    coordinator = wrap(
+        Pipeline([Step("meet", lambda ctx: barrier.wait(60), max_retries=0)]), store="memory"
+    )
     results = await asyncio.gather(*(coordinator.run(Task("meet")) for _ in range(100)))
     assert sorted(result.output for result in results) == list(range(100))
     assert "max_step_threads" not in caplog.text
@@ -110,13 +119,20 @@ async def test_sync_steps_run_concurrently_by_default(caplog: pytest.LogCaptureF
 
 async def test_queued_sync_steps_warn_once(caplog: pytest.LogCaptureFixture) -> None:
     steps = [Step(f"s{number}", lambda ctx: "done", after=()) for number in range(20)]
-    assert (await wrap(Pipeline(steps), store="memory", limits=Limits(max_step_threads=1)).run(Task("queue"))).success
+    assert (
+        await wrap(Pipeline(steps), store="memory", limits=Limits(max_step_threads=1)).run(
+            Task("queue")
+        )
+    ).success
     assert caplog.text.count("Raise Limits(max_step_threads=)") == 1
 
 
 @pytest.mark.parametrize(("max_concurrency", "warnings"), [(None, 1), (2, 0)])
 async def test_map_warns_only_at_its_default_limit(
-    max_concurrency: int | None, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    max_concurrency: int | None,
+    warnings: int,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(window, "_DEFAULT_CONCURRENCY", 2)
     coordinator = wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory")
@@ -129,9 +145,13 @@ def test_to_thread_is_not_limited_by_the_cpu_count() -> None:
     barrier = threading.Barrier(50)
 
     async def fan_out(ctx: StepContext) -> list[int]:
-        return sorted(await asyncio.gather(*(asyncio.to_thread(barrier.wait, 60) for _ in range(50))))
+        return sorted(
+            await asyncio.gather(*(asyncio.to_thread(barrier.wait, 60) for _ in range(50)))
+        )
 
-    assert wrap(Pipeline([Step("fan_out", fan_out, max_retries=0)]), store="memory").run_sync(Task("meet")).output == list(range(50))
+    assert wrap(Pipeline([Step("fan_out", fan_out, max_retries=0)]), store="memory").run_sync(
+        Task("meet")
+    ).output == list(range(50))
 
 
 async def test_run_does_not_need_the_default_executor(release: threading.Event) -> None:
@@ -143,7 +163,11 @@ async def test_run_does_not_need_the_default_executor(release: threading.Event) 
     loop.set_default_executor(ThreadPoolExecutor(1))
     busy = loop.run_in_executor(None, release.wait)
     async with asyncio.timeout(60):
-        assert (await wrap(Pipeline([Step("a", lambda ctx: "done")]), verifier=Blocking(), store="memory").run(Task("t"))).success
+        assert (
+            await wrap(
+                Pipeline([Step("a", lambda ctx: "done")]), verifier=Blocking(), store="memory"
+            ).run(Task("t"))
+        ).success
     release.set()
     await busy
 

@@ -1,4 +1,6 @@
-"""One coordinator for many threads and event loops, and steps that neither see nor disturb each other."""
+"""One coordinator for many threads and event loops, and steps that neither see nor disturb each
+other.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,17 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task, VerificationResult, Verifier, wrap
+from agentraft_ray import (
+    Coordinator,
+    InMemoryCheckpointStore,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Verifier,
+    wrap,
+)
 from agentraft_ray._runtime import loop_watchdog
 from agentraft_ray.verifier import VerifyInput
 
@@ -30,18 +42,31 @@ def answering(**settings: Any) -> Coordinator:
 def test_threads_that_share_a_coordinator_get_an_answer_each() -> None:
     coordinator = answering()
     with ThreadPoolExecutor(8) as pool:
-        results = list(pool.map(lambda number: coordinator.run_sync(Task(f"question {number}")), range(100)))
-    assert [result.output for result in results] == [f"an answer to question {number}" for number in range(100)]
+        results = list(
+            pool.map(lambda number: coordinator.run_sync(Task(f"question {number}")), range(100))
+        )
+    assert [result.output for result in results] == [
+        f"an answer to question {number}" for number in range(100)
+    ]
 
 
 def test_event_loops_that_share_a_coordinator_get_an_answer_each() -> None:
     coordinator = answering(failure_threshold=2)
 
     async def many(first: int) -> list[Any]:
-        return [result.output for result in await asyncio.gather(*(coordinator.run(Task(f"question {first + n}")) for n in range(30)))]
+        return [
+            result.output
+            for result in await asyncio.gather(
+                *(coordinator.run(Task(f"question {first + n}")) for n in range(30))
+            )
+        ]
 
     with ThreadPoolExecutor(6) as pool:
-        answers = [*chain.from_iterable(pool.map(lambda first: asyncio.run(many(first)), range(0, 180, 30)))]
+        answers = [
+            *chain.from_iterable(
+                pool.map(lambda first: asyncio.run(many(first)), range(0, 180, 30))
+            )
+        ]
     assert answers == [f"an answer to question {number}" for number in range(180)]
 
 
@@ -69,12 +94,18 @@ def test_run_sync_hears_what_a_hook_does_wrong() -> None:
         except Exception as error:
             said.append(str(error))
 
-    assert wrap(Pipeline([Step("a", lambda ctx: "x")]), store="memory", on_event=hook).run_sync(Task("t")).success
+    assert (
+        wrap(Pipeline([Step("a", lambda ctx: "x")]), store="memory", on_event=hook)
+        .run_sync(Task("t"))
+        .success
+    )
     assert said
     assert "await" in said[0]
 
 
-async def test_a_step_sees_the_context_of_its_caller_and_nothing_that_another_step_has_set() -> None:
+async def test_a_step_sees_the_context_of_its_caller_and_nothing_that_another_step_has_set() -> (
+    None
+):
     seen: dict[str, str] = {}
 
     async def login(ctx: StepContext) -> str:
@@ -89,7 +120,14 @@ async def test_a_step_sees_the_context_of_its_caller_and_nothing_that_another_st
         tenant.set(ctx.step_name)
         return "done"
 
-    pipeline = Pipeline([Step("a", login), Step("b", look), Step("c", login, after=("a",)), Step("d", look, after=("a",))])
+    pipeline = Pipeline(
+        [
+            Step("a", login),
+            Step("b", look),
+            Step("c", login, after=("a",)),
+            Step("d", look, after=("a",)),
+        ]
+    )
     tenant.set("acme")
     assert (await wrap(pipeline, store="memory").run(Task("t"))).success
     assert seen == dict.fromkeys("abcd", "acme")
@@ -130,7 +168,9 @@ async def test_a_verifier_that_another_task_cancels_is_asked_again() -> None:
 
     judge = Judge()
     async with asyncio.timeout(10):
-        result = await wrap(Pipeline([Step("a", lambda ctx: "x")]), store="memory", verifier=judge).run(Task("t"))
+        result = await wrap(
+            Pipeline([Step("a", lambda ctx: "x")]), store="memory", verifier=judge
+        ).run(Task("t"))
     assert (result.success, judge.asked) == (True, 2)
 
 
@@ -150,17 +190,23 @@ async def test_a_caller_who_gives_up_stops_the_steps_of_its_run() -> None:
             await coordinator.run(Task("t", id="r"))
     assert ended == [0]
     assert (await coordinator.result("r")).waiting_for == ("drained",)
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("agentraft-step")]
+    assert not [
+        thread for thread in threading.enumerate() if thread.name.startswith("agentraft-step")
+    ]
 
 
-def test_a_step_that_blocks_its_event_loop_is_named_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_step_that_blocks_its_event_loop_is_named_in_the_log(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def blocking(ctx: StepContext) -> str:
         deadline = time.monotonic() + 10
         while "blocked" not in caplog.text and time.monotonic() < deadline:
             time.sleep(0.05)
         return "done"
 
-    assert wrap(Pipeline([Step("ask", blocking)]), store="memory").run_sync(Task("t", id="r")).success
+    assert (
+        wrap(Pipeline([Step("ask", blocking)]), store="memory").run_sync(Task("t", id="r")).success
+    )
     assert "step 'ask' of run r has blocked its event loop" in caplog.text
     assert "test_threads_and_loops.py" in caplog.text
 
@@ -174,4 +220,6 @@ async def test_watchdog_does_not_blame_short_steps_on_a_busy_loop(
     watched._loop = asyncio.get_running_loop()
     for _ in range(5):
         watched.look()
-    assert [message.split()[0] for message in caplog.messages if "has blocked" in message] == ["slow"]
+    assert [message.split()[0] for message in caplog.messages if "has blocked" in message] == [
+        "slow"
+    ]

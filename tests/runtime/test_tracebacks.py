@@ -1,4 +1,6 @@
-"""What is kept of an exception: class, message, the place in the user's code, what caused it; bounded, and without secrets."""
+"""What is kept of an exception: class, message, the place in the user's code, what caused it;
+bounded, and without secrets.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,9 @@ def in_a_group() -> None:
 
 
 @pytest.mark.parametrize(
-    "function", [share, from_another, while_handling_another, in_a_task_group, in_another_process, in_a_group], ids=lambda one: one.__name__
+    "function",
+    [share, from_another, while_handling_another, in_a_task_group, in_another_process, in_a_group],
+    ids=lambda one: one.__name__,
 )
 def test_the_line_that_raised_is_named_however_it_got_here(function: Callable[[], Any]) -> None:
     error = raised_by(function)
@@ -82,7 +86,9 @@ def test_of_a_long_chain_the_root_is_reported() -> None:
 
 def test_a_program_that_failed_has_the_last_word() -> None:
     script = "import sys; sys.exit('x' * 9000 + 'no space left')"
-    error = raised_by(lambda: subprocess.run([sys.executable, "-c", script], check=True, capture_output=True))
+    error = raised_by(
+        lambda: subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)
+    )
     assert "returned non-zero exit status 1" in described(error)
     assert "no space left" in described(error)
 
@@ -122,4 +128,7 @@ def test_keys_in_urls_and_headers_are_left_out() -> None:
     error = raised_by(fetch)
     for text in (described(error), text_of(error)):
         assert "geheim" not in text
-        assert "https://ann:***@api.example.com/v1/rows?page=2&api_key=***&X-Amz-Signature=*** gave 403" in text
+        assert (
+            "https://ann:***@api.example.com/v1/rows?page=2&api_key=***&X-Amz-Signature=*** "
+            "gave 403"
+        ) in text

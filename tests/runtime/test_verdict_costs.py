@@ -1,4 +1,6 @@
-"""Verdicts of models in a run: what they cost is booked once and in full, budgets hold, and HIGH asks for fresh calibrations."""
+"""Verdicts of models in a run: what they cost is booked once and in full, budgets hold, and HIGH
+asks for fresh calibrations.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,13 @@ from agentraft_ray import (
 from agentraft_ray._protocol.records import StepCommitted, decode_record
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier import CachedVerifier, CalibratedVerifier, Calibration, LabelledCase, QuorumVerifier
+from agentraft_ray.verifier import (
+    CachedVerifier,
+    CalibratedVerifier,
+    Calibration,
+    LabelledCase,
+    QuorumVerifier,
+)
 from tests.verifier.scripted_models import Model, judge, says, until
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
@@ -42,14 +50,16 @@ DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 
 async def run(steps: Any, verifier: Verifier, **options: Any) -> RunResult:
     pipeline = steps if isinstance(steps, Pipeline) else Pipeline(steps)
-    return await wrap(pipeline, verifier=verifier, **{"store": "memory", "limits": QUICK, **options}).run(Task("t"))
+    return await wrap(
+        pipeline, verifier=verifier, **{"store": "memory", "limits": QUICK, **options}
+    ).run(Task("t"))
 
 
 def text(ctx: StepContext) -> str:
     return f"Text {ctx.step_name} {ctx.attempt}."
 
 
-# --- what is booked ----------------------------------------------------------------------------------------------------------
+# --- what is booked ---
 
 
 async def test_a_verdict_a_step_and_a_run_say_what_they_cost() -> None:
@@ -64,7 +74,10 @@ async def test_a_verdict_a_step_and_a_run_say_what_they_cost() -> None:
     assert (result.cost.tokens, result.cost.usd) == (3 * 1_010 + 10, pytest.approx(3 * 0.11 + 1.0))
     first = result.steps[0]
     assert first.verification is not None
-    assert (first.verification.cost.tokens, first.verification.cost.usd) == (1_010, pytest.approx(0.11))
+    assert (first.verification.cost.tokens, first.verification.cost.usd) == (
+        1_010,
+        pytest.approx(0.11),
+    )
     assert (first.cost.tokens, first.cost.usd) == (1_015, pytest.approx(0.61))
     failed = next(one for one in told if one.type is EventType.STEP_FAILED)
     assert failed.verification.cost.usd == pytest.approx(0.11)
@@ -101,7 +114,9 @@ async def test_a_verdict_that_runs_out_of_the_runs_time_for_it_is_booked() -> No
 async def test_a_verdict_under_way_when_the_run_is_cancelled_is_booked() -> None:
     model = Model(gate=asyncio.Event())
     store = InMemoryCheckpointStore()
-    coordinator = wrap(Pipeline([Step("a", text)]), verifier=judge(model), store=store, limits=QUICK)
+    coordinator = wrap(
+        Pipeline([Step("a", text)]), verifier=judge(model), store=store, limits=QUICK
+    )
     going = asyncio.create_task(coordinator.run(Task("t", id="r")))
     while not model.asked:
         await asyncio.sleep(0)
@@ -110,7 +125,9 @@ async def test_a_verdict_under_way_when_the_run_is_cancelled_is_booked() -> None
         await going
     assert model.gate is not None
     model.gate.set()
-    result = await wrap(Pipeline([Step("a", text)]), verifier=judge(model), store=store, limits=QUICK).resume("r")
+    result = await wrap(
+        Pipeline([Step("a", text)]), verifier=judge(model), store=store, limits=QUICK
+    ).resume("r")
     assert result.success
     assert (result.cost.usd, result.cost.usd_at_least) == (None, pytest.approx(0.11))
     assert result.cost.tokens > 1_010 + 400
@@ -123,12 +140,18 @@ async def test_panel_is_charged_for_cancelled_calls() -> None:
         await until(lambda: slow.asked)
         return await Model()(system, user)
 
-    result = await run([text], QuorumVerifier([judge(fast), judge(fast), judge(slow)], rule="k_of_n"))
-    assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(0.22))
+    result = await run(
+        [text], QuorumVerifier([judge(fast), judge(fast), judge(slow)], rule="k_of_n")
+    )
+    assert (result.success, result.cost.usd, result.cost.usd_at_least) == (
+        True,
+        None,
+        pytest.approx(0.22),
+    )
     assert slow.cancelled == 1
 
 
-# --- repeated verdicts -------------------------------------------------------------------------------------------------------
+# --- repeated verdicts ---
 
 
 async def test_the_certificate_of_a_repeated_verdict_says_so_and_it_costs_nothing() -> None:
@@ -136,14 +159,19 @@ async def test_the_certificate_of_a_repeated_verdict_says_so_and_it_costs_nothin
     verifier = CachedVerifier(judge(model), across_runs=True)
     for turn in range(2):
         store = InMemoryCheckpointStore()
-        coordinator = wrap(Pipeline([Step("a", text)]), verifier=verifier, store=store, limits=QUICK)
+        coordinator = wrap(
+            Pipeline([Step("a", text)]), verifier=verifier, store=store, limits=QUICK
+        )
         result = await coordinator.run(Task("t", id=f"r{turn}"))
         stored = [decode_record(one) for one in await store.read(f"r{turn}", 0, 100)]
         commit = next(one for one in stored if isinstance(one, StepCommitted))
         assert commit.certificate.cached is bool(turn)
         assert (commit.certificate.cost is None) is bool(turn)
         assert commit.certificate.prompt
-        assert (result.cost.tokens, result.cost.usd) == (0 if turn else 1_010, 0.0 if turn else pytest.approx(0.11))
+        assert (result.cost.tokens, result.cost.usd) == (
+            0 if turn else 1_010,
+            0.0 if turn else pytest.approx(0.11),
+        )
         assert result.steps[0].verification is not None
         assert result.steps[0].verification.cached is bool(turn)
     assert model.asked == 1
@@ -159,18 +187,29 @@ async def test_a_suspect_is_judged_anew_and_not_from_memory() -> None:
         assert [one.step_name for one in told if one.type is EventType.STEP_ROLLBACK] == ["a"]
 
 
-# --- budgets -----------------------------------------------------------------------------------------------------------------
+# --- budgets ---
 
 
 @pytest.mark.parametrize(
     ("budget", "resource"),
-    [(Budget(tokens=2_500), "tokens"), (Budget(tokens=5_000), "tokens"), (Budget(usd=0.9), "usd"), (Budget(usd=0.1, tokens=5_000), "usd")],
+    [
+        (Budget(tokens=2_500), "tokens"),
+        (Budget(tokens=5_000), "tokens"),
+        (Budget(usd=0.9), "usd"),
+        (Budget(usd=0.1, tokens=5_000), "usd"),
+    ],
 )
-async def test_no_verdict_is_begun_that_would_exceed_the_budget(budget: Budget, resource: str) -> None:
+async def test_no_verdict_is_begun_that_would_exceed_the_budget(
+    budget: Budget, resource: str
+) -> None:
     model = Model()
     verifier = judge(model)
     result = await run(Pipeline.repeat(Step("work", text), 9), verifier, budget=budget)
-    assert (result.status, result.error_kind, result.error_fields["resource"]) == ("failed", "BudgetExhausted", resource)
+    assert (result.status, result.error_kind, result.error_fields["resource"]) == (
+        "failed",
+        "BudgetExhausted",
+        resource,
+    )
     assert model.asked == result.verified_count
     assert result.cost.usd is not None
     most = await verifier._billing.most("x" * 2_500)  # no prompt here is shorter
@@ -178,7 +217,8 @@ async def test_no_verdict_is_begun_that_would_exceed_the_budget(budget: Budget, 
         assert limit is None or spent <= limit
     if resource == "tokens":
         assert budget.tokens is not None
-        assert budget.tokens - result.cost.tokens < most.tokens + 600  # it was not ended long before
+        # It was not ended long before.
+        assert budget.tokens - result.cost.tokens < most.tokens + 600
     assert (model.asked == 0) == (budget.usd == 0.1)
 
 
@@ -187,7 +227,9 @@ async def test_rules_are_asked_also_when_nothing_is_left() -> None:
         ctx.spend(tokens=100)
         return text(ctx)
 
-    result = await wrap(Pipeline([Step("a", work)]), store="memory", limits=QUICK, budget=Budget(tokens=100)).run(Task("t"))
+    result = await wrap(
+        Pipeline([Step("a", work)]), store="memory", limits=QUICK, budget=Budget(tokens=100)
+    ).run(Task("t"))
     assert result.success
 
 
@@ -197,26 +239,40 @@ async def test_what_a_step_has_spent_is_not_there_for_its_verdict() -> None:
         return text(ctx)
 
     model = Model()
-    result = await run([Step("a", work)], judge(model), budget=Budget(tokens=3_000, reserve=Cost(tokens=2_000)))
-    assert (result.error_fields["resource"], model.asked, result.cost.tokens) == ("tokens", 0, 2_000)
-    result = await run([Step("a", work)], judge(model), budget=Budget(tokens=5_000, reserve=Cost(tokens=2_000)))
+    result = await run(
+        [Step("a", work)], judge(model), budget=Budget(tokens=3_000, reserve=Cost(tokens=2_000))
+    )
+    assert (result.error_fields["resource"], model.asked, result.cost.tokens) == (
+        "tokens",
+        0,
+        2_000,
+    )
+    result = await run(
+        [Step("a", work)], judge(model), budget=Budget(tokens=5_000, reserve=Cost(tokens=2_000))
+    )
     assert (result.success, result.cost.tokens) == (True, 3_010)
 
 
 async def test_many_windows_do_not_outrun_the_budget() -> None:
     model = Model()
     verifier = judge(model, window_chars=2_000, window_overlap_chars=0)
-    result = await run([Step("a", lambda ctx: "word " * 20_000)], verifier, budget=Budget(tokens=10_000))
+    result = await run(
+        [Step("a", lambda ctx: "word " * 20_000)], verifier, budget=Budget(tokens=10_000)
+    )
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", model.asked * 1_010)
     assert 5 < model.asked < 10
 
 
-async def test_a_price_that_nobody_knows_is_refused_under_a_money_budget_without_a_reserve() -> None:
+async def test_a_price_that_nobody_knows_is_refused_under_a_money_budget_without_a_reserve() -> (
+    None
+):
     model = Model()
     result = await run([Step("a", text)], judge(model, prices={}), budget=Budget(usd=1.0))
     assert (result.error_fields["resource"], model.asked) == ("usd", 0)
     steps = Pipeline.repeat(Step("a", text), 9)
-    result = await run(steps, judge(model, prices={}), budget=Budget(usd=1.0, reserve=Cost(usd=0.3)))
+    result = await run(
+        steps, judge(model, prices={}), budget=Budget(usd=1.0, reserve=Cost(usd=0.3))
+    )
     assert (result.error_fields["resource"], model.asked, result.verified_count) == ("usd", 3, 3)
     assert result.cost.usd is None
 
@@ -236,11 +292,13 @@ async def test_a_verdict_about_a_suspect_keeps_within_the_budget_too() -> None:
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", 200)
 
 
-# --- calibrations ------------------------------------------------------------------------------------------------------------
+# --- calibrations ---
 
 
 async def calibration(model: Model, *, days_ago: float = 0.0) -> Calibration:
-    cases = [LabelledCase.of(f"{n}", step="a") for n in range(10)] + [LabelledCase.of(f"{n}", "FORMAT", step="a") for n in range(10, 20)]
+    cases = [LabelledCase.of(f"{n}", step="a") for n in range(10)] + [
+        LabelledCase.of(f"{n}", "FORMAT", step="a") for n in range(10, 20)
+    ]
     made = await Calibration.measure(judge(model), cases)
     return replace(made, measured_at=datetime.now(UTC) - timedelta(days=days_ago))
 
@@ -249,7 +307,9 @@ HIGH = [Step("a", text, criticality=Criticality.HIGH)]
 FRESH = FreshCalibration(max_age_days=30, min_cases=20)
 
 
-async def test_high_steps_run_with_a_fresh_calibration_whose_version_is_in_the_certificate() -> None:
+async def test_high_steps_run_with_a_fresh_calibration_whose_version_is_in_the_certificate() -> (
+    None
+):
     made = await calibration(Model())
     verifier = TieredVerifier(l3=CalibratedVerifier(judge(Model()), made))
     result = await run(HIGH, verifier, require_calibration=FRESH)
@@ -262,12 +322,25 @@ async def test_without_a_fresh_one_wrap_refuses_and_says_how_to_measure() -> Non
     old, few = await calibration(Model(), days_ago=31), replace(FRESH, min_cases=21)
     for verifier, wanted, lack in (
         (judge(Model()), FRESH, "has a model without one"),
-        (CalibratedVerifier(judge(Model()), replace(old, steps={"b": old.steps["a"]})), FRESH, "does not cover step 'a'"),
+        (
+            CalibratedVerifier(judge(Model()), replace(old, steps={"b": old.steps["a"]})),
+            FRESH,
+            "does not cover step 'a'",
+        ),
         (CalibratedVerifier(judge(Model()), old), FRESH, "within the last 30 days"),
-        (CalibratedVerifier(judge(Model()), await calibration(Model())), few, "20 cases, fewer than 21"),
+        (
+            CalibratedVerifier(judge(Model()), await calibration(Model())),
+            few,
+            "20 cases, fewer than 21",
+        ),
     ):
         with pytest.raises(InvalidConfig, match=lack) as refused:
-            wrap(Pipeline(HIGH), verifier=TieredVerifier(l3=verifier), store="memory", require_calibration=wanted)
+            wrap(
+                Pipeline(HIGH),
+                verifier=TieredVerifier(l3=verifier),
+                store="memory",
+                require_calibration=wanted,
+            )
         assert "agentraft verifier calibrate" in str(refused.value)
     with pytest.raises(InvalidConfig, match="rules alone"):
         wrap(Pipeline(HIGH), verifier=TieredVerifier(), store="memory", require_calibration=FRESH)
@@ -277,14 +350,19 @@ async def test_lower_steps_need_none_and_every_tier_that_may_judge_high_ones_doe
     assert (await run([Step("a", text)], judge(Model()), require_calibration=FRESH)).success
     made = await calibration(Model())
     tiers = TieredVerifier(l2=judge(Model()), l3=CalibratedVerifier(judge(Model()), made))
-    with pytest.raises(InvalidConfig, match="calibrated models only"):  # L2 gives second opinions about HIGH steps too
+    # L2 gives second opinions about HIGH steps too.
+    with pytest.raises(InvalidConfig, match="calibrated models only"):
         await run(HIGH, tiers, require_calibration=FRESH)
 
 
-async def test_one_that_becomes_too_old_while_runs_continue_lets_no_high_step_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_that_becomes_too_old_while_runs_continue_lets_no_high_step_pass(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     model = Model()
     verifier = CalibratedVerifier(judge(model), await calibration(Model()))
-    coordinator = wrap(Pipeline(HIGH), verifier=verifier, store="memory", limits=QUICK, require_calibration=FRESH)
+    coordinator = wrap(
+        Pipeline(HIGH), verifier=verifier, store="memory", limits=QUICK, require_calibration=FRESH
+    )
     now = time.time
     monkeypatch.setattr("agentraft_ray._runtime.judging.time.time", lambda: now() + 31 * 24 * 3600)
     result = await coordinator.run(Task("t", id="r"))

@@ -16,7 +16,9 @@ from agentraft_ray.breaker import BreakerPolicy
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
 
-async def test_a_clock_that_is_set_back_delays_no_retry_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_clock_that_is_set_back_delays_no_retry_for_long(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     ran: list[int] = []
 
     def flaky(ctx: StepContext) -> str:
@@ -29,7 +31,9 @@ async def test_a_clock_that_is_set_back_delays_no_retry_for_long(monkeypatch: py
     coordinator, clock = wrap(Pipeline([Step("flaky", flaky)]), config=config), time.time
     async with asyncio.timeout(5):
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))
-        while not any(run.wake_at for run in (await coordinator.connection.manager()).runs.values()):
+        while not any(
+            run.wake_at for run in (await coordinator.connection.manager()).runs.values()
+        ):
             await asyncio.sleep(0.001)
         monkeypatch.setattr(time, "time", lambda: clock() - 3_600.0)
         assert (await work).success
@@ -40,7 +44,9 @@ def test_while_one_attempt_tries_whether_a_breaker_may_close_the_others_ask_agai
     breakers = LocalBreakers(BreakerPolicy(failure_threshold=1, cooldown_s=30.0, runs_min=1), None)
 
     def ask(run_id: str, now: float) -> PermitGranted | PermitDenied:
-        return breakers.acquire(AcquirePermit(Call(OwnerToken(1, "owner"), 1), "scope", run_id), run_id, now)
+        return breakers.acquire(
+            AcquirePermit(Call(OwnerToken(1, "owner"), 1), "scope", run_id), run_id, now
+        )
 
     now = time.time()
     first = ask("first", now)

@@ -1,6 +1,8 @@
-"""Clients that behave badly: some vanish before the answer comes and send again, and all follow what they sent through cut streams.
+"""Clients that behave badly: some vanish before the answer comes and send again, and all follow
+what they sent through cut streams.
 
-The pipeline that they submit notes every execution in a file, outside of everything that could be wrong.
+The pipeline that they submit notes every execution in a file, outside of everything that could be
+wrong.
 """
 
 from __future__ import annotations
@@ -19,7 +21,17 @@ import httpx
 
 from agentraft_ray import Pipeline, Step, StepContext
 
-__all__ = ["PIPELINE", "STEPS", "TALLY", "Followed", "Plan", "Sent", "follow", "send_all", "tally_of"]
+__all__ = [
+    "PIPELINE",
+    "STEPS",
+    "TALLY",
+    "Followed",
+    "Plan",
+    "Sent",
+    "follow",
+    "send_all",
+    "tally_of",
+]
 
 PIPELINE = "tests.serve.api_clients:pipeline"
 TALLY = "AGENTRAFT_LOAD_TALLY"
@@ -30,7 +42,8 @@ def work(ctx: StepContext) -> str:
     """Note the execution, then do next to nothing."""
     file = os.open(os.environ[TALLY], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
-        os.write(file, f"{ctx.run_id} {ctx.step_name}\n".encode())  # one write of a short line: lines of others don't mix with it
+        # One write of a short line: lines of others don't mix with it.
+        os.write(file, f"{ctx.run_id} {ctx.step_name}\n".encode())
     finally:
         os.close(file)
     return f"{ctx.step_name}: {ctx.task.goal}"
@@ -46,8 +59,9 @@ pipeline = Pipeline([Step(name, work) for name in STEPS], name="load")
 
 @dataclass(frozen=True)
 class Plan:
-    """How many runs, and how the clients behave: which share of the keys is sent twice, which share of the clients vanishes, and how
-    many events a stream lives at the most."""
+    """How many runs, and how the clients behave: which share of the keys is sent twice, which share
+    of the clients vanishes, and how many events a stream lives at the most.
+    """
 
     runs: int = 1_000
     twice_share: float = 0.05
@@ -76,9 +90,12 @@ class Followed:
     connections: int = 0
 
 
-async def send_all(url: str, client: httpx.AsyncClient, plan: Plan, accepted: Callable[[str], None]) -> Sent:
-    """Send everything; returns when every client has its answer. `accepted` is told of every run that an answer names for the first
-    time, so that it is followed while it runs."""
+async def send_all(
+    url: str, client: httpx.AsyncClient, plan: Plan, accepted: Callable[[str], None]
+) -> Sent:
+    """Send everything; returns when every client has its answer. `accepted` is told of every run
+    that an answer names for the first time, so that it is followed while it runs.
+    """
     rng = random.Random(plan.seed)
     keys = [f"key-{number}" for number in range(plan.runs)]
     again = rng.sample(keys, int(plan.runs * plan.twice_share))
@@ -104,8 +121,11 @@ async def send_all(url: str, client: httpx.AsyncClient, plan: Plan, accepted: Ca
 async def _send(client: httpx.AsyncClient, key: str, sent: Sent) -> str:
     while True:
         try:
-            answer = await client.post("/v1/runs", json=_body(key), headers={"Idempotency-Key": key})
-        except httpx.TransportError:  # whether it was accepted nobody knows; under the same key that does not matter
+            answer = await client.post(
+                "/v1/runs", json=_body(key), headers={"Idempotency-Key": key}
+            )
+        except httpx.TransportError:
+            # Whether it was accepted nobody knows; under the same key that does not matter.
             continue
         if answer.status_code in {429, 503}:
             await asyncio.sleep(float(answer.headers["retry-after"]))
@@ -143,14 +163,19 @@ async def follow(client: httpx.AsyncClient, run_id: str, plan: Plan) -> Followed
         last = str(followed.events[-1]["id"]) if followed.events else None
         headers = {"Last-Event-ID": last} if last else {}
         followed.connections += 1
-        with contextlib.suppress(httpx.TransportError):  # cut from outside: it continues behind the last event like all others
+        # Cut from outside: it continues behind the last event like all others.
+        with contextlib.suppress(httpx.TransportError):
             if await _read(client, followed, headers, left):
                 return followed
 
 
-async def _read(client: httpx.AsyncClient, followed: Followed, headers: dict[str, str], left: int) -> bool:
+async def _read(
+    client: httpx.AsyncClient, followed: Followed, headers: dict[str, str], left: int
+) -> bool:
     """Read up to `left` events; whether the run has ended."""
-    async with client.stream("GET", f"/v1/runs/{followed.run_id}/events", headers=headers) as answer:
+    async with client.stream(
+        "GET", f"/v1/runs/{followed.run_id}/events", headers=headers
+    ) as answer:
         if answer.status_code == 204:
             return True
         answer.raise_for_status()

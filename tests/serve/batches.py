@@ -17,7 +17,10 @@ async def draft(ctx: StepContext) -> dict[str, Any]:
     ctx.spend(tokens=100 * (number * 7 % 10), usd=0.001 * (number * 7 % 10))
     if ctx.task.inputs["fails"] and ctx.attempt == 0:
         raise NonRetryableError(f"Order {number} has no address")
-    return {"category": "billing", "reply": f"We have refunded order {number}. {HOSTILE if number == 0 else ''}"}
+    return {
+        "category": "billing",
+        "reply": f"We have refunded order {number}. {HOSTILE if number == 0 else ''}",
+    }
 
 
 verifier = MockVerifier()
@@ -25,11 +28,18 @@ plain = Pipeline([Step("draft", draft)], name="orders")
 reviewed = Pipeline([Step("draft", draft, needs_approval=True)], name="orders")
 
 
-async def run_orders(client: Client, pipeline: Pipeline, count: int, name: str = "orders", **settings: Any) -> AsyncBatch:
+async def run_orders(
+    client: Client, pipeline: Pipeline, count: int, name: str = "orders", **settings: Any
+) -> AsyncBatch:
     """Run a batch in which the rows 1, 5, 9 ... fail once, and the last row has no id."""
-    rows = [{"order": number, "fails": number % 4 == 1, "text": "My parcel arrived late and wet. " * 2} for number in range(count - 1)]
+    rows = [
+        {"order": number, "fails": number % 4 == 1, "text": "My parcel arrived late and wet. " * 2}
+        for number in range(count - 1)
+    ]
     async with wrap(pipeline, store=client.store, verifier=verifier) as coordinator:
-        await coordinator.batch([*rows, {"order": None}], name=name, id_column="order", goal="Reply", **settings).aio.run()
+        await coordinator.batch(
+            [*rows, {"order": None}], name=name, id_column="order", goal="Reply", **settings
+        ).aio.run()
     return client.batch(name)
 
 
@@ -42,7 +52,18 @@ async def add_invalid_rows(client: Client, name: str, count: int) -> None:
         await transaction.find([])
         for position in range(first, first + min(1_000, count - done)):
             cost = Amount(tokens=position * 7919 % 1_000)
-            transaction.add(Entry(position, str(position), f"{position:024x}", b"", "failed", "UnreadableRow", "Not JSON.", cost=cost))
+            transaction.add(
+                Entry(
+                    position,
+                    str(position),
+                    f"{position:024x}",
+                    b"",
+                    "failed",
+                    "UnreadableRow",
+                    "Not JSON.",
+                    cost=cost,
+                )
+            )
 
     for done in range(0, count, 1_000):  # noqa: B007 - `add` reads it
         await table.transact(add)

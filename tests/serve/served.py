@@ -34,7 +34,8 @@ from agentraft_ray.verifier import CallableVerifier
 
 LIMITS = Limits(lease_ttl_s=2.0)
 HERE = "tests.serve.served"
-_NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # else each client loads all certificates, which plain HTTP does not need
+# Else each client loads all certificates, which plain HTTP does not need.
+_NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 _gates: dict[str, asyncio.Event] = {}
 
@@ -52,12 +53,21 @@ async def wait(ctx: StepContext) -> str:
 memo = Pipeline(
     [
         Step("research", lambda ctx: f"sources on {ctx.task.goal}", goal="Gather sources"),
-        Step("draft", lambda ctx: {"text": f"draft from {ctx.outputs['research']}", "n": ctx.task.inputs.get("n", 0)}),
+        Step(
+            "draft",
+            lambda ctx: {
+                "text": f"draft from {ctx.outputs['research']}",
+                "n": ctx.task.inputs.get("n", 0),
+            },
+        ),
         Step("publish", lambda ctx: f"published {ctx.attempt}", needs_approval=True),
     ],
     name="memo",
 )
-tickets = Pipeline([Step("book", lambda ctx: "booked: " + ctx.ask("Book it for 900 EUR?", ("book", "wait")))], name="tickets")
+tickets = Pipeline(
+    [Step("book", lambda ctx: "booked: " + ctx.ask("Book it for 900 EUR?", ("book", "wait")))],
+    name="tickets",
+)
 
 
 @dataclass
@@ -69,23 +79,40 @@ class Parcel:
     express: bool
 
 
-parcels = Pipeline([Step("send", lambda ctx: f"sent: {ctx.ask('Where to?', schema=Parcel)}")], name="parcels")
+parcels = Pipeline(
+    [Step("send", lambda ctx: f"sent: {ctx.ask('Where to?', schema=Parcel)}")], name="parcels"
+)
 trips = Pipeline([Step("plan", lambda ctx: ctx.run(tickets, Task("tickets")))], name="trips")
-wordy = Pipeline([Step("ask", lambda ctx: len(ctx.ask(ctx.task.goal * ctx.task.inputs["times"] + " The end?")))], name="wordy")
-quick = Pipeline([Step(f"s{number}", lambda ctx: ctx.step_name) for number in range(3)], name="quick")
+wordy = Pipeline(
+    [Step("ask", lambda ctx: len(ctx.ask(ctx.task.goal * ctx.task.inputs["times"] + " The end?")))],
+    name="wordy",
+)
+quick = Pipeline(
+    [Step(f"s{number}", lambda ctx: ctx.step_name) for number in range(3)], name="quick"
+)
 echo = Pipeline([Step("echo", lambda ctx: ctx.task.inputs["text"])], name="echo")
-slow = Pipeline([Step("before", lambda ctx: 1), Step("wait", wait), Step("after", lambda ctx: 2)], name="slow")
+slow = Pipeline(
+    [Step("before", lambda ctx: 1), Step("wait", wait), Step("after", lambda ctx: 2)], name="slow"
+)
 alone = Pipeline([Step("alone", lambda ctx: 1, isolate="process")], name="alone")
-shaky = Pipeline([Step("say", lambda ctx: "something"), Step("more", lambda ctx: "more")], name="shaky")
+shaky = Pipeline(
+    [Step("say", lambda ctx: "something"), Step("more", lambda ctx: "more")], name="shaky"
+)
 shaky_verifier = MockVerifier({"say": [ErrorType.HALLUCINATION, ErrorType.NONE]})
 
 
 def judge(request: VerifyInput) -> VerificationResult:
     """Rejects the first letter, and leaves every payment to a person."""
     if request.step.name == "pay":
-        return VerificationResult.abstain("over 10,000 a person decides", hint="compare it with the order")
+        return VerificationResult.abstain(
+            "over 10,000 a person decides", hint="compare it with the order"
+        )
     if request.output == "We pay 5% interest.":
-        return VerificationResult.fail(ErrorType.HALLUCINATION, reasoning="no interest was agreed", hint="leave the interest out")
+        return VerificationResult.fail(
+            ErrorType.HALLUCINATION,
+            reasoning="no interest was agreed",
+            hint="leave the interest out",
+        )
     return VerificationResult.ok(reasoning="it says what was agreed")
 
 
@@ -96,10 +123,22 @@ def count(ctx: StepContext) -> int:
 
 
 letters = Pipeline(
-    [Step("letter", lambda ctx: "We pay." if ctx.is_retry else "We pay 5% interest."), Step("pay", count)],
+    [
+        Step("letter", lambda ctx: "We pay." if ctx.is_retry else "We pay 5% interest."),
+        Step("pay", count),
+    ],
     name="letters",
 )
-odd = Pipeline([Step("pay", lambda ctx: {"total": "\u202e19", "lines": ["a line"] * 8_000}, needs_approval=True)], name="odd")
+odd = Pipeline(
+    [
+        Step(
+            "pay",
+            lambda ctx: {"total": "\u202e19", "lines": ["a line"] * 8_000},
+            needs_approval=True,
+        )
+    ],
+    name="odd",
+)
 letters_verifier = CallableVerifier(judge, "judge")
 
 
@@ -115,7 +154,11 @@ PIPELINES: dict[str, Any] = {
     "tickets": f"{HERE}:tickets",
     "parcels": f"{HERE}:parcels",
     "big": f"{HERE}:big",
-    "letters": {"path": f"{HERE}:letters", "verifier": f"{HERE}:letters_verifier", "keep_rejected": True},
+    "letters": {
+        "path": f"{HERE}:letters",
+        "verifier": f"{HERE}:letters_verifier",
+        "keep_rejected": True,
+    },
     "memo": f"{HERE}:memo",
     "odd": f"{HERE}:odd",
     "quick": f"{HERE}:quick",
@@ -123,7 +166,10 @@ PIPELINES: dict[str, Any] = {
     "shaky": {"path": f"{HERE}:shaky", "verifier": f"{HERE}:shaky_verifier"},
 }
 SECRETS, _LINES = zip(
-    new_token("reader", ["read"]), new_token("sender", ["submit"]), new_token("boss", ["read", "submit", "operate"]), strict=True
+    new_token("reader", ["read"]),
+    new_token("sender", ["submit"]),
+    new_token("boss", ["read", "submit", "operate"]),
+    strict=True,
 )
 READER, SENDER, BOSS = SECRETS
 TOKENS = ";".join(_LINES)
@@ -132,14 +178,18 @@ TOKENS = ";".join(_LINES)
 class Served:
     """A server that runs: its URL, a client of it, and what is behind it."""
 
-    def __init__(self, address: ListenAddress, client: httpx.AsyncClient, services: Services) -> None:
+    def __init__(
+        self, address: ListenAddress, client: httpx.AsyncClient, services: Services
+    ) -> None:
         self.address = address
         self.url = address.url
         self.client = client
         self.services = services
 
     async def submit(self, pipeline: str = "quick", **words: Any) -> str:
-        answer = await self.client.post("/v1/runs", json={"pipeline": pipeline, "goal": "a memo", **words})
+        answer = await self.client.post(
+            "/v1/runs", json={"pipeline": pipeline, "goal": "a memo", **words}
+        )
         assert answer.status_code in {200, 201}, answer.text
         return str(answer.json()["run_id"])
 
@@ -157,11 +207,17 @@ class Served:
     async def status(self, run_id: str, status: str) -> dict[str, Any]:
         return await self.until(run_id, lambda run: run["status"] == status)
 
-    async def events(self, run_id: str, last: str | None = None, *, stop: int | None = None) -> list[dict[str, Any]]:
-        """The events of a run behind `last`, to its end or `stop` of them, as their frames had them."""
+    async def events(
+        self, run_id: str, last: str | None = None, *, stop: int | None = None
+    ) -> list[dict[str, Any]]:
+        """The events of a run behind `last`, to its end or `stop` of them, as their frames had
+        them.
+        """
         headers = {"Last-Event-ID": last} if last else {}
         found: list[dict[str, Any]] = []
-        async with self.client.stream("GET", f"/v1/runs/{run_id}/events", headers=headers) as answer:
+        async with self.client.stream(
+            "GET", f"/v1/runs/{run_id}/events", headers=headers
+        ) as answer:
             if answer.status_code == 204:
                 return found
             assert answer.status_code == 200, await answer.aread()
@@ -193,7 +249,9 @@ async def served(
     **settings: Any,
 ) -> AsyncIterator[Served]:
     """A server on loopback and a client with `token`, or with the one that was made for it."""
-    chosen = ServeSettings(**{"pipelines": PIPELINES if drives else {}, "adopt_s": 0.05, **settings})
+    chosen = ServeSettings(
+        **{"pipelines": PIPELINES if drives else {}, "adopt_s": 0.05, **settings}
+    )
     kept = store
     if kept is None:
         kept = InMemoryCheckpointStore(limits=LIMITS)
@@ -204,8 +262,15 @@ async def served(
     async def opening() -> AsyncIterator[Services]:
         client = Client(kept)
         client.change_feed._update_s = client.change_feed._scan_s = 0.02
-        offers = {name: load_reference(one.path, one.verifier, one.run_settings()) for name, one in chosen.pipelines.items()}
-        host: Host = LocalHost(client, offers, max_runs=chosen.max_runs, adopt_s=chosen.adopt_s) if drives else ReadOnlyHost()
+        offers = {
+            name: load_reference(one.path, one.verifier, one.run_settings())
+            for name, one in chosen.pipelines.items()
+        }
+        host: Host = (
+            LocalHost(client, offers, max_runs=chosen.max_runs, adopt_s=chosen.adopt_s)
+            if drives
+            else ReadOnlyHost()
+        )
         await host.open()
         services = Services(client, host, chosen)
         made.append(services)
@@ -217,5 +282,7 @@ async def served(
 
     async with serving(chosen, opening) as address:
         with_token = {"Authorization": f"Bearer {token or address.token}"}
-        async with httpx.AsyncClient(base_url=address.url, headers=with_token, timeout=20, verify=_NO_AUTHORITIES) as client:
+        async with httpx.AsyncClient(
+            base_url=address.url, headers=with_token, timeout=20, verify=_NO_AUTHORITIES
+        ) as client:
             yield Served(address, client, made[0])

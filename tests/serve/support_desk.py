@@ -46,7 +46,11 @@ async def reply(ctx: StepContext) -> str:
     with contextlib.suppress(ActionBlocked):
         await ctx.once("too much", refund, "A-17", 150, guard=refund_guard())
     await ctx.once("refund", refund, "A-17", 120, guard=refund_guard())
-    return "We refunded 120 EUR." if ctx.is_retry else "🙂 We refunded 120 EUR and <b>added</b> a voucher of 12 EUR."
+    return (
+        "We refunded 120 EUR."
+        if ctx.is_retry
+        else "🙂 We refunded 120 EUR and <b>added</b> a voucher of 12 EUR."
+    )
 
 
 def echo(value: Any) -> Any:
@@ -79,7 +83,9 @@ async def pay(ctx: StepContext) -> str:
 
 async def fan_out(ctx: StepContext) -> int:
     payment = Pipeline([Step("pay", pay)], name="payment")
-    return len(await asyncio.gather(*(ctx.run(payment, Task(f"order {number}")) for number in range(5))))
+    return len(
+        await asyncio.gather(*(ctx.run(payment, Task(f"order {number}")) for number in range(5)))
+    )
 
 
 desk = Pipeline([Step("reply", reply)], name="desk")

@@ -1,4 +1,6 @@
-"""The HTTP API under load, in a process of its own over a durable store: keys come twice, clients vanish, streams are cut."""
+"""The HTTP API under load, in a process of its own over a durable store: keys come twice, clients
+vanish, streams are cut.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,17 @@ import httpx
 import pytest
 
 from tests.lean_python import LEAN_PATH
-from tests.serve.api_clients import PIPELINE, STEPS, TALLY, Followed, Plan, Sent, follow, send_all, tally_of
+from tests.serve.api_clients import (
+    PIPELINE,
+    STEPS,
+    TALLY,
+    Followed,
+    Plan,
+    Sent,
+    follow,
+    send_all,
+    tally_of,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.server]
 
@@ -25,11 +37,15 @@ PLAN = Plan(runs=60, max_concurrency=16)
 _STOP_S = 60.0
 
 
-async def test_every_accepted_run_happens_once_and_no_event_is_missed_or_doubled(tmp_path: Path) -> None:
+async def test_every_accepted_run_happens_once_and_no_event_is_missed_or_doubled(
+    tmp_path: Path,
+) -> None:
     limits = httpx.Limits(max_connections=4 * PLAN.max_concurrency)
     with _served(tmp_path) as (url, token):
         headers = {"Authorization": f"Bearer {token}"}
-        async with httpx.AsyncClient(base_url=url, headers=headers, timeout=120, limits=limits) as client:
+        async with httpx.AsyncClient(
+            base_url=url, headers=headers, timeout=120, limits=limits
+        ) as client:
             room = asyncio.Semaphore(PLAN.max_concurrency)
 
             async def one(run_id: str) -> Followed:
@@ -38,7 +54,12 @@ async def test_every_accepted_run_happens_once_and_no_event_is_missed_or_doubled
 
             async with asyncio.TaskGroup() as group:
                 following: list[asyncio.Task[Followed]] = []
-                sent = await send_all(url, client, PLAN, lambda run_id: following.append(group.create_task(one(run_id))))
+                sent = await send_all(
+                    url,
+                    client,
+                    PLAN,
+                    lambda run_id: following.append(group.create_task(one(run_id))),
+                )
             followed = [task.result() for task in following]
             assert _wrong_runs(sent, await _listed(client)) == []
             assert _wrong_executions(tmp_path / "tally", {one.run_id for one in followed}) == []
@@ -46,12 +67,16 @@ async def test_every_accepted_run_happens_once_and_no_event_is_missed_or_doubled
     assert (len(followed), sent.created + sent.replayed) == (60, 63)
     assert sent.vanished > 0
     assert sum(one.connections for one in followed) > len(followed)
-    assert sum(len(one.events) for one in followed) == 60 * 6, "a start, four steps and an end of each"
+    assert sum(len(one.events) for one in followed) == 60 * 6, (
+        "a start, four steps and an end of each"
+    )
 
 
 @contextmanager
 def _served(folder: Path) -> Iterator[tuple[str, str]]:
-    """`agentraft serve` as a process of its own, over an embedded store in `folder`; its URL and its token."""
+    """`agentraft serve` as a process of its own, over an embedded store in `folder`; its URL and
+    its token.
+    """
     settings = {
         **os.environ,
         "PYTHONPATH": LEAN_PATH,
@@ -60,13 +85,27 @@ def _served(folder: Path) -> Iterator[tuple[str, str]]:
         "AGENTRAFT_VERIFIER_PROVIDER": "none",
         TALLY: str(folder / "tally"),
     }
-    words = [sys.executable, "-m", "agentraft_ray", "serve", "--port", "0", "--json", "--pipeline", PIPELINE]
-    with subprocess.Popen(words, cwd=folder, env=settings, stdout=subprocess.PIPE, text=True) as process:
+    words = [
+        sys.executable,
+        "-m",
+        "agentraft_ray",
+        "serve",
+        "--port",
+        "0",
+        "--json",
+        "--pipeline",
+        PIPELINE,
+    ]
+    with subprocess.Popen(
+        words, cwd=folder, env=settings, stdout=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdout is not None
         try:
             line = process.stdout.readline()
             if not line:
-                raise RuntimeError(f"the server did not start: it ended with {process.wait(_STOP_S)}")
+                raise RuntimeError(
+                    f"the server did not start: it ended with {process.wait(_STOP_S)}"
+                )
             said = json.loads(line)
             yield said["url"], said["token"]
         finally:
@@ -79,7 +118,11 @@ async def _listed(client: httpx.AsyncClient) -> dict[str, str]:
     found: dict[str, str] = {}
     after: str | None = None
     while True:
-        page = (await client.get("/v1/runs", params={"limit": 500, **({"after": after} if after else {})})).json()
+        page = (
+            await client.get(
+                "/v1/runs", params={"limit": 500, **({"after": after} if after else {})}
+            )
+        ).json()
         found.update((run["run_id"], run["status"]) for run in page["runs"])
         after = page["next"]
         if after is None:
@@ -90,18 +133,35 @@ def _wrong_runs(sent: Sent, listed: dict[str, str]) -> list[str]:
     split = [key for key, found in sent.runs.items() if len(found) != 1]
     problems = [f"{key} was answered with several runs" for key in split[:10]]
     accepted = {run_id for found in sent.runs.values() for run_id in found}
-    problems += [f"{run_id} was accepted and is not in the store" for run_id in sorted(accepted - set(listed))[:10]]
-    problems += [f"{run_id} is in the store and nobody was told" for run_id in sorted(set(listed) - accepted)[:10]]
-    problems += [f"{run_id} {status}" for run_id, status in sorted(listed.items()) if status != "succeeded"][:10]
+    problems += [
+        f"{run_id} was accepted and is not in the store"
+        for run_id in sorted(accepted - set(listed))[:10]
+    ]
+    problems += [
+        f"{run_id} is in the store and nobody was told"
+        for run_id in sorted(set(listed) - accepted)[:10]
+    ]
+    problems += [
+        f"{run_id} {status}" for run_id, status in sorted(listed.items()) if status != "succeeded"
+    ][:10]
     return problems
 
 
 def _wrong_executions(tally: Path, run_ids: set[str]) -> list[str]:
     executed = Counter(tally_of(tally))
     expected = {(run_id, step) for run_id in run_ids for step in STEPS}
-    problems = [f"step {step} of {run_id} ran {number} times" for (run_id, step), number in executed.items() if number != 1]
-    problems += [f"step {step} of {run_id} never ran" for run_id, step in sorted(expected - set(executed))]
-    return [*problems, *(f"{run_id} ran and was never accepted" for run_id, _ in sorted(set(executed) - expected))][:10]
+    problems = [
+        f"step {step} of {run_id} ran {number} times"
+        for (run_id, step), number in executed.items()
+        if number != 1
+    ]
+    problems += [
+        f"step {step} of {run_id} never ran" for run_id, step in sorted(expected - set(executed))
+    ]
+    return [
+        *problems,
+        *(f"{run_id} ran and was never accepted" for run_id, _ in sorted(set(executed) - expected)),
+    ][:10]
 
 
 async def _wrong_events(client: httpx.AsyncClient, followed: Sequence[Followed]) -> list[str]:
@@ -111,5 +171,8 @@ async def _wrong_events(client: httpx.AsyncClient, followed: Sequence[Followed])
     for one in followed:
         expected = (await follow(client, one.run_id, whole)).events
         if one.events != expected:
-            problems.append(f"{one.run_id}: {len(one.events)} events came over {one.connections} connections, {len(expected)} there are")
+            problems.append(
+                f"{one.run_id}: {len(one.events)} events came over {one.connections} connections, "
+                f"{len(expected)} there are"
+            )
     return problems[:10]

@@ -21,7 +21,9 @@ async def get(server: Served, path: str = "", **query: Any) -> Any:
 
 
 async def post(server: Served, action: str, token: str = "", code: int = 202, **body: Any) -> Any:
-    response = await server.client.post(f"{PATH}/{action}", json=body, headers={"Authorization": f"Bearer {token}"} if token else {})
+    response = await server.client.post(
+        f"{PATH}/{action}", json=body, headers={"Authorization": f"Bearer {token}"} if token else {}
+    )
     assert response.status_code == code, response.text
     return response.json()
 
@@ -33,24 +35,46 @@ async def test_status_causes_and_rows() -> None:
         await run_orders(server.services.client, plain, 7)
         [listed] = (await server.client.get("/v1/batches")).json()
         assert listed == await get(server)
-        assert (listed["state"], listed["succeeded"], listed["failed"], listed["cost"]["tokens"]) == ("finished", 4, 3, 2_500)
+        assert (
+            listed["state"],
+            listed["succeeded"],
+            listed["failed"],
+            listed["cost"]["tokens"],
+        ) == ("finished", 4, 3, 2_500)
         causes = (await get(server, "/causes"))["causes"]
-        assert [(one["cause"], one["rows"]) for one in causes] == [("NonRetryableError:draft", 2), ("MissingId", 1)]
+        assert [(one["cause"], one["rows"]) for one in causes] == [
+            ("NonRetryableError:draft", 2),
+            ("MissingId", 1),
+        ]
         assert "Order 1 has no address" in causes[0]["example"]
         [row] = (await get(server, "/rows", id="2"))["rows"]
-        assert (row["inputs"]["order"], row["output"]["category"], row["cost"]["tokens"]) == ("2", "billing", 400)
+        assert (row["inputs"]["order"], row["output"]["category"], row["cost"]["tokens"]) == (
+            "2",
+            "billing",
+            400,
+        )
         [invalid] = (await get(server, "/rows", status="failed", cause="MissingId"))["rows"]
         assert (invalid["position"], invalid["run_id"], invalid["inputs"]) == (6, None, None)
 
 
-@pytest.mark.parametrize(("sort", "descending"), [("position", False), ("position", True), ("id", False), ("cost", True)])
+@pytest.mark.parametrize(
+    ("sort", "descending"), [("position", False), ("position", True), ("id", False), ("cost", True)]
+)
 async def test_pages_list_every_row_once_in_order(sort: str, descending: bool) -> None:
     async with served(drives=False) as server:
         await run_orders(server.services.client, plain, 1)
         await add_invalid_rows(server.services.client, "orders", 1_100)
         rows, after = [], {}
         while after.get("after", 0) is not None:
-            page = await get(server, "/rows", sort=sort, descending=descending, limit=200, cause="UnreadableRow", **after)
+            page = await get(
+                server,
+                "/rows",
+                sort=sort,
+                descending=descending,
+                limit=200,
+                cause="UnreadableRow",
+                **after,
+            )
             rows, after = rows + page["rows"], {"after": page["next"]}
     keys = [(row["cost"]["tokens"] if sort == "cost" else 0, row["position"]) for row in rows]
     assert keys == sorted(set(keys), reverse=descending)
@@ -58,7 +82,10 @@ async def test_pages_list_every_row_once_in_order(sort: str, descending: bool) -
 
 
 async def test_large_values_are_shortened() -> None:
-    wordy = Pipeline([Step("draft", lambda ctx: {f"field {number}": "x" * 1_000 for number in range(30)})], name="orders")
+    wordy = Pipeline(
+        [Step("draft", lambda ctx: {f"field {number}": "x" * 1_000 for number in range(30)})],
+        name="orders",
+    )
     async with served(drives=False) as server:
         await run_orders(server.services.client, wordy, 2)
         output = (await get(server, "/rows"))["rows"][0]["output"]
@@ -89,28 +116,48 @@ def two_reviewers(approval: Approval) -> int:
 
 async def test_approval_obeys_the_approvers_and_the_displayed_digest() -> None:
     second, line = new_token("second", ["operate"])
-    async with served(drives=False, tokens=f"{TOKENS};{line}", token=BOSS, approvers=f"{__name__}:two_reviewers") as server:
+    async with served(
+        drives=False, tokens=f"{TOKENS};{line}", token=BOSS, approvers=f"{__name__}:two_reviewers"
+    ) as server:
         await run_orders(server.services.client, reviewed, 5)
         rows = (await get(server, "/rows"))["rows"]
         assert rows[0]["output"]["reply"].startswith("We have refunded order 0")
         selection = {"positions": [0, 1, 2, 3], "digests": [rows[0]["digest"], rows[2]["digest"]]}
         for _ in range(2):  # one person never counts twice
-            reasons = [one["reason"] for one in (await post(server, "approve", **selection))["skipped"]]
-            for reason, expected in zip(reasons, ("1 more must approve", "no approval", "disputed", "not the one"), strict=True):
+            reasons = [
+                one["reason"] for one in (await post(server, "approve", **selection))["skipped"]
+            ]
+            for reason, expected in zip(
+                reasons,
+                ("1 more must approve", "no approval", "disputed", "not the one"),
+                strict=True,
+            ):
                 assert expected in reason
         assert (await post(server, "approve", second, **selection))["rows"] == 1
         assert (await post(server, "cancel", positions=[3]))["rows"] == 1
         batch = await run_orders(server.services.client, reviewed, 5)
-        assert [row.status for row in await batch.rows(limit=4)] == ["succeeded", "failed", "waiting", "cancelled"]
+        assert [row.status for row in await batch.rows(limit=4)] == [
+            "succeeded",
+            "failed",
+            "waiting",
+            "cancelled",
+        ]
 
 
 async def test_scopes_and_pipelines_of_tokens_apply() -> None:
-    (other, other_line), (own, own_line) = new_token("other", ["operate"]), new_token("own", ["operate"])
+    (other, other_line), (own, own_line) = (
+        new_token("other", ["operate"]),
+        new_token("own", ["operate"]),
+    )
     parent = Pipeline([Step("draft", lambda ctx: ctx.run(big, Task("a letter")))], name="orders")
-    async with served(drives=False, tokens=f"{TOKENS};{other_line} invoices;{own_line} orders", token=READER) as server:
+    async with served(
+        drives=False, tokens=f"{TOKENS};{other_line} invoices;{own_line} orders", token=READER
+    ) as server:
         await run_orders(server.services.client, parent, 2)
         for path in ("", "/causes", "/rows"):
-            assert (await server.client.get(PATH + path, headers={"Authorization": f"Bearer {SENDER}"})).status_code == 403
+            assert (
+                await server.client.get(PATH + path, headers={"Authorization": f"Bearer {SENDER}"})
+            ).status_code == 403
         for action in ("retry", "cancel", "approve"):
             for token, code in (("wrong", 401), (READER, 403), (other, 403)):
                 await post(server, action, token, code, positions=[0])

@@ -1,4 +1,6 @@
-"""Outputs in doubt over HTTP: who may see and label them, and that labels are where the commands of `agentraft verifier` find them."""
+"""Outputs in doubt over HTTP: who may see and label them, and that labels are where the commands of
+`agentraft verifier` find them.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,10 @@ def case(run: str, output: object = "in Rome", doubt: str = DOUBT) -> LabelledCa
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    write_cases(tmp_path / "cases.jsonl", [case("r1"), case("sure", doubt=""), *[case(f"r{number}") for number in range(2, 6)]])
+    write_cases(
+        tmp_path / "cases.jsonl",
+        [case("r1"), case("sure", doubt=""), *[case(f"r{number}") for number in range(2, 6)]],
+    )
     return tmp_path / "cases.jsonl"
 
 
@@ -31,27 +36,43 @@ async def test_outputs_in_doubt_are_read_by_pages_and_a_label_is_there_for_the_t
 ) -> None:
     async with served(cases=file) as server:
         page = (await server.client.get("/v1/cases", params={"limit": 2})).json()
-        assert ([one["run_id"] for one in page["cases"]], page["total"], page["has_file"]) == (["r1", "r2"], 5, True)
+        assert ([one["run_id"] for one in page["cases"]], page["total"], page["has_file"]) == (
+            ["r1", "r2"],
+            5,
+            True,
+        )
         first = page["cases"][0]
-        assert (first["given"], first["output"], first["doubt"], first["label"]) == ("Where is it?", "in Rome", DOUBT, "NONE")
+        assert (first["given"], first["output"], first["doubt"], first["label"]) == (
+            "Where is it?",
+            "in Rome",
+            DOUBT,
+            "NONE",
+        )
         said = {"step": "letter", "attempt": 0, "label": "HALLUCINATION"}
         assert (await server.client.post("/v1/runs/r1/label", json=said)).json() == said
         rest = (await server.client.get("/v1/cases", params={"start": page["next"]})).json()
-        assert ([one["run_id"] for one in rest["cases"]], rest["total"], rest["next"]) == (["r3", "r4", "r5"], 4, None)
+        assert ([one["run_id"] for one in rest["cases"]], rest["total"], rest["next"]) == (
+            ["r3", "r4", "r5"],
+            4,
+            None,
+        )
     assert main(["cases", str(file)]) == 0
     assert f"r1  letter  attempt 0: HALLUCINATION (person; {DOUBT})" in capsys.readouterr().out
 
 
 async def test_people_who_label_at_once_lose_no_label(file: Path) -> None:
     runs = [f"r{number}" for number in range(16)]
-    write_cases(file, [case(run, "in Rome " * 4_000) for run in runs])  # so that it takes a while to write them
+    # So that it takes a while to write them.
+    write_cases(file, [case(run, "in Rome " * 4_000) for run in runs])
     async with served(cases=file) as server:
 
         async def says(run: str) -> int:
             said = {"step": "letter", "attempt": 0, "label": "FORMAT"}
             return (await server.client.post(f"/v1/runs/{run}/label", json=said)).status_code
 
-        terminal = [asyncio.to_thread(main, ["label", str(file), run, "letter", "NONE"]) for run in runs[8:]]
+        terminal = [
+            asyncio.to_thread(main, ["label", str(file), run, "letter", "NONE"]) for run in runs[8:]
+        ]
         assert await asyncio.gather(*map(says, runs[:8]), *terminal) == [200] * 8 + [0] * 8
     assert {one.origin for one in read_cases(file)} == {"person"}
 
@@ -61,14 +82,26 @@ async def test_who_only_reads_cannot_label_and_what_is_not_there_is_said(file: P
     async with served(tokens=TOKENS, token=BOSS, cases=file) as server:
         as_reader = {"Authorization": f"Bearer {READER}"}
         assert (await server.client.get("/v1/cases", headers=as_reader)).json()["total"] == 5
-        assert (await server.client.post("/v1/runs/r1/label", json=said, headers=as_reader)).status_code == 403
+        assert (
+            await server.client.post("/v1/runs/r1/label", json=said, headers=as_reader)
+        ).status_code == 403
         answer = await server.client.post("/v1/runs/r1/label", json={**said, "attempt": 7})
-        assert (answer.status_code, "no output of attempt 7" in answer.json()["detail"]) == (422, True)
-        assert (await server.client.post("/v1/runs/r1/label", json={**said, "label": "WRONG"})).status_code == 422
+        assert (answer.status_code, "no output of attempt 7" in answer.json()["detail"]) == (
+            422,
+            True,
+        )
+        assert (
+            await server.client.post("/v1/runs/r1/label", json={**said, "label": "WRONG"})
+        ).status_code == 422
     assert "person" not in {one.origin for one in read_cases(file)}
     for nowhere in (None, file.with_name("none.jsonl")):
         async with served(cases=nowhere) as server:
-            assert (await server.client.get("/v1/cases")).json() == {"cases": [], "next": None, "total": 0, "has_file": False}
+            assert (await server.client.get("/v1/cases")).json() == {
+                "cases": [],
+                "next": None,
+                "total": 0,
+                "has_file": False,
+            }
             answer = await server.client.post("/v1/runs/r1/label", json=said)
             assert (answer.status_code, answer.json()["type"]) == (404, "urn:agentraft:no-cases")
 

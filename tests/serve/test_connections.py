@@ -1,4 +1,6 @@
-"""Clients that keep connections open and say nothing, or read nothing: others are answered, and runs continue at their speed."""
+"""Clients that keep connections open and say nothing, or read nothing: others are answered, and
+runs continue at their speed.
+"""
 
 from __future__ import annotations
 
@@ -41,15 +43,21 @@ time.sleep(600)
 
 @pytest.mark.slow
 @pytest.mark.server
-def test_silent_connections_lock_out_nobody_slow_down_no_run_and_fill_no_log(tmp_path: Path) -> None:
-    """A server that may open few files, and a run under way in it. Others use this machine as well, so it is measured until it is clear."""
+def test_silent_connections_lock_out_nobody_slow_down_no_run_and_fill_no_log(
+    tmp_path: Path,
+) -> None:
+    """A server that may open few files, and a run under way in it. Others use this machine as well,
+    so it is measured until it is clear.
+    """
     records, seconds = {True: 0, False: 0}, {True: 0.0, False: 0.0}
 
     def share() -> float:
         """Of its speed, what the run keeps while it happens."""
         return (records[True] / seconds[True]) / (records[False] / seconds[False])
 
-    with _server(tmp_path, "Pipeline.repeat(Step('count', lambda ctx: 1), 1_000_000, name='long')") as (client, _):
+    with _server(
+        tmp_path, "Pipeline.repeat(Step('count', lambda ctx: 1), 1_000_000, name='long')"
+    ) as (client, _):
 
         def committed() -> int:
             [run] = client.get("/v1/runs", params={"id": "long"}).raise_for_status().json()["runs"]
@@ -66,7 +74,11 @@ def test_silent_connections_lock_out_nobody_slow_down_no_run_and_fill_no_log(tmp
                 seconds[is_attacked] += time.monotonic() - began
             if number >= 2 * ROUNDS_MIN - 1 and is_attacked and waited_s < 1 and share() >= 0.8:
                 break
-    figures = {"share": round(share(), 2), "waited_s": round(waited_s, 3), "log_bytes": (tmp_path / "log").stat().st_size}
+    figures = {
+        "share": round(share(), 2),
+        "waited_s": round(waited_s, 3),
+        "log_bytes": (tmp_path / "log").stat().st_size,
+    }
     print(json.dumps(figures))
     assert figures["share"] >= 0.8
     assert figures["waited_s"] < 1
@@ -79,15 +91,25 @@ def test_a_client_that_only_reads_takes_little_memory_with_many_audits(tmp_path:
     """Each of them reads a log of 30 MB, and nobody reads the large outputs that are asked for."""
 
     def peak_mb(process: int) -> float:
-        return int(Path(f"/proc/{process}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1000
+        return (
+            int(Path(f"/proc/{process}/status").read_text().partition("VmHWM:")[2].split()[0])
+            / 1000
+        )
 
-    with _server(tmp_path, "Pipeline.repeat(Step('make', lambda ctx: str(ctx.attempt) * 60_000), 500, name='long')") as (client, process):
+    with _server(
+        tmp_path,
+        "Pipeline.repeat(Step('make', lambda ctx: str(ctx.attempt) * 60_000), 500, name='long')",
+    ) as (client, process):
         while client.get("/v1/runs/long").json()["status"] != "succeeded":
             time.sleep(0.2)
         assert client.get("/v1/runs/long/audit").json()["commits"] == 500
         before = peak_mb(process)
         with ThreadPoolExecutor(AUDITS) as threads:
-            answers = list(threads.map(lambda _: client.get("/v1/runs/long/audit").json()["problems"], range(AUDITS)))
+            answers = list(
+                threads.map(
+                    lambda _: client.get("/v1/runs/long/audit").json()["problems"], range(AUDITS)
+                )
+            )
         assert answers == [[]] * AUDITS
         print(json.dumps({"audits": AUDITS, "more_mb": round(peak_mb(process) - before)}))
         assert peak_mb(process) - before < 100
@@ -95,20 +117,39 @@ def test_a_client_that_only_reads_takes_little_memory_with_many_audits(tmp_path:
 
 @contextmanager
 def _server(folder: Path, pipeline: str) -> Iterator[tuple[httpx.Client, int]]:
-    """`agentraft serve` with few files, in which the run "long" of a pipeline is under way; its process."""
-    (folder / "steps.py").write_text(f"from agentraft_ray import Pipeline, Step\nlong = {pipeline}\n")
-    words = [sys.executable, "-m", "agentraft_ray", "serve", "--port", "0", "--json", "--pipeline", "steps:long"]
+    """`agentraft serve` with few files, in which the run "long" of a pipeline is under way; its
+    process.
+    """
+    (folder / "steps.py").write_text(
+        f"from agentraft_ray import Pipeline, Step\nlong = {pipeline}\n"
+    )
+    words = [
+        sys.executable,
+        "-m",
+        "agentraft_ray",
+        "serve",
+        "--port",
+        "0",
+        "--json",
+        "--pipeline",
+        "steps:long",
+    ]
     command = ["sh", "-c", f'ulimit -n {FILES} && exec "$@"', "sh", *words]
     settings = {**os.environ, "PYTHONPATH": str(ROOT), "AGENTRAFT_VERIFIER_PROVIDER": "none"}
     with (folder / "log").open("w") as log:
-        process = subprocess.Popen(command, cwd=folder, env=settings, stdout=subprocess.PIPE, stderr=log, text=True)
+        process = subprocess.Popen(
+            command, cwd=folder, env=settings, stdout=subprocess.PIPE, stderr=log, text=True
+        )
         with process:
             assert process.stdout is not None
             said = json.loads(process.stdout.readline())
-            headers = {"Authorization": f"Bearer {said['token']}", "Connection": "close"}  # each request comes over one of its own
+            # Each request comes over one of its own.
+            headers = {"Authorization": f"Bearer {said['token']}", "Connection": "close"}
             try:
                 with httpx.Client(base_url=said["url"], headers=headers, timeout=120) as client:
-                    client.post("/v1/runs", json={"pipeline": "steps:long", "goal": "g", "run_id": "long"}).raise_for_status()
+                    client.post(
+                        "/v1/runs", json={"pipeline": "steps:long", "goal": "g", "run_id": "long"}
+                    ).raise_for_status()
                     yield client, process.pid
             finally:
                 process.send_signal(signal.SIGTERM)
@@ -130,13 +171,20 @@ def _silent(url: httpx.URL, number: int) -> Iterator[None]:
 
 async def test_who_does_not_send_a_whole_request_is_disconnected() -> None:
     async with served(client_timeout_s=0.3) as server:
-        for sent in (b"", b"GET / HTT", b"GET / HTTP/1.1\r\nHost: localhost\r\n", b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\nGET /"):
+        for sent in (
+            b"",
+            b"GET / HTT",
+            b"GET / HTTP/1.1\r\nHost: localhost\r\n",
+            b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\nGET /",
+        ):
             reader, writer = await _raw(server, sent)
             async with asyncio.timeout(10):
                 await reader.read()
             writer.close()
         reader, writer = await _raw(server, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        await asyncio.sleep(1)  # longer than that timeout: a client that got an answer may keep the connection for its next request
+        # Longer than that timeout: a client that got an answer may keep the connection for its next
+        # request.
+        await asyncio.sleep(1)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         async with asyncio.timeout(10):
             assert (await reader.read()).count(b"200 OK") == 2
@@ -148,12 +196,20 @@ async def test_who_does_not_read_the_answers_is_disconnected() -> None:
         await server.submit("odd", run_id="r")
         await server.status("r", "waiting")
         path, place = "/v1/runs/r/output?step=pay", urlsplit(server.url)
-        asked = f"GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {server.address.token}\r\n\r\n"
+        asked = (
+            f"GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer "
+            f"{server.address.token}\r\n\r\n"
+        )
 
         def read_late() -> int:
-            """How many of the answers come, for a client that keeps asking, and begins to read after a long while."""
+            """How many of the answers come, for a client that keeps asking, and begins to read
+            after a long while.
+            """
             found = b""
-            with socket.create_connection((str(place.hostname), place.port or 0)) as connection, contextlib.suppress(ConnectionError):
+            with (
+                socket.create_connection((str(place.hostname), place.port or 0)) as connection,
+                contextlib.suppress(ConnectionError),
+            ):
                 connection.sendall(asked.encode() * ANSWERS)
                 deadline = time.monotonic() + LATE_S
                 while time.monotonic() < deadline:
@@ -168,7 +224,11 @@ async def test_who_does_not_read_the_answers_is_disconnected() -> None:
 
 
 def test_the_body_of_an_answer_does_not_wait_for_the_client_to_acknowledge_the_headers() -> None:
-    with listening("127.0.0.1", 0) as listener, socket.create_connection(listener.getsockname()), listener.accept()[0] as accepted:
+    with (
+        listening("127.0.0.1", 0) as listener,
+        socket.create_connection(listener.getsockname()),
+        listener.accept()[0] as accepted,
+    ):
         assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 

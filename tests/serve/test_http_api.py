@@ -1,4 +1,6 @@
-"""The HTTP API as its clients see it, over real sockets: submitting, looking, deciding, and what is refused."""
+"""The HTTP API as its clients see it, over real sockets: submitting, looking, deciding, and what is
+refused.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,18 @@ from agentraft_ray.serve._services import LocalHost
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, tokens_of, with_token
 from agentraft_ray.verifier import CalibratedVerifier, Calibration, CallableVerifier, LabelledCase
-from tests.serve.served import BOSS, HERE, LIMITS, READER, SENDER, TOKENS, frames_of, gate, memo, served
+from tests.serve.served import (
+    BOSS,
+    HERE,
+    LIMITS,
+    READER,
+    SENDER,
+    TOKENS,
+    frames_of,
+    gate,
+    memo,
+    served,
+)
 
 
 def refused(answer: httpx.Response, status: int, kind: str) -> str:
@@ -66,13 +79,16 @@ def test_a_pipeline_that_needs_processes_of_its_own_is_not_served_from_one() -> 
         LocalHost(Client(InMemoryCheckpointStore()), {"alone": load_reference(f"{HERE}:alone")})
 
 
-# --- runs --------------------------------------------------------------------------------------------------------------------
+# --- runs ---
 
 
 async def test_a_run_is_submitted_followed_approved_and_read() -> None:
     async with served() as server:
         client = server.client
-        answer = await client.post("/v1/runs", json={"pipeline": "memo", "goal": "rollbacks", "inputs": {"n": 7}, "run_id": "memo-1"})
+        answer = await client.post(
+            "/v1/runs",
+            json={"pipeline": "memo", "goal": "rollbacks", "inputs": {"n": 7}, "run_id": "memo-1"},
+        )
         assert (answer.status_code, answer.json()) == (201, {"run_id": "memo-1", "created": True})
         assert answer.headers["location"] == "/v1/runs/memo-1"
         run = await server.status("memo-1", "waiting")
@@ -83,13 +99,17 @@ async def test_a_run_is_submitted_followed_approved_and_read() -> None:
         assert output["value"] == {"text": "draft from sources on rollbacks", "n": 7}
         following = asyncio.create_task(server.events("memo-1"))
         wrong = {"step": "publish", "digest": "0" * 64}
-        assert "another output" in refused(await client.post("/v1/runs/memo-1/approve", json=wrong), 409, "conflict")
+        assert "another output" in refused(
+            await client.post("/v1/runs/memo-1/approve", json=wrong), 409, "conflict"
+        )
         right = {"step": "publish", "digest": wait["digest"], "note": "good"}
         assert (await client.post("/v1/runs/memo-1/approve", json=right)).status_code == 202
         run = await server.status("memo-1", "succeeded")
         assert (run["committed"], run["steps"]) == (3, 3)
         events = await following
-        assert [one["event"] for one in events if one["event"] not in {"run_claimed", "run_parked"}] == [
+        assert [
+            one["event"] for one in events if one["event"] not in {"run_claimed", "run_parked"}
+        ] == [
             "run_start",
             "step_committed",
             "step_committed",
@@ -98,7 +118,11 @@ async def test_a_run_is_submitted_followed_approved_and_read() -> None:
             "run_success",
         ]
         assert [one["id"] for one in events] == [one["data"]["id"] for one in events]
-        taken = next(one for one in (await client.get("/v1/runs/memo-1/timeline")).json()["entries"] if one["kind"] == "command")
+        taken = next(
+            one
+            for one in (await client.get("/v1/runs/memo-1/timeline")).json()["entries"]
+            if one["kind"] == "command"
+        )
         assert taken["detail"] == "approve by local: good"
         audit = (await client.get("/v1/runs/memo-1/audit")).json()
         assert (audit["commits"], audit["problems"]) == (3, [])
@@ -109,19 +133,30 @@ async def test_a_question_of_a_step_is_answered_by_as_many_people_as_must_decide
     async with served(tokens=lines, token=secrets["ann"], approvers=2) as server:
         await server.submit("tickets", run_id="r")
         [wait] = (await server.status("r", "waiting"))["waits"]
-        assert (wait["about"], wait["question"], wait["options"]) == ("question", "Book it for 900 EUR?", ["book", "wait"])
+        assert (wait["about"], wait["question"], wait["options"]) == (
+            "question",
+            "Book it for 900 EUR?",
+            ["book", "wait"],
+        )
 
         async def says(name: str, answer: str) -> httpx.Response:
             headers = {"Authorization": f"Bearer {secrets[name]}"}
-            return await server.client.post("/v1/runs/r/answer", json={"answer": answer, "question": wait["digest"]}, headers=headers)
+            return await server.client.post(
+                "/v1/runs/r/answer",
+                json={"answer": answer, "question": wait["digest"]},
+                headers=headers,
+            )
 
         assert "'book', 'wait'" in refused(await says("ann", "perhaps"), 409, "conflict")
-        assert [(await says(name, answer)).json()["missing"] for name, answer in (("ann", "book"), ("ann", "book"), ("bob", "wait"))] == [
-            1
-        ] * 3
+        assert [
+            (await says(name, answer)).json()["missing"]
+            for name, answer in (("ann", "book"), ("ann", "book"), ("bob", "wait"))
+        ] == [1] * 3
         assert (await says("bob", "book")).json()["missing"] == 0
         await server.status("r", "succeeded")
-        assert (await server.client.get("/v1/runs/r/output", params={"step": "book"})).json()["value"] == "booked: book"
+        assert (await server.client.get("/v1/runs/r/output", params={"step": "book"})).json()[
+            "value"
+        ] == "booked: book"
 
 
 async def test_a_decision_is_about_the_text_that_was_read_in_parts() -> None:
@@ -130,7 +165,9 @@ async def test_a_decision_is_about_the_text_that_was_read_in_parts() -> None:
         [wait] = (await server.status("r", "waiting"))["waits"]
         text, start = "", 0
         while start is not None:
-            part = (await server.client.get("/v1/runs/r/output", params={"step": "pay", "start": start})).json()
+            part = (
+                await server.client.get("/v1/runs/r/output", params={"step": "pay", "start": start})
+            ).json()
             assert part["digest"] == wait["digest"]
             text, start = text + part["text"], part["next"]
         assert text.startswith('{\n  "total": "\\u202e19",')
@@ -139,21 +176,39 @@ async def test_a_decision_is_about_the_text_that_was_read_in_parts() -> None:
         assert (inputs["text"], inputs["is_text"]) == ('{\n  "n": "\\u202e1"\n}', False)
 
 
-async def test_the_same_request_again_makes_no_second_run_and_another_one_under_its_key_is_refused() -> None:
+async def test_the_same_request_again_makes_no_second_run_and_another_one_under_its_key_is_refused() -> (
+    None
+):
     async with served() as server:
         key = {"Idempotency-Key": "order-17"}
-        first = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g"}, headers=key)
-        again = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g"}, headers=key)
+        first = await server.client.post(
+            "/v1/runs", json={"pipeline": "quick", "goal": "g"}, headers=key
+        )
+        again = await server.client.post(
+            "/v1/runs", json={"pipeline": "quick", "goal": "g"}, headers=key
+        )
         assert (first.status_code, again.status_code) == (201, 200)
-        assert (first.json()["run_id"], again.json()) == (again.json()["run_id"], {**first.json(), "created": False})
-        other = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "another"}, headers=key)
+        assert (first.json()["run_id"], again.json()) == (
+            again.json()["run_id"],
+            {**first.json(), "created": False},
+        )
+        other = await server.client.post(
+            "/v1/runs", json={"pipeline": "quick", "goal": "another"}, headers=key
+        )
         refused(other, 409, "run-id-conflict")
-        own = [await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g", "run_id": "mine"}) for _ in range(2)]
+        own = [
+            await server.client.post(
+                "/v1/runs", json={"pipeline": "quick", "goal": "g", "run_id": "mine"}
+            )
+            for _ in range(2)
+        ]
         assert [one.status_code for one in own] == [201, 200]
         await server.status("mine", "succeeded")
         assert len((await server.client.get("/v1/runs")).json()["runs"]) == 2
         await server.services.client.prune()
-        gone = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g", "run_id": "mine"})
+        gone = await server.client.post(
+            "/v1/runs", json={"pipeline": "quick", "goal": "g", "run_id": "mine"}
+        )
         assert "succeeded" in refused(gone, 410, "run-expired")
 
 
@@ -205,8 +260,12 @@ async def test_runs_are_cancelled_denied_and_forked() -> None:
         await server.status("slow-2", "succeeded")
         await server.submit("memo", run_id="memo")
         await server.status("memo", "waiting")
-        assert (await client.post("/v1/runs/memo/deny", json={"step": "publish", "note": "shorter"})).status_code == 202
-        run = await server.until("memo", lambda run: run["status"] == "waiting" and run["attempts"] > 3)
+        assert (
+            await client.post("/v1/runs/memo/deny", json={"step": "publish", "note": "shorter"})
+        ).status_code == 202
+        run = await server.until(
+            "memo", lambda run: run["status"] == "waiting" and run["attempts"] > 3
+        )
         assert run["steps_shown"][2]["attempts"] == 2
         for path, body, kind in (
             ("memo/approve", {"step": "draft"}, "conflict"),
@@ -223,7 +282,9 @@ async def test_a_run_that_was_cancelled_or_has_failed_is_tried_again() -> None:
         refused(await client.post("/v1/runs/slow/retry"), 409, "conflict")
         await client.post("/v1/runs/slow/cancel")
         await server.status("slow", "cancelled")
-        refused(await client.post("/v1/runs/slow/retry", json={"budget": {"hours": 1}}), 422, "invalid")
+        refused(
+            await client.post("/v1/runs/slow/retry", json={"budget": {"hours": 1}}), 422, "invalid"
+        )
         again = await client.post("/v1/runs/slow/retry", json={"budget": {"attempts": 50}})
         assert (again.status_code, again.json()) == (202, {"run_id": "slow", "is_driven": True})
         gate("slow").set()
@@ -237,10 +298,18 @@ async def test_an_output_that_nobody_was_asked_about_is_approved_after_the_run_h
     store = InMemoryCheckpointStore(limits=LIMITS)
     unsure = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "unsure")
     async with served(store, drives=False) as server:
-        coordinator = wrap(Pipeline([Step("say", lambda ctx: "hello")]), store=store, verifier=unsure, on_undecided="fail", limits=LIMITS)
+        coordinator = wrap(
+            Pipeline([Step("say", lambda ctx: "hello")]),
+            store=store,
+            verifier=unsure,
+            on_undecided="fail",
+            limits=LIMITS,
+        )
         assert (await coordinator.run(Task("t", id="r"))).status == "failed"
         [wait] = (await server.client.get("/v1/runs/r")).json()["waits"]
-        answer = await server.client.post("/v1/runs/r/approve", json={"step": "say", "digest": wait["digest"]})
+        answer = await server.client.post(
+            "/v1/runs/r/approve", json={"step": "say", "digest": wait["digest"]}
+        )
         assert answer.status_code == 202, answer.text
         assert (await coordinator.resume("r")).output == "hello"
 
@@ -250,14 +319,20 @@ async def test_decisions_under_one_key_are_taken_once() -> None:
         await wrap(memo, store=server.services.client.store, limits=LIMITS).run(Task("t", id="r"))  # type: ignore[arg-type]
         key = {"Idempotency-Key": "d1"}
         for _ in range(3):
-            assert (await server.client.post("/v1/runs/r/approve", json={"step": "publish"}, headers=key)).status_code == 202
+            assert (
+                await server.client.post(
+                    "/v1/runs/r/approve", json={"step": "publish"}, headers=key
+                )
+            ).status_code == 202
         assert len(await server.services.client.store.inbox("r")) == 1
 
 
 async def test_runs_with_ids_that_are_parts_of_paths_are_managed_like_others() -> None:
     async with served() as server:
         for run_id in (".", "..", "..."):
-            answer = await server.client.post("/v1/runs", json={"pipeline": "memo", "goal": "g", "run_id": run_id})
+            answer = await server.client.post(
+                "/v1/runs", json={"pipeline": "memo", "goal": "g", "run_id": run_id}
+            )
             path = answer.headers["location"]
             assert (await server.client.get(path)).json()["run_id"] == run_id
             assert (await server.client.post(f"{path}/cancel")).status_code == 202
@@ -266,40 +341,70 @@ async def test_runs_with_ids_that_are_parts_of_paths_are_managed_like_others() -
 async def test_what_is_not_there_or_not_served_is_said_in_plain_words() -> None:
     async with served() as server:
         client = server.client
-        for path in ("nowhere", "nowhere/timeline", "nowhere/events", "nowhere/audit", "nowhere/output?step=x"):
-            assert "no run 'nowhere'" in refused(await client.get(f"/v1/runs/{path}"), 404, "run-not-found")
+        for path in (
+            "nowhere",
+            "nowhere/timeline",
+            "nowhere/events",
+            "nowhere/audit",
+            "nowhere/output?step=x",
+        ):
+            assert "no run 'nowhere'" in refused(
+                await client.get(f"/v1/runs/{path}"), 404, "run-not-found"
+            )
         for path in ("cancel", "approve", "deny", "fork"):
             body = None if path == "cancel" else {"step": "s"}
             refused(await client.post(f"/v1/runs/nowhere/{path}", json=body), 404, "run-not-found")
         body = {"pipeline": "os:system", "goal": "rm"}
-        assert "is not served here; there are: big, letters, memo" in refused(await client.post("/v1/runs", json=body), 422, "invalid")
+        assert "is not served here; there are: big, letters, memo" in refused(
+            await client.post("/v1/runs", json=body), 422, "invalid"
+        )
         refused(await client.get("/v1/nothing"), 404, "not-found")
         refused(await client.delete("/v1/runs"), 405, "method")
         refused(await client.get("/v1/runs/bad%20id"), 422, "invalid")
-        for text in (b"{", b"[]", b'{"pipeline": "quick"}', b'{"pipeline": "quick", "goal": "g", "more": 1}', b"[" * 100_000, b"\xff"):
-            answer = await client.post("/v1/runs", content=text, headers={"content-type": "application/json"})
+        for text in (
+            b"{",
+            b"[]",
+            b'{"pipeline": "quick"}',
+            b'{"pipeline": "quick", "goal": "g", "more": 1}',
+            b"[" * 100_000,
+            b"\xff",
+        ):
+            answer = await client.post(
+                "/v1/runs", content=text, headers={"content-type": "application/json"}
+            )
             assert answer.status_code in {400, 422}, answer.text
             assert answer.headers["content-type"] == "application/problem+json"
-        for goal, inputs in (("g", {"t": "\ud800"}), ("g", {"n": json.loads("[" * 300 + "]" * 300)})):
+        for goal, inputs in (
+            ("g", {"t": "\ud800"}),
+            ("g", {"n": json.loads("[" * 300 + "]" * 300)}),
+        ):
             content = json.dumps({"pipeline": "quick", "goal": goal, "inputs": inputs})
-            answer = await client.post("/v1/runs", content=content, headers={"content-type": "application/json"})
+            answer = await client.post(
+                "/v1/runs", content=content, headers={"content-type": "application/json"}
+            )
             refused(answer, 422, "not-plain-data")
 
 
 async def test_a_body_that_does_not_say_that_it_is_json_is_refused_with_advice() -> None:
     async with served() as server:
         body = json.dumps({"pipeline": "quick", "goal": "g"})
-        for headers in ({"content-type": "application/x-www-form-urlencoded"}, {}):  # the first is what curl -d says
+        # The first is what curl -d says.
+        for headers in ({"content-type": "application/x-www-form-urlencoded"}, {}):
             answer = await server.client.post("/v1/runs", content=body, headers=headers)
             assert "Content-Type: application/json" in refused(answer, 415, "content-type")
 
 
 async def test_a_server_without_pipelines_leaves_decisions_to_who_drives_the_runs() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
-    async with served(store, drives=False) as server, wrap(memo, store=store, limits=LIMITS) as driver:
+    async with (
+        served(store, drives=False) as server,
+        wrap(memo, store=store, limits=LIMITS) as driver,
+    ):
         handle = await driver.submit(Task("t", id="r"))
         await server.status("r", "waiting")
-        assert (await server.client.post("/v1/runs/r/approve", json={"step": "publish"})).status_code == 202
+        assert (
+            await server.client.post("/v1/runs/r/approve", json={"step": "publish"})
+        ).status_code == 202
         assert (await handle.result()).success
         forked = await server.client.post("/v1/runs/r/fork", json={"step": "draft"})
         assert forked.json()["is_driven"] is False
@@ -311,24 +416,43 @@ async def test_a_server_without_pipelines_leaves_decisions_to_who_drives_the_run
     [
         {},
         {"on_breaker_open": "park", "max_retries": 1, "keep_rejected": True},
-        {"budget": Budget(attempts=20, usd=1.0, reserve=Cost(10, 0.01, 1.0)), "max_rollback_depth": 0},
-        {"config": AgentRaftConfig(retry=RetryPolicy(3, 0.5), limits=replace(LIMITS, max_rollbacks=3))},
+        {
+            "budget": Budget(attempts=20, usd=1.0, reserve=Cost(10, 0.01, 1.0)),
+            "max_rollback_depth": 0,
+        },
+        {
+            "config": AgentRaftConfig(
+                retry=RetryPolicy(3, 0.5), limits=replace(LIMITS, max_rollbacks=3)
+            )
+        },
     ],
     ids=["defaults", "patient", "within a budget", "with limits"],
 )
-async def test_a_server_resumes_an_approved_run_of_a_script_whatever_its_settings(settings: dict[str, Any]) -> None:
+async def test_a_server_resumes_an_approved_run_of_a_script_whatever_its_settings(
+    settings: dict[str, Any],
+) -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     waiting = await wrap(memo, store=store, **settings).run(Task("the budget", id="scripted"))
     assert waiting.waiting_for == ("approval:publish",)
-    other = Pipeline([*memo.block[:2], Step("publish", lambda ctx: "elsewhere", needs_approval=True, version="2")], name="memo")
+    other = Pipeline(
+        [
+            *memo.block[:2],
+            Step("publish", lambda ctx: "elsewhere", needs_approval=True, version="2"),
+        ],
+        name="memo",
+    )
     await wrap(other, store=store).run(Task("the budget", id="other"))
     async with served(store) as server:
         for run_id in ("scripted", "other"):
-            answer = await server.client.post(f"/v1/runs/{run_id}/approve", json={"step": "publish"})
+            answer = await server.client.post(
+                f"/v1/runs/{run_id}/approve", json={"step": "publish"}
+            )
             assert answer.status_code == 202, answer.text
         await server.status("scripted", "succeeded")
         await asyncio.sleep(0.2)  # nothing is to happen
-        assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting", "it is another pipeline than the one served"
+        assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting", (
+            "it is another pipeline than the one served"
+        )
 
 
 async def test_a_server_resumes_the_runs_of_its_pipelines_that_nobody_drives() -> None:
@@ -339,7 +463,9 @@ async def test_a_server_resumes_the_runs_of_its_pipelines_that_nobody_drives() -
         await server.until("drained", lambda run: run["committed"] == 1)
         await server.status("waits", "waiting")
     gate("drained").set()
-    await wrap(memo, store=store, limits=LIMITS).run(Task("of the same path under other settings", id="other"))
+    await wrap(memo, store=store, limits=LIMITS).run(
+        Task("of the same path under other settings", id="other")
+    )
     async with served(store) as server:
         await server.status("drained", "succeeded")
         await server.client.post("/v1/runs/waits/approve", json={"step": "publish"})
@@ -347,7 +473,7 @@ async def test_a_server_resumes_the_runs_of_its_pipelines_that_nobody_drives() -
         assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting"
 
 
-# --- streams -----------------------------------------------------------------------------------------------------------------
+# --- streams ---
 
 
 async def test_a_stream_that_reconnects_misses_no_event_and_gets_none_twice() -> None:
@@ -369,13 +495,24 @@ async def test_a_stream_that_reconnects_misses_no_event_and_gets_none_twice() ->
             assert first + await server.events("r", first[-1]["id"]) == whole
         assert await server.events("r", whole[-1]["id"]) == []
         for last, status, kind in (("other:1:0", 422, "invalid"), ("r:x:0", 422, "invalid")):
-            refused(await server.client.get("/v1/runs/r/events", headers={"Last-Event-ID": last}), status, kind)
-        async with server.client.stream("GET", "/v1/runs/r/events", params={"after": "r:99:0"}) as answer:
+            refused(
+                await server.client.get("/v1/runs/r/events", headers={"Last-Event-ID": last}),
+                status,
+                kind,
+            )
+        async with server.client.stream(
+            "GET", "/v1/runs/r/events", params={"after": "r:99:0"}
+        ) as answer:
             [problem] = [one async for one in frames_of(answer)]
-        assert (problem["event"], problem["data"]["type"]) == ("problem", "urn:agentraft:log-rewound")
+        assert (problem["event"], problem["data"]["type"]) == (
+            "problem",
+            "urn:agentraft:log-rewound",
+        )
 
 
-async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray.serve._routes._HEARTBEAT_S", 0.05)
     async with served() as server:
         await server.submit("memo", run_id="r")
@@ -397,7 +534,9 @@ async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(mo
     assert lines[0] == "retry: 1000"
 
 
-async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray.serve._routes._HEARTBEAT_S", 0.05)
     async with served(max_streams=1) as server:
         await server.submit("memo", run_id="r")
@@ -413,14 +552,21 @@ async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room(mon
 
 
 async def test_one_client_cannot_take_all_streams() -> None:
-    async with served(tokens=TOKENS, token=BOSS, max_streams=7) as server, AsyncExitStack() as streams:
+    async with (
+        served(tokens=TOKENS, token=BOSS, max_streams=7) as server,
+        AsyncExitStack() as streams,
+    ):
         taken = 0
-        while (answer := await streams.enter_async_context(server.client.stream("GET", "/v1/changes"))).status_code == 200:
+        while (
+            answer := await streams.enter_async_context(server.client.stream("GET", "/v1/changes"))
+        ).status_code == 200:
             taken += 1
         await answer.aread()
         assert "kept for others" in refused(answer, 429, "too-many")
         assert taken == 4
-        async with server.client.stream("GET", "/v1/changes", headers={"Authorization": f"Bearer {READER}"}) as answer:
+        async with server.client.stream(
+            "GET", "/v1/changes", headers={"Authorization": f"Bearer {READER}"}
+        ) as answer:
             assert answer.status_code == 200
 
 
@@ -432,24 +578,46 @@ async def test_the_change_feed_lists_the_runs_that_changed() -> None:
         ended: list[Any] = []
         async with asyncio.timeout(10):
             async for update in updates:
-                ended += [change for change in update["data"]["changed"] if change[1] == "succeeded"]
+                ended += [
+                    change for change in update["data"]["changed"] if change[1] == "succeeded"
+                ]
                 if ended:
                     break
         assert ended == [["r", "succeeded", 6]]
         verifiers = (await server.client.get("/v1/verifiers")).json()
-        assert [(one["judged"], one["rejected"]) for one in verifiers if one["verifier"] == "mock"] == [(3, 1)]
+        assert [
+            (one["judged"], one["rejected"]) for one in verifiers if one["verifier"] == "mock"
+        ] == [(3, 1)]
         breakers = (await server.client.get("/v1/breakers")).json()
-        assert [(one["scope"], one["state"], one["failures"], one["outcomes"]) for one in breakers][:1] == [("shaky/say", "closed", 1, 2)]
+        assert [(one["scope"], one["state"], one["failures"], one["outcomes"]) for one in breakers][
+            :1
+        ] == [("shaky/say", "closed", 1, 2)]
 
 
-# --- who may ---------------------------------------------------------------------------------------------------------------
+# --- who may ---
 
 
 async def test_requests_without_a_token_or_with_a_wrong_one_get_nothing() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         await server.submit("memo", run_id="r")
-        paths = ["/v1/runs", "/v1/runs/r", "/v1/runs/r/events", "/v1/changes", "/v1/me", "/v1/openapi.json", "/v1/nothing"]
-        for header in (None, "Bearer wrong", "Bearer", "Basic abc", f"Bearer {BOSS}x", BOSS, "Bearer " + "x" * 5_000):
+        paths = [
+            "/v1/runs",
+            "/v1/runs/r",
+            "/v1/runs/r/events",
+            "/v1/changes",
+            "/v1/me",
+            "/v1/openapi.json",
+            "/v1/nothing",
+        ]
+        for header in (
+            None,
+            "Bearer wrong",
+            "Bearer",
+            "Basic abc",
+            f"Bearer {BOSS}x",
+            BOSS,
+            "Bearer " + "x" * 5_000,
+        ):
             async with httpx.AsyncClient(base_url=server.url) as stranger:
                 headers = {} if header is None else {"Authorization": header}
                 for path in paths[:2] if header else paths:
@@ -464,10 +632,14 @@ async def test_requests_without_a_token_or_with_a_wrong_one_get_nothing() -> Non
 
 async def test_an_application_under_a_path_prefix_asks_for_its_tokens_as_well() -> None:
     app = create_app(ServeSettings(tokens=SecretStr(TOKENS)), nullcontext)
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(app, root_path="/x"), base_url="http://agents.example") as client:
+    async with httpx.AsyncClient(
+        transport=httpx.ASGITransport(app, root_path="/x"), base_url="http://agents.example"
+    ) as client:
         for path in ("/x/v1/me", "/v1/me"):
             refused(await client.get(path), 401, "no-token")
-            assert (await client.get(path, headers={"Authorization": f"Bearer {READER}"})).json()["name"] == "reader"
+            assert (await client.get(path, headers={"Authorization": f"Bearer {READER}"})).json()[
+                "name"
+            ] == "reader"
         assert (await client.get("/x/healthz")).status_code == 200
 
 
@@ -477,16 +649,27 @@ async def test_a_token_may_do_what_its_scopes_say() -> None:
         await server.status("r", "waiting")
 
         async def asks(secret: str, method: str, path: str, **words: Any) -> int:
-            answer = await server.client.request(method, path, headers={"Authorization": f"Bearer {secret}"}, **words)
+            answer = await server.client.request(
+                method, path, headers={"Authorization": f"Bearer {secret}"}, **words
+            )
             if answer.status_code == 403:
                 refused(answer, 403, "scope")
             return answer.status_code
 
         submission = {"pipeline": "quick", "goal": "g"}
-        assert [await asks(secret, "GET", "/v1/runs/r") for secret in (READER, SENDER, BOSS)] == [200, 403, 200]
-        assert [await asks(one, "POST", "/v1/runs", json=submission) for one in (READER, SENDER, BOSS)] == [403, 201, 201]
+        assert [await asks(secret, "GET", "/v1/runs/r") for secret in (READER, SENDER, BOSS)] == [
+            200,
+            403,
+            200,
+        ]
+        assert [
+            await asks(one, "POST", "/v1/runs", json=submission) for one in (READER, SENDER, BOSS)
+        ] == [403, 201, 201]
         decision = {"step": "publish"}
-        assert [await asks(one, "POST", "/v1/runs/r/approve", json=decision) for one in (READER, SENDER, BOSS)] == [403, 403, 202]
+        assert [
+            await asks(one, "POST", "/v1/runs/r/approve", json=decision)
+            for one in (READER, SENDER, BOSS)
+        ] == [403, 403, 202]
         await server.status("r", "succeeded")
         entries = (await server.client.get("/v1/runs/r/timeline")).json()["entries"]
         assert [one["detail"] for one in entries if one["kind"] == "command"] == ["approve by boss"]
@@ -494,35 +677,63 @@ async def test_a_token_may_do_what_its_scopes_say() -> None:
         assert (me["name"], me["scopes"]) == ("boss", ["operate", "read", "submit"])
         key = {"Idempotency-Key": "same"}
         made = [
-            (await server.client.post("/v1/runs", json=submission, headers={**key, "Authorization": f"Bearer {one}"})).json()["run_id"]
+            (
+                await server.client.post(
+                    "/v1/runs", json=submission, headers={**key, "Authorization": f"Bearer {one}"}
+                )
+            ).json()["run_id"]
             for one in (SENDER, BOSS)
         ]
         assert made[0] != made[1], "a key is one client's own"
 
 
-async def test_a_server_with_a_token_of_its_own_answers_under_its_names_and_no_page_of_another_site() -> None:
+async def test_a_server_with_a_token_of_its_own_answers_under_its_names_and_no_page_of_another_site() -> (
+    None
+):
     async with served() as server:
         for host in ("evil.example", "evil.example:80", ""):
             refused(await server.client.get("/v1/runs", headers={"host": host}), 403, "wrong-host")
         body = {"pipeline": "quick", "goal": "g"}
         origin = {"origin": "http://evil.example"}
-        refused(await server.client.post("/v1/runs", json=body, headers=origin), 403, "wrong-origin")
-        assert (await server.client.post("/v1/runs", json=body, headers={"origin": server.url})).status_code == 201
+        refused(
+            await server.client.post("/v1/runs", json=body, headers=origin), 403, "wrong-origin"
+        )
+        assert (
+            await server.client.post("/v1/runs", json=body, headers={"origin": server.url})
+        ).status_code == 201
     async with served(allowed_hosts=("agents.example",)) as server:
-        assert (await server.client.get("/v1/runs", headers={"host": "agents.example"})).status_code == 200
+        assert (
+            await server.client.get("/v1/runs", headers={"host": "agents.example"})
+        ).status_code == 200
 
 
-async def test_a_server_on_loopback_obeys_only_who_has_the_token_that_it_made_at_its_start() -> None:
-    """Other users of the machine reach it, so do the tools of a step, and a proxy hands on what strangers ask."""
+async def test_a_server_on_loopback_obeys_only_who_has_the_token_that_it_made_at_its_start() -> (
+    None
+):
+    """Other users of the machine reach it, so do the tools of a step, and a proxy hands on what
+    strangers ask.
+    """
     async with served() as server, httpx.AsyncClient(base_url=server.url) as stranger:
         await server.submit("memo", run_id="r")
         await server.status("r", "waiting")
-        proxied = {"x-forwarded-for": "203.0.113.9", "x-forwarded-proto": "https", "forwarded": "for=127.0.0.1"}
+        proxied = {
+            "x-forwarded-for": "203.0.113.9",
+            "x-forwarded-proto": "https",
+            "forwarded": "for=127.0.0.1",
+        }
         for headers in ({}, proxied, {"x-forwarded-for": "127.0.0.1"}):
             for _ in range(30):  # however often: who signs in from the same address is not put off
-                refused(await stranger.post("/v1/runs/r/approve", json={"step": "publish"}, headers=headers), 401, "no-token")
+                refused(
+                    await stranger.post(
+                        "/v1/runs/r/approve", json={"step": "publish"}, headers=headers
+                    ),
+                    401,
+                    "no-token",
+                )
             refused(await stranger.get("/v1/runs", headers=headers), 401, "no-token")
-        assert (await server.client.get("/v1/runs/r", headers=proxied)).json()["status"] == "waiting"
+        assert (await server.client.get("/v1/runs/r", headers=proxied)).json()[
+            "status"
+        ] == "waiting"
 
 
 def test_a_server_without_tokens_makes_one_on_loopback_and_does_not_start_elsewhere() -> None:
@@ -545,7 +756,15 @@ def test_tokens_are_read_from_lines_that_make_sense(tmp_path: Any) -> None:
     assert found is not None
     assert (found.name, found.scopes) == ("ann", {"read", "operate"})
     assert secret not in line
-    for text in ("", "# nobody", "ann read", "ann read xyz", "ann write " + "0" * 64, "a/b read " + "0" * 64, f"ann read, {'0' * 64}"):
+    for text in (
+        "",
+        "# nobody",
+        "ann read",
+        "ann read xyz",
+        "ann write " + "0" * 64,
+        "a/b read " + "0" * 64,
+        f"ann read, {'0' * 64}",
+    ):
         with pytest.raises(InvalidConfig, match="token"):
             read_tokens(text, "here")
     for name, scopes in (("", ["read"]), ("ann", []), ("ann", ["root"]), ("a b", ["read"])):
@@ -563,7 +782,9 @@ def test_tokens_are_read_from_lines_that_make_sense(tmp_path: Any) -> None:
 def _people(*names: str) -> tuple[dict[str, str], str]:
     """Their secrets, and the lines of their tokens."""
     made = {name: new_token(name) for name in names}
-    return {name: secret for name, (secret, _) in made.items()}, ";".join(line for _, line in made.values())
+    return {name: secret for name, (secret, _) in made.items()}, ";".join(
+        line for _, line in made.values()
+    )
 
 
 async def test_two_people_approve_what_a_rule_says_that_two_must() -> None:
@@ -572,11 +793,15 @@ async def test_two_people_approve_what_a_rule_says_that_two_must() -> None:
 
         async def asks(name: str, run_id: str, **words: Any) -> httpx.Response:
             headers = {"Authorization": f"Bearer {secrets[name]}"}
-            return await server.client.post(f"/v1/runs/{run_id}/approve", json={"step": "write", **words}, headers=headers)
+            return await server.client.post(
+                f"/v1/runs/{run_id}/approve", json={"step": "write", **words}, headers=headers
+            )
 
         await server.submit("big", run_id="small", goal="short")
         await server.status("small", "waiting")
-        assert "sender may not let big/write go" in refused(await asks("sender", "small"), 403, "not-allowed")
+        assert "sender may not let big/write go" in refused(
+            await asks("sender", "small"), 403, "not-allowed"
+        )
         assert (await asks("ann", "small")).json()["missing"] == 0
         await server.status("small", "succeeded")
 
@@ -590,7 +815,11 @@ async def test_two_people_approve_what_a_rule_says_that_two_must() -> None:
         await server.status("large", "succeeded")
         log = (await server.client.get("/v1/runs/large/timeline")).json()["entries"]
         said = [entry["detail"] for entry in log if entry["kind"] == "command"]
-        assert {"endorse by ann (no effect)", "endorse by bob (no effect)", "approve by bob"} <= set(said)
+        assert {
+            "endorse by ann (no effect)",
+            "endorse by bob (no effect)",
+            "approve by bob",
+        } <= set(said)
 
 
 async def test_who_denied_output_was_approved_by_one_is_asked_anew() -> None:
@@ -599,18 +828,31 @@ async def test_who_denied_output_was_approved_by_one_is_asked_anew() -> None:
     async with served(tokens=lines, token=secrets["ann"], approvers=2) as server:
         await server.submit("memo", run_id="r")
         await server.status("r", "waiting")
-        assert (await server.client.post("/v1/runs/r/approve", json={"step": "publish"})).json()["missing"] == 1
+        assert (await server.client.post("/v1/runs/r/approve", json={"step": "publish"})).json()[
+            "missing"
+        ] == 1
         await server.client.post("/v1/runs/r/deny", json={"step": "publish"})
-        await server.until("r", lambda run: run["status"] == "waiting" and run["steps_shown"][2]["attempts"] == 2)
+        await server.until(
+            "r", lambda run: run["status"] == "waiting" and run["steps_shown"][2]["attempts"] == 2
+        )
         bob = {"Authorization": f"Bearer {secrets['bob']}"}
-        assert (await server.client.post("/v1/runs/r/approve", json={"step": "publish"}, headers=bob)).json()["missing"] == 1
+        assert (
+            await server.client.post("/v1/runs/r/approve", json={"step": "publish"}, headers=bob)
+        ).json()["missing"] == 1
 
 
 @pytest.mark.parametrize("asked_to_run", [False, True])
-async def test_the_output_that_is_approved_is_the_one_that_the_rule_was_asked_about(asked_to_run: bool) -> None:
+async def test_the_output_that_is_approved_is_the_one_that_the_rule_was_asked_about(
+    asked_to_run: bool,
+) -> None:
     """However long the rule thinks, and whatever happens to the run meanwhile."""
     store = InMemoryCheckpointStore()
-    pay = Step("pay", lambda ctx: 10 ** (1 + 5 * ctx.attempt), needs_approval=True, approve_before=asked_to_run)
+    pay = Step(
+        "pay",
+        lambda ctx: 10 ** (1 + 5 * ctx.attempt),
+        needs_approval=True,
+        approve_before=asked_to_run,
+    )
     coordinator, client = wrap(Pipeline([pay]), store=store), Client(store)
 
     class SmallSums(Approvers):
@@ -623,7 +865,9 @@ async def test_the_output_that_is_approved_is_the_one_that_the_rule_was_asked_ab
     assert (await coordinator.run(Task("pay them", id="r"))).status == "waiting"
     wanted = "" if asked_to_run else digest(encode_output(10**6)).hex()
     with pytest.raises(AgentRaftError, match="another output"):
-        await approve(client, SmallSums(1), "r", "pay", by="ann", note="", digest=wanted, command_id="")
+        await approve(
+            client, SmallSums(1), "r", "pay", by="ann", note="", digest=wanted, command_id=""
+        )
     assert (await coordinator.resume("r")).status == "waiting"
 
 
@@ -633,9 +877,13 @@ async def test_a_token_may_be_for_some_pipelines() -> None:
         boss = {"Authorization": f"Bearer {BOSS}"}
         await server.submit("memo", run_id="memo")
         assert "is for runs of memo, quick, not of 'big'" in refused(
-            await server.client.post("/v1/runs", json={"pipeline": "big", "goal": "g"}), 403, "pipeline"
+            await server.client.post("/v1/runs", json={"pipeline": "big", "goal": "g"}),
+            403,
+            "pipeline",
         )
-        await server.client.post("/v1/runs", json={"pipeline": "big", "goal": "g", "run_id": "big"}, headers=boss)
+        await server.client.post(
+            "/v1/runs", json={"pipeline": "big", "goal": "g", "run_id": "big"}, headers=boss
+        )
         await server.status("big", "waiting")
         for path in ("approve", "deny", "cancel", "retry", "fork"):
             body = {"step": "write"} if path in {"approve", "deny", "fork"} else None
@@ -644,36 +892,68 @@ async def test_a_token_may_be_for_some_pipelines() -> None:
 
 
 async def test_a_proxy_that_signs_people_in_says_who_asks() -> None:
-    async with served(tokens=TOKENS, token=BOSS, proxy_token="boss", proxy_header="X-Auth-User") as server:
-        assert (await server.client.get("/v1/me", headers={"X-Auth-User": "ann@agents.example"})).json()["name"] == "ann@agents.example"
-        assert (await server.client.get("/v1/me", headers={"X-Auth-User": "Ann@Agents.Example"})).json()["name"] == "ann@agents.example"
-        for headers in ([], [("X-Auth-User", "")], [("X-Auth-User", "a b")], [("X-Auth-User", "ann"), ("x-auth-user", "bob")]):
+    async with served(
+        tokens=TOKENS, token=BOSS, proxy_token="boss", proxy_header="X-Auth-User"
+    ) as server:
+        assert (
+            await server.client.get("/v1/me", headers={"X-Auth-User": "ann@agents.example"})
+        ).json()["name"] == "ann@agents.example"
+        assert (
+            await server.client.get("/v1/me", headers={"X-Auth-User": "Ann@Agents.Example"})
+        ).json()["name"] == "ann@agents.example"
+        for headers in (
+            [],
+            [("X-Auth-User", "")],
+            [("X-Auth-User", "a b")],
+            [("X-Auth-User", "ann"), ("x-auth-user", "bob")],
+        ):
             refused(await server.client.get("/v1/me", headers=headers), 401, "no-user")
         reader = {"Authorization": f"Bearer {READER}", "X-Auth-User": "boss"}
-        assert (await server.client.get("/v1/me", headers=reader)).json()["name"] == "reader", "only the proxy may say so"
+        assert (await server.client.get("/v1/me", headers=reader)).json()["name"] == "reader", (
+            "only the proxy may say so"
+        )
     with pytest.raises(InvalidConfig, match="proxy_token names no token"):
         create_app(ServeSettings(tokens=SecretStr(TOKENS), proxy_token="sso"), nullcontext)
 
 
-# --- boards ------------------------------------------------------------------------------------------------------------------
+# --- boards ---
 
 
-async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_measured(tmp_path: Path) -> None:
+async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_measured(
+    tmp_path: Path,
+) -> None:
     def model(system: str, user: str) -> str:
         judged = user.rpartition(" OUTPUT TO JUDGE\n")[2]
-        said = {"verdict": "HALLUCINATION" if "made up" in judged else "PASS", "confidence": 0.9, "hint": "", "reasoning": ""}
+        said = {
+            "verdict": "HALLUCINATION" if "made up" in judged else "PASS",
+            "confidence": 0.9,
+            "hint": "",
+            "reasoning": "",
+        }
         return json.dumps(said)
 
     cases = [LabelledCase.of(f"plain {number}", "NONE", step="say") for number in range(4)]
-    cases += [LabelledCase.of(f"{words} {number}", "HALLUCINATION", step="say") for number in range(2) for words in ("made up", "hidden")]
+    cases += [
+        LabelledCase.of(f"{words} {number}", "HALLUCINATION", step="say")
+        for number in range(2)
+        for words in ("made up", "hidden")
+    ]
     calibration = await Calibration.measure(LLMVerifier(complete_fn=model), cases)
     calibration.save(tmp_path / "calibration.json")
     async with served(calibrations=(tmp_path / "calibration.json",)) as server:
-        pipeline = Pipeline([Step("say", lambda ctx: "made up" if not ctx.is_retry else "plain")], name="judged")
+        pipeline = Pipeline(
+            [Step("say", lambda ctx: "made up" if not ctx.is_retry else "plain")], name="judged"
+        )
         judge = CalibratedVerifier(LLMVerifier(complete_fn=model), calibration)
-        await wrap(pipeline, verifier=judge, store=server.services.client.store, limits=LIMITS).run(Task("g"))  # type: ignore[arg-type]
+        await wrap(pipeline, verifier=judge, store=server.services.client.store, limits=LIMITS).run(
+            Task("g")
+        )  # type: ignore[arg-type]
         [score] = (await server.client.get("/v1/verifiers")).json()
-    assert (score["judged"], score["by_class"], score["calibration"]) == (2, {"HALLUCINATION": 1}, calibration.version)
+    assert (score["judged"], score["by_class"], score["calibration"]) == (
+        2,
+        {"HALLUCINATION": 1},
+        calibration.version,
+    )
     assert (score["recall"]["rate"], score["recall"]["cases"]) == (0.5, 4)
     assert score["recall"]["low"] < 0.5 < score["recall"]["high"]
     assert score["false_positives"]["rate"] == 0.0
@@ -682,18 +962,26 @@ async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_mea
             pass
 
 
-# --- limits ------------------------------------------------------------------------------------------------------------------
+# --- limits ---
 
 
-async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("agentraft_ray.serve._guard._BODY_TIMEOUT_S", 1.0)
     async with served(max_body_bytes=1_000) as server:
         big = {"pipeline": "quick", "goal": "x" * 2_000}
-        assert "1,000 bytes" in refused(await server.client.post("/v1/runs", json=big), 413, "too-large")
+        assert "1,000 bytes" in refused(
+            await server.client.post("/v1/runs", json=big), 413, "too-large"
+        )
 
         async def raw(*parts: bytes) -> bytes:
-            """What the server answers to these parts, the last of which is not the end of the request."""
-            reader, writer = await asyncio.open_connection("127.0.0.1", int(server.url.rpartition(":")[2]))
+            """What the server answers to these parts, the last of which is not the end of the
+            request.
+            """
+            reader, writer = await asyncio.open_connection(
+                "127.0.0.1", int(server.url.rpartition(":")[2])
+            )
             token = f"Authorization: Bearer {server.address.token}\r\n".encode()
             for part in (b"POST /v1/runs HTTP/1.1\r\nHost: 127.0.0.1\r\n" + token, *parts):
                 writer.write(part)
@@ -747,7 +1035,8 @@ async def test_pages_and_answers_carry_their_protection() -> None:
 def test_settings_of_a_server_are_checked(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "agentraft.toml").write_text(
-        f'workers = 2\n[serve]\nport = 9000\n[serve.pipelines]\nmemo = "{HERE}:memo"\nother = {{path = "{HERE}:quick", max_retries = 1}}\n'
+        f'workers = 2\n[serve]\nport = 9000\n[serve.pipelines]\nmemo = "{HERE}:memo"\nother = '
+        f'{{path = "{HERE}:quick", max_retries = 1}}\n'
     )
     settings = made(ServeSettings)
     assert settings.port == 9000
@@ -755,7 +1044,9 @@ def test_settings_of_a_server_are_checked(tmp_path: Any, monkeypatch: pytest.Mon
     assert settings.pipelines["other"].run_settings().retry.max_retries == 1
     assert made(ServeSettings, pipelines=["a:b"]).pipelines["a:b"].path == "a:b"
     monkeypatch.setenv("AGENTRAFT_SERVE_PORT", "x")
-    with pytest.raises(InvalidConfig, match=r"server settings: port: .*\[serve\] in agentraft.toml"):
+    with pytest.raises(
+        InvalidConfig, match=r"server settings: port: .*\[serve\] in agentraft.toml"
+    ):
         made(ServeSettings)
 
 
@@ -764,13 +1055,32 @@ async def test_reasons_and_rejected_outputs_are_there_for_the_approver() -> None
         await server.submit("letters", run_id="letters-1")
         run = await server.status("letters-1", "waiting")
         verdict = run["waits"][0]["verdict"]
-        assert (verdict["reasoning"], verdict["hint"]) == ("over 10,000 a person decides", "compare it with the order")
+        assert (verdict["reasoning"], verdict["hint"]) == (
+            "over 10,000 a person decides",
+            "compare it with the order",
+        )
         log = (await server.client.get("/v1/runs/letters-1/timeline")).json()["entries"]
-        rejected, failed = (next(entry for entry in log if entry["kind"] == kind) for kind in ("rejected", "failed"))
+        rejected, failed = (
+            next(entry for entry in log if entry["kind"] == kind) for kind in ("rejected", "failed")
+        )
         assert rejected["verdict"]["reasoning"] == "no interest was agreed"
         assert "KeyError: 'total'" in failed["detail"]
         assert 'raise KeyError("total")' in failed["traceback"]
-        output = (await server.client.get("/v1/runs/letters-1/output", params={"position": rejected["position"]})).json()
-        assert (output["step"], output["state"], output["value"]) == ("letter", "rejected", "We pay 5% interest.")
+        output = (
+            await server.client.get(
+                "/v1/runs/letters-1/output", params={"position": rejected["position"]}
+            )
+        ).json()
+        assert (output["step"], output["state"], output["value"]) == (
+            "letter",
+            "rejected",
+            "We pay 5% interest.",
+        )
         refused(await server.client.get("/v1/runs/letters-1/output"), 422, "invalid")
-        refused(await server.client.get("/v1/runs/letters-1/output", params={"position": failed["position"]}), 409, "conflict")
+        refused(
+            await server.client.get(
+                "/v1/runs/letters-1/output", params={"position": failed["position"]}
+            ),
+            409,
+            "conflict",
+        )

@@ -1,4 +1,6 @@
-"""The pipelines of a server as tools of agents: what a token may see and start, and what comes back."""
+"""The pipelines of a server as tools of agents: what a token may see and start, and what comes
+back.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,8 @@ import pytest
 
 from tests.serve.served import BOSS, HERE, READER, SENDER, TOKENS, Served, served
 
-pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")  # slow to import: only where these tests run
+# Slow to import: only where these tests run.
+pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")
 
 
 @asynccontextmanager
@@ -21,7 +24,10 @@ async def agent(server: Served, token: str) -> AsyncIterator[Any]:
     from mcp.shared._httpx_utils import create_mcp_http_client
 
     http = create_mcp_http_client(headers={"Authorization": f"Bearer {token}"})
-    async with http, Client(streamable_http_client(f"{server.url}/v1/mcp", http_client=http)) as client:
+    async with (
+        http,
+        Client(streamable_http_client(f"{server.url}/v1/mcp", http_client=http)) as client,
+    ):
         yield client
 
 
@@ -32,16 +38,27 @@ async def test_an_agent_runs_a_pipeline_and_gets_its_output() -> None:
         task = {"goal": "a memo", "run_id": "mine"}
         for _ in range(2):  # the second time it is there already
             result = await client.call_tool("quick", task)
-            assert result.structured_content == {"run_id": "mine", "status": "succeeded", "output": "s2"}
+            assert result.structured_content == {
+                "run_id": "mine",
+                "status": "succeeded",
+                "output": "s2",
+            }
             assert result.content[0].text == "s2"
 
 
 async def test_a_run_that_waits_for_a_person_says_so_and_is_looked_at_later() -> None:
     async with served(tokens=TOKENS) as server, agent(server, BOSS) as client:
         waits = await client.call_tool("memo", {"goal": "a memo", "run_id": "m"})
-        assert (waits.structured_content["status"], waits.structured_content["waiting_for"]) == ("waiting", ["approval:publish"])
+        assert (waits.structured_content["status"], waits.structured_content["waiting_for"]) == (
+            "waiting",
+            ["approval:publish"],
+        )
         headers = {"Authorization": f"Bearer {BOSS}"}
-        assert (await server.client.post("/v1/runs/m/approve", json={"step": "publish"}, headers=headers)).status_code == 202
+        assert (
+            await server.client.post(
+                "/v1/runs/m/approve", json={"step": "publish"}, headers=headers
+            )
+        ).status_code == 202
         done = await client.call_tool("look_at_run", {"run_id": "m"})
         assert done.structured_content["output"] == "published 0"
 
@@ -55,23 +72,41 @@ async def test_a_token_sees_and_starts_only_what_it_may() -> None:
             assert "submit" in refused.content[0].text
         async with agent(server, SENDER) as client:
             assert "look_at_run" not in {tool.name for tool in (await client.list_tools()).tools}
-        assert (await server.client.post("/v1/mcp", json={}, headers={"Authorization": "Bearer wrong"})).status_code == 401
+        assert (
+            await server.client.post("/v1/mcp", json={}, headers={"Authorization": "Bearer wrong"})
+        ).status_code == 401
 
 
 async def test_large_output_is_returned_in_marked_parts() -> None:
     text = "".join(f"line {number}\n" for number in range(30_000))
-    async with served(tokens=TOKENS, pipelines={"echo": f"{HERE}:echo"}) as server, agent(server, BOSS) as client:
-        results = [await client.call_tool("echo", {"goal": "echo", "inputs": {"text": text}, "run_id": "large"})]
+    async with (
+        served(tokens=TOKENS, pipelines={"echo": f"{HERE}:echo"}) as server,
+        agent(server, BOSS) as client,
+    ):
+        results = [
+            await client.call_tool(
+                "echo", {"goal": "echo", "inputs": {"text": text}, "run_id": "large"}
+            )
+        ]
         while (start := results[-1].structured_content["next_start"]) is not None:
             assert f"start={start} for the next" in results[-1].content[0].text
-            results.append(await client.call_tool("look_at_run", {"run_id": "large", "start": start}))
+            results.append(
+                await client.call_tool("look_at_run", {"run_id": "large", "start": start})
+            )
         assert (await client.call_tool("look_at_run", {"run_id": "large", "start": -1})).is_error
     assert "output" not in results[0].structured_content
     assert "".join(result.structured_content["output_part"] for result in results) == text
 
 
 async def test_long_question_is_returned_in_full() -> None:
-    async with served(tokens=TOKENS, pipelines={"wordy": "tests.serve.served:wordy"}) as server, agent(server, BOSS) as client:
-        result = await client.call_tool("wordy", {"goal": "word\u202e ", "inputs": {"times": 2_000}})
-        assert result.structured_content["waiting_for"] == ["answer:ask: " + "word\u202e " * 2_000 + " The end?"]
+    async with (
+        served(tokens=TOKENS, pipelines={"wordy": "tests.serve.served:wordy"}) as server,
+        agent(server, BOSS) as client,
+    ):
+        result = await client.call_tool(
+            "wordy", {"goal": "word\u202e ", "inputs": {"times": 2_000}}
+        )
+        assert result.structured_content["waiting_for"] == [
+            "answer:ask: " + "word\u202e " * 2_000 + " The end?"
+        ]
         assert "word[U+202E] " * 2_000 + " The end?" in result.content[0].text

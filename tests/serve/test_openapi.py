@@ -1,4 +1,6 @@
-"""The OpenAPI document says what the server does: schemathesis tries what it allows, and what it does not, against a real server."""
+"""The OpenAPI document says what the server does: schemathesis tries what it allows, and what it
+does not, against a real server.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +42,22 @@ _WORDS = (
 async def test_every_operation_has_an_id_a_description_and_asks_for_a_token() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         document = (await server.client.get("/v1/openapi.json")).json()
-    operations = [(path, method, one) for path, item in document["paths"].items() for method, one in item.items()]
+    operations = [
+        (path, method, one)
+        for path, item in document["paths"].items()
+        for method, one in item.items()
+    ]
     assert len(operations) >= 15
     assert {path.split("/")[1] for path, _, _ in operations} == {"v1"}
     for path, method, operation in operations:
         assert operation["security"], (path, method)
         assert operation["description"], (path, method)
         for status in ("401", "403", "422", "429", "500", "503"):
-            assert "application/problem+json" in operation["responses"][status]["content"], (path, method, status)
+            assert "application/problem+json" in operation["responses"][status]["content"], (
+                path,
+                method,
+                status,
+            )
     assert len({operation["operationId"] for _, _, operation in operations}) == len(operations)
 
 
@@ -58,7 +68,9 @@ async def test_schemathesis_finds_no_server_error_and_nothing_that_the_document_
     program = Path(sys.executable).with_name("schemathesis")
     if importlib.util.find_spec("schemathesis") is None or not program.exists():
         pytest.skip("schemathesis is not installed")
-    async with served(tokens=TOKENS, token=BOSS, requests_per_s=10_000, max_streams=10_000) as server:
+    async with served(
+        tokens=TOKENS, token=BOSS, requests_per_s=10_000, max_streams=10_000
+    ) as server:
         await server.submit("quick", run_id="memo-17")  # the example of the document
         await server.status("memo-17", "succeeded")
         process = await asyncio.create_subprocess_exec(

@@ -33,23 +33,38 @@ def fail_on_first_quote(ctx: SyncStepContext) -> float:
 
 tours = Pipeline([Step("tour", lambda ctx: ctx.run(trips, Task("trip")))], name="tours")
 parallel = Pipeline([two_trips], name="parallel")
-serial = Pipeline([Step("both", lambda ctx: [ctx.run(tickets, Task(goal)) for goal in ("out", "back")])], name="serial")
+serial = Pipeline(
+    [Step("both", lambda ctx: [ctx.run(tickets, Task(goal)) for goal in ("out", "back")])],
+    name="serial",
+)
 letters = Pipeline([Step("send", lambda ctx: ctx.run(big, Task("a letter")))], name="letters")
 quotes = Pipeline([Step("quote", fail_on_first_quote, max_retries=0)], name="quotes")
 PIPELINES = {"trips": f"{HERE}:trips", "wordy": f"{HERE}:wordy"}
-PIPELINES |= {name: f"tests.serve.test_questions:{name}" for name in ("tours", "parallel", "serial", "letters", "quotes")}
+PIPELINES |= {
+    name: f"tests.serve.test_questions:{name}"
+    for name in ("tours", "parallel", "serial", "letters", "quotes")
+}
 
 
 def two_for_tickets(asked: Approval) -> int:
     if asked.by == "eve":
         raise PermissionError("eve may not decide")
-    return 2 if (asked.pipeline, asked.step, asked.output["question"]) == ("tickets", "book", "Book it for 900 EUR?") else 1
+    return (
+        2
+        if (asked.pipeline, asked.step, asked.output["question"])
+        == ("tickets", "book", "Book it for 900 EUR?")
+        else 1
+    )
 
 
 async def waiting(server: Served, pipeline: str, count: int = 1) -> list[dict[str, Any]]:
     """Submit the run "r" and return the waits of its children."""
     await server.submit(pipeline, run_id="r")
-    return (await server.until("r", lambda run: run["status"] == "waiting" and len(run["child_waits"]) == count))["child_waits"]
+    return (
+        await server.until(
+            "r", lambda run: run["status"] == "waiting" and len(run["child_waits"]) == count
+        )
+    )["child_waits"]
 
 
 async def output(server: Served, step: str) -> Any:
@@ -68,7 +83,9 @@ async def test_megabyte_question_is_full_in_view_and_abbreviated_in_lists() -> N
         assert listed.json()["runs"][0]["waiting_for"][0].endswith(" more characters]")
 
         post = server.client.post
-        assert (await post("/v1/runs/r/answer", json={"answer": "x", "question": text[:5_000]})).status_code == 409
+        assert (
+            await post("/v1/runs/r/answer", json={"answer": "x", "question": text[:5_000]})
+        ).status_code == 409
         assert (await post("/v1/runs/r/answer", json={"answer": "x" * 100_001})).status_code == 422
         assert (await post("/v1/runs/r/answer", json={"answer": "ü" * 100_000})).status_code == 202
         assert await output(server, "ask") == 100_000
@@ -79,14 +96,24 @@ async def test_megabyte_question_is_full_in_view_and_abbreviated_in_lists() -> N
 @pytest.mark.parametrize("is_child_served", [False, True])
 @pytest.mark.parametrize("through", ["parent", "child"])
 @pytest.mark.parametrize(("pipeline", "step"), [("trips", "plan"), ("tours", "tour")])
-async def test_answer_to_child_resumes_parent(pipeline: str, step: str, through: str, is_child_served: bool) -> None:
-    settings = {"pipelines": PIPELINES | {"tickets": f"{HERE}:tickets"}} if is_child_served else {"pipelines": PIPELINES, **SETTINGS}
+async def test_answer_to_child_resumes_parent(
+    pipeline: str, step: str, through: str, is_child_served: bool
+) -> None:
+    settings = (
+        {"pipelines": PIPELINES | {"tickets": f"{HERE}:tickets"}}
+        if is_child_served
+        else {"pipelines": PIPELINES, **SETTINGS}
+    )
     async with served(**settings) as server:
         [wait] = await waiting(server, pipeline)
         assert (wait["question"], wait["options"]) == ("Book it for 900 EUR?", ["book", "wait"])
-        assert (await server.client.get(f"/v1/runs/{wait['run_id']}")).json()["parent"].startswith("r")
+        assert (
+            (await server.client.get(f"/v1/runs/{wait['run_id']}")).json()["parent"].startswith("r")
+        )
         target = "r" if through == "parent" else wait["run_id"]
-        assert (await server.client.post(f"/v1/runs/{target}/answer", json={"answer": "book"})).status_code == 202
+        assert (
+            await server.client.post(f"/v1/runs/{target}/answer", json={"answer": "book"})
+        ).status_code == 202
         assert await output(server, step) == "booked: book"
 
 
@@ -94,7 +121,9 @@ async def test_approval_of_child_resumes_parent() -> None:
     async with served(pipelines=PIPELINES, **SETTINGS) as server:
         [wait] = await waiting(server, "letters")
         decision = {"step": wait["step"], "digest": wait["digest"]}
-        assert (await server.client.post(f"/v1/runs/{wait['run_id']}/approve", json=decision)).status_code == 202
+        assert (
+            await server.client.post(f"/v1/runs/{wait['run_id']}/approve", json=decision)
+        ).status_code == 202
         assert await output(server, "send") == "a letter"
 
 
@@ -114,7 +143,9 @@ async def test_repeated_request_does_not_answer_the_next_child() -> None:
         [first] = await waiting(server, "serial")
         request = {"json": {"answer": "book"}, "headers": {"Idempotency-Key": "one"}}
         await server.client.post("/v1/runs/r/answer", **request)
-        await server.until("r", lambda run: any(wait["run_id"] != first["run_id"] for wait in run["child_waits"]))
+        await server.until(
+            "r", lambda run: any(wait["run_id"] != first["run_id"] for wait in run["child_waits"])
+        )
         assert (await server.client.post("/v1/runs/r/answer", **request)).status_code == 202
         await server.client.post("/v1/runs/r/answer", json={"answer": "wait"})
         assert await output(server, "both") == ["booked: book", "booked: wait"]
@@ -122,13 +153,21 @@ async def test_repeated_request_does_not_answer_the_next_child() -> None:
 
 async def test_answer_through_parent_obeys_rules_of_child() -> None:
     tokens = {name: new_token(name) for name in ("ann", "bob", "eve", "restricted")}
-    lines = ";".join(line + (" trips" if name == "restricted" else "") for name, (_, line) in tokens.items())
+    lines = ";".join(
+        line + (" trips" if name == "restricted" else "") for name, (_, line) in tokens.items()
+    )
     rule = "tests.serve.test_questions:two_for_tickets"
-    async with served(pipelines=PIPELINES, tokens=lines, token=tokens["ann"][0], approvers=rule, **SETTINGS) as server:
+    async with served(
+        pipelines=PIPELINES, tokens=lines, token=tokens["ann"][0], approvers=rule, **SETTINGS
+    ) as server:
 
         async def answer(name: str, run_id: str) -> Any:
             headers = {"Authorization": f"Bearer {tokens[name][0]}"}
-            return (await server.client.post(f"/v1/runs/{run_id}/answer", json={"answer": "book"}, headers=headers)).json()
+            return (
+                await server.client.post(
+                    f"/v1/runs/{run_id}/answer", json={"answer": "book"}, headers=headers
+                )
+            ).json()
 
         [wait] = await waiting(server, "trips")
         assert (await answer("restricted", "r"))["type"] == "urn:agentraft:pipeline"
@@ -147,7 +186,9 @@ async def test_fresh_retry_repeats_calls_but_not_effects() -> None:
         await server.submit("quotes", run_id="r")
         failed = await server.status("r", "failed")
         await server.client.post("/v1/runs/r/retry")
-        await server.until("r", lambda run: run["status"] == "failed" and run["records"] > failed["records"])
+        await server.until(
+            "r", lambda run: run["status"] == "failed" and run["records"] > failed["records"]
+        )
         assert test_questions.QUOTES == [0, -1]
         await server.client.post("/v1/runs/r/retry", json={"fresh": True})
         assert await output(server, "quote") == 0.5

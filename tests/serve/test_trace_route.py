@@ -6,7 +6,16 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import ErrorType, Pipeline, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray import (
+    ErrorType,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    VerifyInput,
+    wrap,
+)
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier._quoting import evidence_line, quoted
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, gate, served
@@ -22,8 +31,15 @@ async def trace(server: Served, run_id: str, step: str, **params: int) -> Any:
 async def test_rejected_and_committed_attempts() -> None:
     async with served(pipelines=PIPELINES) as server:
         run = await server.status(await server.submit("desk", run_id="a"), "succeeded")
-        first, latest = await trace(server, "a", "reply", attempt=0), await trace(server, "a", "reply")
-        output = (await server.client.get("/v1/runs/a/output", params={"position": first["output_position"]})).json()
+        first, latest = (
+            await trace(server, "a", "reply", attempt=0),
+            await trace(server, "a", "reply"),
+        )
+        output = (
+            await server.client.get(
+                "/v1/runs/a/output", params={"position": first["output_position"]}
+            )
+        ).json()
         page = await trace(server, "a", "reply", attempt=0, start=1, count=2)
     assert [one["status"] for one in first["attempts"]] == ["rejected", "committed"]
     assert [(call["kind"], call["status"]) for call in first["calls"]] == [
@@ -32,25 +48,46 @@ async def test_rejected_and_committed_attempts() -> None:
     assert [[(rule["rule"], rule["outcome"]) for rule in call["rules"]] for call in first["calls"][2:]] == [
         [("within_total", "block")], [("within_total", "pass")]
     ]  # fmt: skip
-    assert (min(call["span"][0] for call in first["calls"]), max(call["span"][1] for call in first["calls"])) == (0, 1)
+    assert (
+        min(call["span"][0] for call in first["calls"]),
+        max(call["span"][1] for call in first["calls"]),
+    ) == (0, 1)
     assert [output["text"][start:end] for start, end in output["highlights"]] == ["12 EUR"]
     assert (page["calls"], page["next"], page["total"]) == (first["calls"][1:3], 3, 4)
-    assert (latest["attempt"], latest["calls"][0]["attempt"], latest["output_position"]) == (1, 0, run["output_position"])
+    assert (latest["attempt"], latest["calls"][0]["attempt"], latest["output_position"]) == (
+        1,
+        0,
+        run["output_position"],
+    )
 
 
 async def test_rejected_output_that_was_not_kept() -> None:
     async with served(pipelines=PIPELINES) as server:
         run = await server.status(await server.submit("forgetful", run_id="a"), "failed")
         found = await trace(server, "a", "reply")
-    assert (found["status"], found["output_position"], run["output_position"]) == ("rejected", None, None)
+    assert (found["status"], found["output_position"], run["output_position"]) == (
+        "rejected",
+        None,
+        None,
+    )
 
 
 async def test_running_attempt_with_long_value_and_child_run() -> None:
     async with served(pipelines=PIPELINES) as server:
-        run = await server.until(await server.submit("shipping", run_id="a"), lambda run: run["effects"])
-        assert (run["attempts"], run["steps_shown"][0]["attempts"], run["steps_shown"][0]["calls"]) == (1, 1, 2)
+        run = await server.until(
+            await server.submit("shipping", run_id="a"), lambda run: run["effects"]
+        )
+        assert (
+            run["attempts"],
+            run["steps_shown"][0]["attempts"],
+            run["steps_shown"][0]["calls"],
+        ) == (1, 1, 2)
         long, effect = (await trace(server, "a", "ship"))["calls"]
-        assert (long["is_truncated"], list(long["result"]), effect["status"]) == (True, ["id", "text"], "running")
+        assert (long["is_truncated"], list(long["result"]), effect["status"]) == (
+            True,
+            ["id", "text"],
+            "running",
+        )
         assert len(long["result"]["text"]) < 20_000
         [whole] = (await trace(server, "a", "ship", count=1))["calls"]
         assert not whole["is_truncated"]
@@ -61,7 +98,11 @@ async def test_running_attempt_with_long_value_and_child_run() -> None:
         assert (started["kind"], started["status"]) == ("child_run", "waiting")
         child = await trace(server, started["child_run_id"], "notify")
         [shadowed] = child["calls"]
-        assert (shadowed["status"], shadowed["is_shadow"], shadowed["rules"][0]["outcome"]) == ("succeeded", True, "block")
+        assert (shadowed["status"], shadowed["is_shadow"], shadowed["rules"][0]["outcome"]) == (
+            "succeeded",
+            True,
+            "block",
+        )
         assert child["questions"] == ["Notify the customer?"]
 
 
@@ -77,10 +118,16 @@ async def test_authorization_and_invalid_requests() -> None:
             (READER, "a/trace?step=reply&attempt=2", 409),
             (READER, "a/trace?step=reply&count=501", 422),
         ]:
-            assert (await server.client.get(f"/v1/runs/{path}", headers={"Authorization": f"Bearer {token}"})).status_code == status, path
+            assert (
+                await server.client.get(
+                    f"/v1/runs/{path}", headers={"Authorization": f"Bearer {token}"}
+                )
+            ).status_code == status, path
 
 
-async def test_repeated_view_does_not_read_unchanged_children(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeated_view_does_not_read_unchanged_children(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with served(pipelines=PIPELINES) as server:
         await server.status(await server.submit("fan", run_id="a"), "succeeded")
         client, logs = server.services.client, set()
@@ -106,9 +153,16 @@ async def test_repeated_view_does_not_read_unchanged_children(monkeypatch: pytes
     ],
 )
 async def test_highlights_match_whole_values(output: Any, value: str, expected: list[str]) -> None:
-    verdict = VerificationResult.fail(ErrorType.HALLUCINATION, evidence=(evidence_line("value", quoted(value)),))
+    verdict = VerificationResult.fail(
+        ErrorType.HALLUCINATION, evidence=(evidence_line("value", quoted(value)),)
+    )
     pipeline = Pipeline([Step("write", lambda ctx: output, max_retries=0)])
-    async with wrap(pipeline, store="memory", verifier=CallableVerifier(lambda _: verdict, "judge"), keep_rejected=True) as coordinator:
+    async with wrap(
+        pipeline,
+        store="memory",
+        verifier=CallableVerifier(lambda _: verdict, "judge"),
+        keep_rejected=True,
+    ) as coordinator:
         await coordinator.run(Task("Write", id="a"))
         [shown] = await coordinator.client.rejected("a")
     assert [shown.text[start:end] for start, end in shown.highlights] == expected
@@ -130,13 +184,22 @@ async def test_failed_rolled_back_and_cancelled_attempts() -> None:
         if request.output == "sent":
             blamed = True
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="draft")
-        return VerificationResult.fail(ErrorType.HALLUCINATION) if blamed and request.output == "draft 0" else VerificationResult.ok()
+        return (
+            VerificationResult.fail(ErrorType.HALLUCINATION)
+            if blamed and request.output == "draft 0"
+            else VerificationResult.ok()
+        )
 
-    async with wrap(Pipeline([draft, send]), store="memory", verifier=CallableVerifier(judge, "judge")) as coordinator:
+    async with wrap(
+        Pipeline([draft, send]), store="memory", verifier=CallableVerifier(judge, "judge")
+    ) as coordinator:
         client = coordinator.client
         await coordinator.run(Task("Write", id="a"))
         await client.cancel("a")
-        rolled_back, failed = await client.transcript("a", "draft", 0), await client.transcript("a", "send", 0)
+        rolled_back, failed = (
+            await client.transcript("a", "draft", 0),
+            await client.transcript("a", "send", 0),
+        )
         assert [one.status for one in rolled_back.attempts] == ["rolled_back", "committed"]
         assert rolled_back.output_position is not None
         assert (await client.output("a", position=rolled_back.output_position)).text == "draft 0"

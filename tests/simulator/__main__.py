@@ -44,25 +44,51 @@ class Outcome:
     seen: Counter[str] = field(default_factory=Counter)
 
 
-def simulate(seed: int, bug: str | None = None, tell: Callable[[str], None] | None = None, *, kind: str = "cluster") -> Outcome:
-    """Run the world of `seed`, with a mutant if one is named. Deterministic: same seed, same digest."""
+def simulate(
+    seed: int,
+    bug: str | None = None,
+    tell: Callable[[str], None] | None = None,
+    *,
+    kind: str = "cluster",
+) -> Outcome:
+    """Run the world of `seed`, with a mutant if one is named. Deterministic: same seed, same
+    digest.
+    """
     with _BUGS[kind][bug]() if bug else nullcontext():
         world = _WORLDS[kind](seed, tell)
         try:
             world.run()
         except Violation as violation:
-            return Outcome(seed, world.digest, violation.law, str(violation), traceback.format_exc(), world.seen)
+            return Outcome(
+                seed,
+                world.digest,
+                violation.law,
+                str(violation),
+                traceback.format_exc(),
+                world.seen,
+            )
         except Exception as error:
-            return Outcome(seed, world.digest, type(error).__name__, str(error), traceback.format_exc(), world.seen)
+            return Outcome(
+                seed,
+                world.digest,
+                type(error).__name__,
+                str(error),
+                traceback.format_exc(),
+                world.seen,
+            )
         return Outcome(seed, world.digest, seen=world.seen)
 
 
 def repeat_command(seed: int, bug: str | None = None, *, kind: str = "cluster") -> str:
     """The one command that repeats a seed."""
-    return f"python -m tests.simulator --seeds 1 --from {seed}" + (f" --bug {bug}" if bug else f" --only {kind}")
+    return f"python -m tests.simulator --seeds 1 --from {seed}" + (
+        f" --bug {bug}" if bug else f" --only {kind}"
+    )
 
 
-def simulate_many(seeds: Iterable[int], bug: str | None = None, jobs: int = 1, *, kind: str = "cluster") -> Iterator[Outcome]:
+def simulate_many(
+    seeds: Iterable[int], bug: str | None = None, jobs: int = 1, *, kind: str = "cluster"
+) -> Iterator[Outcome]:
     """The outcomes of many seeds, in order, on `jobs` processes."""
     if jobs <= 1:
         yield from map(partial(simulate, bug=bug, kind=kind), seeds)
@@ -73,15 +99,26 @@ def simulate_many(seeds: Iterable[int], bug: str | None = None, jobs: int = 1, *
 
 def main(arguments: list[str] | None = None) -> int:
     """The command line; returns the exit status: 0 when every law was kept."""
-    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description="Simulate clusters and interrupted steps from seeds.")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.simulator",
+        description="Simulate clusters and interrupted steps from seeds.",
+    )
     parser.add_argument("--seeds", type=int, default=1000, help="how many")
     parser.add_argument("--from", type=int, default=0, dest="first", help="the first seed")
     parser.add_argument("--only", choices=list(_WORLDS), help="run only this simulation")
-    parser.add_argument("--bug", choices=sorted(name for bugs in _BUGS.values() for name in bugs), help="plant this bug")
+    parser.add_argument(
+        "--bug",
+        choices=sorted(name for bugs in _BUGS.values() for name in bugs),
+        help="plant this bug",
+    )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes")
     parser.add_argument("--verbose", action="store_true", help="print everything that happens")
     options = parser.parse_args(arguments)
-    kinds = [kind for kind in _WORLDS if (options.bug in _BUGS[kind] if options.bug else options.only in (None, kind))]
+    kinds = [
+        kind
+        for kind in _WORLDS
+        if (options.bug in _BUGS[kind] if options.bug else options.only in (None, kind))
+    ]
     return 1 if sum(_run(kind, options) for kind in kinds) else 0
 
 
@@ -90,9 +127,13 @@ def _run(kind: str, options: argparse.Namespace) -> int:
     seeds = range(options.first, options.first + options.seeds)
     started, broken, seen = time.monotonic(), 0, Counter[str]()
     if options.verbose:
-        outcomes: Iterator[Outcome] = (simulate(seed, options.bug, print, kind=kind) for seed in seeds)
+        outcomes: Iterator[Outcome] = (
+            simulate(seed, options.bug, print, kind=kind) for seed in seeds
+        )
     else:
-        outcomes = simulate_many(seeds, options.bug, options.jobs if len(seeds) > _CHUNK else 1, kind=kind)
+        outcomes = simulate_many(
+            seeds, options.bug, options.jobs if len(seeds) > _CHUNK else 1, kind=kind
+        )
     for done, outcome in enumerate(outcomes, 1):
         seen.update(outcome.seen)
         if outcome.law:
@@ -100,7 +141,11 @@ def _run(kind: str, options: argparse.Namespace) -> int:
             _print_broken(outcome, options.bug, kind, full=len(seeds) == 1)
         if done % 1000 == 0 or (done % 100 == 0 and sys.stderr.isatty()):
             rate = done / (time.monotonic() - started)
-            print(f"{kind}: {done} of {len(seeds)} seeds, {broken} broken, {rate:.0f} seeds/s", file=sys.stderr, flush=True)
+            print(
+                f"{kind}: {done} of {len(seeds)} seeds, {broken} broken, {rate:.0f} seeds/s",
+                file=sys.stderr,
+                flush=True,
+            )
     _print_summary(kind, len(seeds), broken, seen, time.monotonic() - started)
     return broken
 

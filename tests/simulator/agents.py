@@ -1,7 +1,7 @@
 """A model of steps that use their journal: calls, nested calls, effects, questions and child runs.
 
-One world in four has such steps, and half of those start child runs. The model only exchanges the journal's messages with the machine;
-`tests.simulator.replay` runs the real journal.
+One world in four has such steps, and half of those start child runs. The model only exchanges the
+journal's messages with the machine; `tests.simulator.replay` runs the real journal.
 """
 
 from __future__ import annotations
@@ -16,8 +16,23 @@ from msgspec.structs import replace
 
 from agentraft_ray._identity import digest
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
-from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Replay, RunStep, StepAsked, StepCalled
-from agentraft_ray._protocol.records import CallRecorded, CallStage, ErrorInfo, Question, RunAdmitted, Wait, decode_record
+from agentraft_ray._protocol.messages import (
+    CallAcknowledged,
+    InnerCall,
+    Replay,
+    RunStep,
+    StepAsked,
+    StepCalled,
+)
+from agentraft_ray._protocol.records import (
+    CallRecorded,
+    CallStage,
+    ErrorInfo,
+    Question,
+    RunAdmitted,
+    Wait,
+    decode_record,
+)
 from agentraft_ray._protocol.state import fold
 from agentraft_ray._runtime import forking
 from agentraft_ray.taxonomy import Cost
@@ -37,7 +52,9 @@ _EQUAL = b"one of several equal calls"
 
 
 class Act(NamedTuple):
-    """One entry of a step's journal. The `id` of a child run is its run id. A `keyed` effect is safe to repeat."""
+    """One entry of a step's journal. The `id` of a child run is its run id. A `keyed` effect is
+    safe to repeat.
+    """
 
     kind: str  # call, effect, question, run
     id: bytes
@@ -58,16 +75,26 @@ class Agents:
         self.told = 0
 
     def acts(self, run: str, command: RunStep) -> list[Act]:
-        """Return the step's entries in the order in which they end. They are the same in every attempt."""
+        """Return the step's entries in the order in which they end. They are the same in every
+        attempt.
+        """
         rng = Random(f"{self.world.seed} {run} {command.step}")
         log = self.world.checkers.logs[run]
         people = ("question",) if log.plan.policies.on_undecided == "ask" else ()
         others = ("run",) if self.have_children and "." not in run else ()  # children start no runs
-        kinds = ("call",) if log.spec(command.step).vote_margin else ("call", "call", "effect", *people, *others)
+        kinds = (
+            ("call",)
+            if log.spec(command.step).vote_margin
+            else ("call", "call", "effect", *people, *others)
+        )
         acts = []
         for place in range(rng.choice((0, 1, 2, 4))):
             kind, keyed = rng.choice(kinds), rng.random() < 0.5
-            name = (f"{run}.{command.step}.{place}" if kind == "run" else f"{kind} {command.step}.{command.sample}.{place}").encode()
+            name = (
+                f"{run}.{command.step}.{place}"
+                if kind == "run"
+                else f"{kind} {command.step}.{command.sample}.{place}"
+            ).encode()
             outer = _segment(b"around " + name) if rng.random() < 0.25 else b""
             acts.append(Act(kind, name, outer + _segment(name), keyed))
             if outer:
@@ -80,26 +107,37 @@ class Agents:
             self.world.after(self.world.delay(), self.waiting.pop(command.number), command)
 
     def check_forks(self, run: str, stored: list[bytes]) -> None:
-        """A fork at a step that made an effect knows every effect of the run, so that it repeats none."""
+        """A fork at a step that made an effect knows every effect of the run, so that it repeats
+        none.
+        """
         records = [decode_record(one) for one in stored] if self.are_there else []
-        steps = sorted({one.step for one in records if isinstance(one, CallRecorded) and one.kind == "effect"})
+        steps = sorted(
+            {one.step for one in records if isinstance(one, CallRecorded) and one.kind == "effect"}
+        )
         if not steps:
             return
         origin, admitted = fold(run, stored), records[0]
         assert isinstance(admitted, RunAdmitted)
-        admitted = replace(admitted, run="fork", plan=origin.plan.spec, forked_from=(run, 0), keys_of=run)
+        admitted = replace(
+            admitted, run="fork", plan=origin.plan.spec, forked_from=(run, 0), keys_of=run
+        )
         for step in steps:
             fork = forking._folded(*forking._shared(origin, records, admitted, step))
             self.world.seen["fork after an effect"] += 1
             for name, effect in origin.effects.items():
                 if name not in fork.effects or (effect.is_over and not fork.effects[name].is_over):
-                    raise Violation("an effect happens once", f"a fork of {run} at step {step} does not know how {name!r} ended")
+                    raise Violation(
+                        "an effect happens once",
+                        f"a fork of {run} at step {step} does not know how {name!r} ended",
+                    )
 
 
 class Agent:
     """One execution of a step. Like the real journal, it has one message in flight at a time."""
 
-    def __init__(self, world: World, node: Node, run: str, command: RunStep, new: Execution) -> None:
+    def __init__(
+        self, world: World, node: Node, run: str, command: RunStep, new: Execution
+    ) -> None:
         self.world = world
         self.node = node
         self.run = run
@@ -109,12 +147,18 @@ class Agent:
         entries = (command.replay or Replay()).entries
         replayed = {entry.path for entry in entries}
         acts = world.agents.acts(run, command)
-        self.acts = [act for act in acts if act.path not in replayed and act.path[:SEGMENT_BYTES] not in replayed]
+        self.acts = [
+            act
+            for act in acts
+            if act.path not in replayed and act.path[:SEGMENT_BYTES] not in replayed
+        ]
         if world.checkers.logs[run].rejections[command.step, command.lineage]:
             world.seen["effect after a rejection"] += any(act.kind == "effect" for act in acts)
         self.is_unfinished = False  # it has ended, but its effect has not
         if self.is_current:
-            self._check_replay([(entry.path, entry.position) for entry in entries], {act.path for act in acts})
+            self._check_replay(
+                [(entry.path, entry.position) for entry in entries], {act.path for act in acts}
+            )
 
     @property
     def is_wanted(self) -> bool:
@@ -123,16 +167,28 @@ class Agent:
 
     @property
     def is_current(self) -> bool:
-        """Whether the log still describes this attempt. A worker learns of the end of its attempt with a delay."""
+        """Whether the log still describes this attempt. A worker learns of the end of its attempt
+        with a delay.
+        """
         log, command = self.world.checkers.logs[self.run], self.command
-        is_open = command.attempt not in log.closed.get(command.step, ()) and command.lineage == log.lineage[command.step]
+        is_open = (
+            command.attempt not in log.closed.get(command.step, ())
+            and command.lineage == log.lineage[command.step]
+        )
         return is_open and log.owner == command.call.token and not log.rewinds
 
     def go_on(self) -> None:
         """Make the next call that is not replayed, or return."""
         world = self.world
         if not self.acts:
-            world.after(world.rng.uniform(0.05, 3.0), world.services._finish, self.node, self.run, self.command, self.new)
+            world.after(
+                world.rng.uniform(0.05, 3.0),
+                world.services._finish,
+                self.node,
+                self.run,
+                self.command,
+                self.new,
+            )
             return
         act = self.acts.pop(0)
         if act.kind == "call":
@@ -142,16 +198,25 @@ class Agent:
         else:
             self._begin(act)
 
-    # --- calls and questions -------------------------------------------------------------------------------------------------
+    # --- calls and questions ---
 
     def _check_replay(self, entries: list[tuple[bytes, int]], own_paths: set[bytes]) -> None:
         journal = self.world.checkers.logs[self.run].journal(self.command.step)
         expected = journal.outermost()
-        if self.command.sample or self.world.checkers.logs[self.run].spec(self.command.step).vote_margin:  # other samples record meanwhile
-            entries, expected = ([one for one in found if one[0] in own_paths] for found in (entries, expected))
+        # Other samples record meanwhile.
+        if (
+            self.command.sample
+            or self.world.checkers.logs[self.run].spec(self.command.step).vote_margin
+        ):
+            entries, expected = (
+                [one for one in found if one[0] in own_paths] for found in (entries, expected)
+            )
         if entries != expected:
             positions = [[position for _, position in found] for found in (entries, expected)]
-            raise Violation("a step replays its journal in log order", f"{self.run}: got records {positions[0]}, not {positions[1]}")
+            raise Violation(
+                "a step replays its journal in log order",
+                f"{self.run}: got records {positions[0]}, not {positions[1]}",
+            )
         self.world.seen["call given back"] += len(entries)
         self.world.seen["replay after a rewind"] += bool(entries) and journal.is_rewound
 
@@ -161,8 +226,15 @@ class Agent:
             acts.append(self.acts.pop(0))
         world.seen["equal calls in parallel"] += len(acts) > 1
         world.seen["inner call"] += len(acts)
-        error = ErrorInfo("CallFailed", "it broke") if len(acts) == 1 and world.rng.random() < world.faults.step_raises / 2 else None
-        made = [self._event(act, "ended", b"the result of " + act.id, is_delivered=True, error=error) for act in acts]
+        error = (
+            ErrorInfo("CallFailed", "it broke")
+            if len(acts) == 1 and world.rng.random() < world.faults.step_raises / 2
+            else None
+        )
+        made = [
+            self._event(act, "ended", b"the result of " + act.id, is_delivered=True, error=error)
+            for act in acts
+        ]
         self._request(made, partial(self._receive, acts, error))
 
     def _receive(self, acts: list[Act], error: ErrorInfo | None, _: CallAcknowledged) -> None:
@@ -176,20 +248,34 @@ class Agent:
 
     def _raise(self, *causes: bytes) -> None:
         services = self.world.services
-        services.post(self.node, self.run, replace(services.raised(self.command.call, Cost(self.new.tokens)), causes=causes))
+        services.post(
+            self.node,
+            self.run,
+            replace(services.raised(self.command.call, Cost(self.new.tokens)), causes=causes),
+        )
 
     def _ask(self, act: Act, then: Callable[[str], None]) -> None:
         question = Question(f"{act.id!r}?", ANSWERS)
-        self._request([replace(self._event(act, "began", question=question), path=b"")], partial(self._asked, act, then))
+        self._request(
+            [replace(self._event(act, "began", question=question), path=b"")],
+            partial(self._asked, act, then),
+        )
 
     def _asked(self, act: Act, then: Callable[[str], None], reply: CallAcknowledged) -> None:
         if reply.answer is None:
             self._suspend()
             return
         log = self.world.checkers.logs[self.run]
-        answers = [log.journal(self.command.step).answers.get(act.id)] if self.is_current else log.answers.get(act.id, [])
+        answers = (
+            [log.journal(self.command.step).answers.get(act.id)]
+            if self.is_current
+            else log.answers.get(act.id, [])
+        )
         if not log.rewinds and reply.answer not in answers:
-            raise Violation("the first answer counts", f"{self.run}: {act.id!r} was answered {answers}, not {reply.answer}")
+            raise Violation(
+                "the first answer counts",
+                f"{self.run}: {act.id!r} was answered {answers}, not {reply.answer}",
+            )
         self.world.seen["question asked again"] += len(log.answers.get(act.id, ())) > 1
         then(reply.answer)
 
@@ -198,13 +284,18 @@ class Agent:
 
     def _suspend(self, children: tuple[Wait, ...] = (), due: float | None = None) -> None:
         self.new.is_away = self.new.has_asked = True  # a suspension does not use up an attempt
-        self.world.services.post(self.node, self.run, StepAsked(self.command.call, Cost(self.new.tokens), children, due))
+        self.world.services.post(
+            self.node, self.run, StepAsked(self.command.call, Cost(self.new.tokens), children, due)
+        )
 
-    # --- effects and child runs ----------------------------------------------------------------------------------------------
+    # --- effects and child runs ---
 
     def _begin(self, act: Act, restarts: int = -1) -> None:
         if self.is_wanted:
-            self._request([self._event(act, "began", restarts=restarts)], partial(self._begun, act, self.node.now))
+            self._request(
+                [self._event(act, "began", restarts=restarts)],
+                partial(self._begun, act, self.node.now),
+            )
 
     def _begun(self, act: Act, asked_at: float, reply: CallAcknowledged) -> None:
         world = self.world
@@ -222,13 +313,23 @@ class Agent:
         else:
             self._check_is_lost(act)
             world.seen["effect of unknown outcome"] += 1
-            self._ask(Act("question", b"%s %d" % (act.id, reply.position), b""), partial(self._resolve, act, reply.position))
+            self._ask(
+                Act("question", b"%s %d" % (act.id, reply.position), b""),
+                partial(self._resolve, act, reply.position),
+            )
 
     def _check_is_lost(self, act: Act) -> None:
         effect = self.world.tally.effects.get((self.run, act.id))
         is_own = effect is not None and self.is_current and effect.token == self.command.call.token
-        if effect is not None and is_own and (effect.is_reported or effect.is_awaited(self.node.now)):
-            raise Violation("an effect in flight is awaited and recorded", f"{self.run}: a human is asked about {act.id!r}")
+        if (
+            effect is not None
+            and is_own
+            and (effect.is_reported or effect.is_awaited(self.node.now))
+        ):
+            raise Violation(
+                "an effect in flight is awaited and recorded",
+                f"{self.run}: a human is asked about {act.id!r}",
+            )
 
     def _resolve(self, act: Act, position: int, answer: str) -> None:
         if answer == "no":
@@ -245,14 +346,25 @@ class Agent:
             return
         happened[self.run, act.id] += 1
         world.seen["effect"] += 1
-        if happened[self.run, act.id] > 1 and not act.keyed and not world.checkers.logs[self.run].rewinds:
+        if (
+            happened[self.run, act.id] > 1
+            and not act.keyed
+            and not world.checkers.logs[self.run].rewinds
+        ):
             raise Violation("an effect happens once", f"{self.run}: {act.id!r}")
         if world.chance("worker_lost"):
             world.tally.effects.pop((self.run, act.id), None)
             world.services.lose(self.node, self.run, self.command.call)
             return
-        effect = world.tally.effects[self.run, act.id] = EffectInFlight(self.command.call.token, asked_at)
-        world.after(world.rng.uniform(0.05, 45.0 if world.chance("never_returns") else 3.0), self._performed, act, effect)
+        effect = world.tally.effects[self.run, act.id] = EffectInFlight(
+            self.command.call.token, asked_at
+        )
+        world.after(
+            world.rng.uniform(0.05, 45.0 if world.chance("never_returns") else 3.0),
+            self._performed,
+            act,
+            effect,
+        )
         if world.chance("step_raises"):  # a parallel call has failed
             self.is_unfinished = True
             self._raise()
@@ -277,33 +389,61 @@ class Agent:
             world.after(_POLL_S, self._await_child, act)
         elif log.finished is not None:
             world.seen[f"child {log.finished.outcome}"] += 1
-            error = None if log.finished.outcome == "succeeded" else ErrorInfo("CallFailed", "the child failed")
+            error = (
+                None
+                if log.finished.outcome == "succeeded"
+                else ErrorInfo("CallFailed", "the child failed")
+            )
             self._deliver(act, "void" if error else "ended", b"done", error)
-        elif log.parked and all(wait.kind != "drained" for wait in log.parked) and not world.store.table.runs[child].inbox:
+        elif (
+            log.parked
+            and all(wait.kind != "drained" for wait in log.parked)
+            and not world.store.table.runs[child].inbox
+        ):
             world.seen["child suspends its parent"] += 1
             needs_command = all(wait.kind in ("answer", "approval") for wait in log.parked)
             self._suspend(log.parked, None if needs_command else self.node.now + _CHILD_DUE_S)
         else:
             world.after(_POLL_S, self._await_child, act)
 
-    # --- messages ------------------------------------------------------------------------------------------------------------
+    # --- messages ---
 
-    def _deliver(self, act: Act, stage: CallStage, data: bytes, error: ErrorInfo | None = None) -> None:
-        self._request([self._event(act, stage, data, is_delivered=True, error=error)], partial(self._receive, [act], None))
+    def _deliver(
+        self, act: Act, stage: CallStage, data: bytes, error: ErrorInfo | None = None
+    ) -> None:
+        self._request(
+            [self._event(act, stage, data, is_delivered=True, error=error)],
+            partial(self._receive, [act], None),
+        )
 
-    def _event(self, act: Act, stage: CallStage, data: bytes | None = None, **fields: Any) -> InnerCall:
+    def _event(
+        self, act: Act, stage: CallStage, data: bytes | None = None, **fields: Any
+    ) -> InnerCall:
         name = _EQUAL if act.kind == "call" and self.world.agents.call_in_parallel else act.id
         kind: Any = act.kind
-        return InnerCall(b"" if kind == "call" else act.id, kind, stage, name.decode(), digest(name), data, path=act.path, **fields)
+        return InnerCall(
+            b"" if kind == "call" else act.id,
+            kind,
+            stage,
+            name.decode(),
+            digest(name),
+            data,
+            path=act.path,
+            **fields,
+        )
 
     def _message(self, made: list[InnerCall]) -> StepCalled:
         self.world.agents.told += 1
         self.sequence += 1
-        return StepCalled(self.command.call, self.world.agents.told, tuple(made), sequence=self.sequence)
+        return StepCalled(
+            self.command.call, self.world.agents.told, tuple(made), sequence=self.sequence
+        )
 
     def _request(self, made: list[InnerCall], then: Callable[[CallAcknowledged], None]) -> None:
         event = self._message(made)
-        self.world.agents.waiting[event.number] = lambda reply: then(reply) if self.is_wanted and not reply.is_abandoned else None
+        self.world.agents.waiting[event.number] = lambda reply: (
+            then(reply) if self.is_wanted and not reply.is_abandoned else None
+        )
         self._send(event)
 
     def _send(self, event: StepCalled) -> None:

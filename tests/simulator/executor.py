@@ -1,4 +1,6 @@
-"""The executor, breakers and instant verifier of a simulated coordinator. They connect its real scheduler to the simulated services."""
+"""The executor, breakers and instant verifier of a simulated coordinator. They connect its real
+scheduler to the simulated services.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ _ASK_AGAIN_S = 5.0
 
 
 class SimulatedExecutor:
-    """The `Executor` of one process. Unlike a real one, it also passes on replies that are repeated or belong to an earlier epoch."""
+    """The `Executor` of one process. Unlike a real one, it also passes on replies that are repeated
+    or belong to an earlier epoch.
+    """
 
     def __init__(self, node: Node, manager: RunManager[HostedPipeline]) -> None:
         self._node = node
@@ -67,7 +71,9 @@ class SimulatedExecutor:
     def _start(self, run: Run, command: RunStep) -> None:
         inputs = _inputs(run, command.step)
         if self._node.survives_command(self._loop):
-            self._world.guarded(self._world.services.run_step, self._node, run.run_id, command, inputs)
+            self._world.guarded(
+                self._world.services.run_step, self._node, run.run_id, command, inputs
+            )
 
     def verify(self, run: Run, command: Verify) -> None:
         run.calls[command.call.number] = command
@@ -75,11 +81,15 @@ class SimulatedExecutor:
         if payload is None:
             committed = run.outputs.record_at(command.position)
             if not isinstance(committed, StepCommitted):
-                raise LogCorrupted("a failover has replaced the commit", run_id=run.run_id, index=command.position)
+                raise LogCorrupted(
+                    "a failover has replaced the commit", run_id=run.run_id, index=command.position
+                )
             payload, previous = committed.output, committed.certificate.verifier
         data, inputs = run.outputs.payload_data(payload), _inputs(run, command.step)
         if self._node.survives_command(self._loop):
-            self._world.guarded(self._world.services.verify, self._node, run.run_id, command, data, inputs, previous)
+            self._world.guarded(
+                self._world.services.verify, self._node, run.run_id, command, data, inputs, previous
+            )
 
     def cancel(self, run: Run, number: int) -> None:
         run.calls.pop(number, None)
@@ -118,24 +128,38 @@ class SimulatedBreakers:
         self._loop = node.loop
         self._unanswered: set[tuple[str, Call]] = set()
 
-    def acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied | None:
+    def acquire(
+        self, command: AcquirePermit, run_id: str, now: float
+    ) -> PermitGranted | PermitDenied | None:
         if not self._node.survives_command(self._loop):
             return None
         if self._world.has_local_breakers:
-            answer: PermitGranted | PermitDenied | None = self._world.guarded(self._world.services.acquire, run_id, command)
-            return replace(answer, retry_at=answer.retry_at + self._loop.skew_s) if isinstance(answer, PermitDenied) else answer
+            answer: PermitGranted | PermitDenied | None = self._world.guarded(
+                self._world.services.acquire, run_id, command
+            )
+            return (
+                replace(answer, retry_at=answer.retry_at + self._loop.skew_s)
+                if isinstance(answer, PermitDenied)
+                else answer
+            )
         self._unanswered.add((run_id, command.call))
         self._ask(command, run_id)
         return None
 
     def _ask(self, command: AcquirePermit, run_id: str) -> None:
         run = self._node.manager.runs.get(run_id)
-        if (run_id, command.call) in self._unanswered and run is not None and run.machine.token == command.call.token:
+        if (
+            (run_id, command.call) in self._unanswered
+            and run is not None
+            and run.machine.token == command.call.token
+        ):
             self._world.services.ask_breaker(self._node, run_id, command)
             self._loop.call_later(_ASK_AGAIN_S, self._ask, command, run_id)
 
     def receive(self, run_id: str, event: PermitGranted | PermitDenied) -> None:
-        """Pass an answer of the breaker to the scheduler. A repeated answer goes to the run's machine."""
+        """Pass an answer of the breaker to the scheduler. A repeated answer goes to the run's
+        machine.
+        """
         scheduler = self._node.manager.scheduler
         if (run_id, event.call) in self._unanswered:
             self._unanswered.remove((run_id, event.call))
@@ -177,5 +201,12 @@ class SimulatedRules(Verifier):
         except LogCorrupted:
             return None
         command = Verify(Call(run.machine.token, -1), step, 0, None, -1, "", 0.0)
-        result: Any = world.guarded(world.services.verify_now, self._node, run.run_id, command, encode_output(request.output), inputs)
+        result: Any = world.guarded(
+            world.services.verify_now,
+            self._node,
+            run.run_id,
+            command,
+            encode_output(request.output),
+            inputs,
+        )
         return result  # type: ignore[no-any-return]

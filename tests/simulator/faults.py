@@ -1,7 +1,9 @@
-"""What may go wrong in a simulated world, and how often. Probabilities only; who suffers from them asks `World`.
+"""What may go wrong in a simulated world, and how often. Probabilities only; who suffers from them
+asks `World`.
 
-Faults are drawn once a world (swarm testing, as FoundationDB does): many are switched off, so that whole worlds differ in character
-and a combination of two rare faults is not drowned by all the others.
+Faults are drawn once a world (swarm testing, as FoundationDB does): many are switched off, so that
+whole worlds differ in character and a combination of two rare faults is not drowned by all the
+others.
 """
 
 from __future__ import annotations
@@ -14,7 +16,9 @@ __all__ = ["NO_FAULTS", "Faults"]
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """Probabilities per occasion, between 0 and 1. The field's name says what happens, its comment on which occasion."""
+    """Probabilities per occasion, between 0 and 1. The field's name says what happens, its comment
+    on which occasion.
+    """
 
     # a coordinator, at every append
     crash_before_append: float = 0.0
@@ -22,7 +26,8 @@ class Faults:
     crash_amid_commands: float = 0.0  # acknowledged, some commands carried out
     # a coordinator, every few seconds
     pause: float = 0.0
-    frozen_clock: float = 0.0  # of those that pause: their clock stood still, so they continue acting as if nothing had been
+    # Of those that pause: their clock stood still, so they continue acting as if nothing had been.
+    frozen_clock: float = 0.0
     drain: float = 0.0
     caller_gives_up: float = 0.0  # a program, for each run that it follows
     renewal_lost: float = 0.0
@@ -61,19 +66,30 @@ class Faults:
     late_command: float = 0.0  # about another output or an earlier lineage
     denial: float = 0.0
     cancel: float = 0.0
-    parked_run_moved: float = 0.0  # resumed by another coordinator while its owner is alive and waits
+    # Resumed by another coordinator while its owner is alive and waits.
+    parked_run_moved: float = 0.0
     tried_again: float = 0.0  # a run that has failed
-    verdict_names_a_time: float = 0.0  # of the faults: the verifier says when it wants to be asked again
+    # Of the faults: the verifier says when it wants to be asked again.
+    verdict_names_a_time: float = 0.0
 
     @classmethod
     def drawn(cls, rng: Random) -> Faults:
-        """The faults of one world: most are off in about half of the worlds, else up to their ceiling."""
+        """The faults of one world: most are off in about half of the worlds, else up to their
+        ceiling.
+        """
         return cls(
-            **{one.name: rng.random() * _CEILINGS[one.name] if rng.random() < _OFTEN.get(one.name, 0.5) else 0.0 for one in fields(cls)}
+            **{
+                one.name: rng.random() * _CEILINGS[one.name]
+                if rng.random() < _OFTEN.get(one.name, 0.5)
+                else 0.0
+                for one in fields(cls)
+            }
         )
 
     def without_infrastructure(self) -> Faults:
-        """Return these faults without those of the coordinators and the store, which are listed first."""
+        """Return these faults without those of the coordinators and the store, which are listed
+        first.
+        """
         names = [one.name for one in fields(self)]
         return replace(self, **dict.fromkeys(names[: names.index("worker_lost")], 0.0))
 

@@ -1,4 +1,6 @@
-"""The real memory store behind a network that loses, delays and repeats messages, with outages and failovers that lose records."""
+"""The real memory store behind a network that loses, delays and repeats messages, with outages and
+failovers that lose records.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agentraft_ray.checkpoint.base import Admission, Answer, AnswerKind, AppendEntry, Command, NewRun
+from agentraft_ray.checkpoint.base import (
+    Admission,
+    Answer,
+    AnswerKind,
+    AppendEntry,
+    Command,
+    NewRun,
+)
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore, LogTable
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from tests.simulator.scenario import LIMITS
@@ -41,8 +50,12 @@ class _CheckedTable(LogTable):
     def append(self, entry: AppendEntry) -> Answer:
         world, row, claimed = self.world, self.runs[entry.run_id], entry.claim
         before = len(row.records)
-        is_held = row.status == "open" and claimed is not None and claimed.owner != entry.token.owner
-        lease_alive = is_held and claimed is not None and self.leases.get(claimed.owner, 0.0) > world.now
+        is_held = (
+            row.status == "open" and claimed is not None and claimed.owner != entry.token.owner
+        )
+        lease_alive = (
+            is_held and claimed is not None and self.leases.get(claimed.owner, 0.0) > world.now
+        )
         if claimed is not None and world.chance("failover_at_claim"):
             world.store.synchronise()
         answer = super().append(entry)
@@ -51,7 +64,15 @@ class _CheckedTable(LogTable):
             world.seen[f"answer {answer.kind.value}"] += 1
         elif claimed is not None and len(row.records) > before:
             world.services.disown(entry.run_id, entry.token)
-        world.note("append", entry.run_id, entry.token, entry.index, len(entry.records), answer.kind.value, answer.index)
+        world.note(
+            "append",
+            entry.run_id,
+            entry.token,
+            entry.index,
+            len(entry.records),
+            answer.kind.value,
+            answer.index,
+        )
         return answer
 
     def push_command(self, run_id: str, command: Command) -> bool:
@@ -62,7 +83,9 @@ class _CheckedTable(LogTable):
 
 @dataclass(slots=True)
 class _Request:
-    """A store call on its way. A write is sent again, unchanged, until it is answered or its sender gives up."""
+    """A store call on its way. A write is sent again, unchanged, until it is answered or its sender
+    gives up.
+    """
 
     work: Callable[[], Any]
     reply: asyncio.Future[Any]
@@ -82,7 +105,9 @@ class _Request:
 
     def settle(self, result: Any) -> None:
         if self.is_open:
-            self.reply.set_exception(result) if isinstance(result, AgentRaftError) else self.reply.set_result(result)
+            self.reply.set_exception(result) if isinstance(
+                result, AgentRaftError
+            ) else self.reply.set_result(result)
 
 
 class FlakyStore:
@@ -113,10 +138,12 @@ class FlakyStore:
         """Whether a failover is about to happen."""
         return self._replica is not None
 
-    # --- the network -----------------------------------------------------------------------------------------------------------
+    # --- the network ---
 
     def read(self, request: _Request) -> None:
-        """Carry out a call that is sent once. Either the request or the reply takes time, so a reply may be out of date."""
+        """Carry out a call that is sent once. Either the request or the reply takes time, so a
+        reply may be out of date.
+        """
         world = self.world
         delay_s = world.rng.uniform(1.0, 8.0) if world.chance("read_slow") else world.delay()
         if self.is_down:
@@ -156,7 +183,7 @@ class FlakyStore:
             self.world.seen["store call given up"] += 1
             request.settle(_unavailable())
 
-    # --- outages and failovers -------------------------------------------------------------------------------------------------
+    # --- outages and failovers ---
 
     def _go_down(self, for_s: float) -> None:
         if not self.world.healed:
@@ -171,9 +198,18 @@ class FlakyStore:
         """Copy the table to a replica, which is promoted some seconds later."""
         if self.world.healed or self._replica is not None:
             return
-        self._replica = {name: dict(getattr(self.table, name)) for name in ("leases", "revoked", "finished_at", "tombstones")}
+        self._replica = {
+            name: dict(getattr(self.table, name))
+            for name in ("leases", "revoked", "finished_at", "tombstones")
+        }
         self._replica["runs"] = {
-            run: replace(row, records=list(row.records), blobs=dict(row.blobs), inbox=dict(row.inbox), command_ids=set(row.command_ids))
+            run: replace(
+                row,
+                records=list(row.records),
+                blobs=dict(row.blobs),
+                inbox=dict(row.inbox),
+                command_ids=set(row.command_ids),
+            )
             for run, row in self.table.runs.items()
         }
         self.world.after(self.world.rng.uniform(0.05, 8.0), self._fail_over)
@@ -185,7 +221,9 @@ class FlakyStore:
         vars(self.table).update(self._replica, queues={})
         self._replica = None
         for run, row in old.items():  # a program whose submission is lost submits again
-            LogTable.admit(self.table, run, row.admission, row.records[0], world.checkers.logs[run].first_head)
+            LogTable.admit(
+                self.table, run, row.admission, row.records[0], world.checkers.logs[run].first_head
+            )
         world.checkers.failovers += 1
         for run, row in self.table.runs.items():
             world.seen["tail lost"] += len(row.records) < len(old[run].records)
@@ -193,11 +231,18 @@ class FlakyStore:
         for node in world.nodes:
             if node.is_up and world.chance("crash_at_failover"):
                 node.crash()
-        world.note("failover", {run: (len(old[run].records), len(row.records)) for run, row in self.table.runs.items()})
+        world.note(
+            "failover",
+            {
+                run: (len(old[run].records), len(row.records))
+                for run, row in self.table.runs.items()
+            },
+        )
 
 
 class Connection:
-    """One process's `RunStore`. Coroutines of the real store that are not listed here are treated as reads.
+    """One process's `RunStore`. Coroutines of the real store that are not listed here are treated
+    as reads.
 
     Args:
         on_append: Called before appends are sent. It may kill the process.
@@ -233,14 +278,18 @@ class Connection:
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer]:
         self._on_append(entries)
-        answers: list[Answer] = await self._send(self._server.write, lambda: list(map(self._server.table.append, entries)))
+        answers: list[Answer] = await self._send(
+            self._server.write, lambda: list(map(self._server.table.append, entries))
+        )
         for entry in entries:
             self._on_appended(entry.run_id)
         return answers
 
     async def admit_many(self, admissions: Sequence[NewRun]) -> Any:
         self._on_append(())
-        admissions = [msgspec.structs.replace(new, nonce=self._world.rng.randbytes(8)) for new in admissions]
+        admissions = [
+            msgspec.structs.replace(new, nonce=self._world.rng.randbytes(8)) for new in admissions
+        ]
         try:
             return await self._call(self._server.write, self._real.admit_many, admissions)
         except StoreUnavailable as error:
@@ -266,11 +315,20 @@ class Connection:
             raise _unavailable()
         await self._call(self._server.read, self._real.renew_lease, owner, ttl_s)
 
-    async def _call(self, send: Callable[[_Request], None], method: Callable[..., Coroutine[Any, Any, Any]], *args: Any) -> Any:
+    async def _call(
+        self,
+        send: Callable[[_Request], None],
+        method: Callable[..., Coroutine[Any, Any, Any]],
+        *args: Any,
+    ) -> Any:
         return await self._send(send, lambda: _result_of(method(*args)))
 
-    def _send(self, send: Callable[[_Request], None], work: Callable[[], Any]) -> asyncio.Future[Any]:
-        request = _Request(work, self._loop.create_future(), self._loop, self._world.now + LIMITS.store_wait_s)
+    def _send(
+        self, send: Callable[[_Request], None], work: Callable[[], Any]
+    ) -> asyncio.Future[Any]:
+        request = _Request(
+            work, self._loop.create_future(), self._loop, self._world.now + LIMITS.store_wait_s
+        )
         if self._loop.is_alive:
             send(request)
         return request.reply

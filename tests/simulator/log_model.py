@@ -1,6 +1,8 @@
-"""A second, dumb reading of a run's log, for the laws: records in, plain sets and dicts out. Shares no code with the protocol's fold.
+"""A second, dumb reading of a run's log, for the laws: records in, plain sets and dicts out. Shares
+no code with the protocol's fold.
 
-It believes what the records say and checks nothing; whether they may say it is the business of `laws`.
+It believes what the records say and checks nothing; whether they may say it is the business of
+`laws`.
 """
 
 from __future__ import annotations
@@ -56,7 +58,8 @@ class JournalModel:
 
     def __init__(self) -> None:
         self.outcomes: dict[bytes, int] = {}  # path -> log position
-        self.effects: dict[bytes, int] = {}  # path -> log position, also for child runs and unfinished effects
+        # Path -> log position, also for child runs and unfinished effects.
+        self.effects: dict[bytes, int] = {}
         self.answers: dict[bytes, str] = {}  # not received by the step yet
         self.is_rewound = False
 
@@ -71,13 +74,25 @@ class JournalModel:
 
     def rewind(self) -> None:
         """Keep the outcomes up to the last effect, or up to the call that encloses it."""
-        last = max((max(position, self.outcomes.get(path[:SEGMENT_BYTES], -1)) for path, position in self.effects.items()), default=-1)
-        self.outcomes = {path: position for path, position in self.outcomes.items() if position <= last}
+        last = max(
+            (
+                max(position, self.outcomes.get(path[:SEGMENT_BYTES], -1))
+                for path, position in self.effects.items()
+            ),
+            default=-1,
+        )
+        self.outcomes = {
+            path: position for path, position in self.outcomes.items() if position <= last
+        }
         self.answers, self.is_rewound = {}, True
 
     def outermost(self) -> list[tuple[bytes, int]]:
         """Return the paths and positions of the outcomes to replay, in log order."""
-        found = [one for one in self.outcomes.items() if len(one[0]) == SEGMENT_BYTES or one[0][:SEGMENT_BYTES] not in self.outcomes]
+        found = [
+            one
+            for one in self.outcomes.items()
+            if len(one[0]) == SEGMENT_BYTES or one[0][:SEGMENT_BYTES] not in self.outcomes
+        ]
         return sorted(found, key=lambda one: one[1])
 
 
@@ -97,8 +112,10 @@ class LogModel:
         self.closed: dict[int, list[int]] = {}  # step -> numbers of its attempts that ended
         self.rejections: Counter[tuple[int, int]] = Counter()  # (step, lineage)
         self.errors: Counter[tuple[int, int]] = Counter()
-        self.judges: dict[tuple[int, bytes, bytes], str] = {}  # (step, inputs, output) -> who rejected it
-        self.facts: set[tuple[int, bytes, bytes]] = set()  # those whose rejection is no matter of opinion
+        # (step, inputs, output) -> who rejected it.
+        self.judges: dict[tuple[int, bytes, bytes], str] = {}
+        # Those whose rejection is no matter of opinion.
+        self.facts: set[tuple[int, bytes, bytes]] = set()
         self.accusers: set[int] = set()  # steps whose last attempt was rejected or failed
         self.started = 0
         self.rollbacks = 0
@@ -107,9 +124,11 @@ class LogModel:
         self.commands: set[str] = set()
         self.journals: dict[int, JournalModel] = {}
         self.questions: dict[int, set[bytes]] = {}  # step -> ids of those that nobody has answered
-        self.answers: dict[bytes, list[str]] = {}  # question id -> its answer each time that it was asked
+        # Question id -> its answer each time that it was asked.
+        self.answers: dict[bytes, list[str]] = {}
         self.children: set[str] = set()  # runs that its steps have begun and got no result of
-        self.open_effects: set[bytes] = set()  # ids of the effects whose latest record is their start
+        # Ids of the effects whose latest record is their start.
+        self.open_effects: set[bytes] = set()
         self.cancelled = False
         self.parked: tuple[Wait, ...] | None = None
         self.parked_at = 0.0
@@ -118,13 +137,14 @@ class LogModel:
         self.admitted_at = 0.0
         self.finished: RunFinished | None = None
         self.rewinds = 0
-        self.doubtful: set[OwnerToken] = set()  # owners who may not know yet that a failover took records away
+        # Owners who may not know yet that a failover took records away.
+        self.doubtful: set[OwnerToken] = set()
         self.executions_forgiven = 0  # began under records that a failover lost
         self.plan: PlanSpec
         self.parents: list[tuple[int, ...]] = []
         self.task = b""
 
-    # --- questions ---------------------------------------------------------------------------------------------------------
+    # --- questions ---
 
     def spec(self, step: int) -> StepSpec:
         return self.plan.block[step % len(self.plan.block)]
@@ -149,7 +169,8 @@ class LogModel:
         """All steps that need `step`, directly or not."""
         found = {step}
         for other, parents in enumerate(self.parents):
-            if found & set(parents):  # parents come before their children, except in plans whose order says otherwise
+            # Parents come before their children, except in plans whose order says otherwise.
+            if found & set(parents):
                 found.add(other)
         again = {other for other, parents in enumerate(self.parents) if found & set(parents)}
         while not again <= found:
@@ -168,7 +189,9 @@ class LogModel:
         return edges
 
     def is_ready(self, step: int) -> bool:
-        return step not in self.commits and all(parent in self.commits for parent in self.parents[step])
+        return step not in self.commits and all(
+            parent in self.commits for parent in self.parents[step]
+        )
 
     def retries_left(self, step: int) -> bool:
         key = (step, self.lineage[step])
@@ -181,7 +204,7 @@ class LogModel:
         until = self.parked_at if self.parked is not None else now
         return until - self.admitted_at - self.parked_s
 
-    # --- reading -----------------------------------------------------------------------------------------------------------
+    # --- reading ---
 
     def take(self, record: Record, stored: bytes) -> None:
         """Take the next record in."""
@@ -192,7 +215,9 @@ class LogModel:
 
     def _wait_or_go_on(self, record: Record) -> None:
         """Claims in a row without progress, and the time that the run is parked."""
-        if isinstance(record, AttemptStarted | CostBooked) or (isinstance(record, CommandTaken) and not record.applied):
+        if isinstance(record, AttemptStarted | CostBooked) or (
+            isinstance(record, CommandTaken) and not record.applied
+        ):
             return
         if isinstance(record, RunReopened) and self.finished is not None:
             self.parked, self.parked_at = (Wait("drained"),), self.finished.at
@@ -204,7 +229,8 @@ class LogModel:
         if self.parked is not None:
             self.parked_s += max(0.0, record.at - self.parked_at)
             self.parked = None
-        elif isinstance(record, RunParked) and record.since and self.tries_since:  # a try for what is away is a part of waiting for it
+        elif isinstance(record, RunParked) and record.since and self.tries_since:
+            # A try for what is away is a part of waiting for it.
             self.parked_s += record.at - self.tries_since
         self.tries_since = record.at if isinstance(record, RunResumed) else 0.0
         if isinstance(record, RunParked):
@@ -220,7 +246,9 @@ class LogModel:
                 if record.plan.repeats == 1:
                     self.parents = [step.parents for step in block]
                 else:
-                    self.parents = [(k - 1,) if k else () for k in range(len(block) * record.plan.repeats)]
+                    self.parents = [
+                        (k - 1,) if k else () for k in range(len(block) * record.plan.repeats)
+                    ]
             case OwnerClaimed():
                 self.owner = OwnerToken(record.epoch, record.owner)
                 self.tokens.append(self.owner)
@@ -240,7 +268,9 @@ class LogModel:
             case StepCommitted(certificate=certificate):
                 self._close(certificate.step, certificate.attempt)
                 self.journals.pop(certificate.step, None)
-                self.commits[certificate.step] = Commit(self.count, certificate.output, certificate.attempt, certificate.verifier)
+                self.commits[certificate.step] = Commit(
+                    self.count, certificate.output, certificate.attempt, certificate.verifier
+                )
             case AttemptRejected(certificate=certificate):
                 self._close(certificate.step, certificate.attempt)
                 self.accusers.add(certificate.step)
@@ -281,9 +311,17 @@ class LogModel:
 
     def _called(self, record: CallRecorded) -> None:
         if record.kind == "run":
-            self.children = self.children - {record.name} if record.stage in ("ended", "reused") else self.children | {record.name}
+            self.children = (
+                self.children - {record.name}
+                if record.stage in ("ended", "reused")
+                else self.children | {record.name}
+            )
         if record.kind == "effect":
-            self.open_effects = self.open_effects | {record.id} if record.stage == "began" else self.open_effects - {record.id}
+            self.open_effects = (
+                self.open_effects | {record.id}
+                if record.stage == "began"
+                else self.open_effects - {record.id}
+            )
         if record.question is not None:
             self.questions.setdefault(record.step, set()).add(record.id)
         self.journal(record.step).take(record, self.count)
@@ -293,7 +331,9 @@ class LogModel:
         self.owner = OwnerToken(record.epoch, record.owner)
         self.tokens.append(self.owner)
         if record.budget is not None:
-            self.plan = replace(self.plan, policies=replace(self.plan.policies, budget=record.budget))
+            self.plan = replace(
+                self.plan, policies=replace(self.plan.policies, budget=record.budget)
+            )
         if record.is_fresh:
             self.journals, self.questions = {}, {}
         for step in record.steps:

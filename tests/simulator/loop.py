@@ -1,7 +1,8 @@
 """Event loops in virtual time. Equal seeds give equal schedules, and waiting costs no real time.
 
-Each simulated process has its own `VirtualLoop`, which can be paused or killed. One `Clock` runs the callbacks of all loops, and those of
-the world around them, in a single thread. It uses `asyncio._set_running_loop`, which asyncio exports for implementers of event loops.
+Each simulated process has its own `VirtualLoop`, which can be paused or killed. One `Clock` runs
+the callbacks of all loops, and those of the world around them, in a single thread. It uses
+`asyncio._set_running_loop`, which asyncio exports for implementers of event loops.
 """
 
 from __future__ import annotations
@@ -29,11 +30,20 @@ _CLEANUP_ROUNDS = 100
 
 
 class _Handle:
-    """A scheduled callback. `loop` is None if it belongs to no process. `due` is a time on its loop's clock."""
+    """A scheduled callback. `loop` is None if it belongs to no process. `due` is a time on its
+    loop's clock.
+    """
 
     __slots__ = ("args", "callback", "context", "due", "is_cancelled", "loop")
 
-    def __init__(self, loop: VirtualLoop | None, due: float, callback: Callable[..., object], args: tuple[Any, ...], context: Any) -> None:
+    def __init__(
+        self,
+        loop: VirtualLoop | None,
+        due: float,
+        callback: Callable[..., object],
+        args: tuple[Any, ...],
+        context: Any,
+    ) -> None:
         self.loop = loop
         self.due = due
         self.callback = callback
@@ -86,7 +96,10 @@ class Clock:
 
     def after(self, delay_s: float, callback: Callable[..., object], *args: Any) -> None:
         """Run a callback outside all processes. Its exceptions propagate from `run`."""
-        heappush(self._timers, (self.now + delay_s, next(self.numbers), _Handle(None, 0.0, callback, args, None)))
+        heappush(
+            self._timers,
+            (self.now + delay_s, next(self.numbers), _Handle(None, 0.0, callback, args, None)),
+        )
 
     def schedule(self, when: float, handle: _Handle) -> None:
         """Run the timer of a loop at a time of this clock."""
@@ -97,7 +110,9 @@ class Clock:
         self._is_stopped = True
 
     def run(self, max_callbacks: float = float("inf")) -> None:
-        """Run callbacks until `stop` is called, or until their total number exceeds `max_callbacks`."""
+        """Run callbacks until `stop` is called, or until their total number exceeds
+        `max_callbacks`.
+        """
         self._is_stopped = False
         try:
             while not self._is_stopped and self.callbacks <= max_callbacks:
@@ -146,14 +161,17 @@ def virtual_environment(clock: Clock, seed: int) -> Iterator[None]:
             stack.enter_context(patch.object(time, name, clock.monotonic))
         stack.enter_context(patch.object(random, "uniform", rng.uniform))
         stack.enter_context(patch.object(uuid, "uuid4", lambda: uuid.UUID(int=next(numbers) << 80)))
-        stack.enter_context(patch.object(WatchedLoop, "watch", lambda _: None))  # it starts a thread
+        # It starts a thread.
+        stack.enter_context(patch.object(WatchedLoop, "watch", lambda _: None))
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable(logging.CRITICAL)
         yield
 
 
 class _Numbered:
-    """Hashes by creation order instead of by address, so that sets of futures have a reproducible order."""
+    """Hashes by creation order instead of by address, so that sets of futures have a reproducible
+    order.
+    """
 
     number = 0
 
@@ -198,7 +216,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_closed = False
 
-    # --- the process ---------------------------------------------------------------------------------------------------------
+    # --- the process ---
 
     def pause(self) -> None:
         """Hold all callbacks back until `resume`."""
@@ -216,7 +234,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.is_alive = False
 
     def discard(self) -> None:
-        """Unwind all tasks and close the loop. The garbage collector would run their `finally` blocks in a later simulation."""
+        """Unwind all tasks and close the loop. The garbage collector would run their `finally`
+        blocks in a later simulation.
+        """
         self.is_alive = False
         self._on_error = self.on_task_done = lambda _: None
         self.held += [handle for handle in self.clock.ready if handle.loop is self]
@@ -244,22 +264,36 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         except (Exception, asyncio.CancelledError) as error:
             self._on_error(error)
 
-    # --- asyncio's interface -------------------------------------------------------------------------------------------------
+    # --- asyncio's interface ---
 
     def time(self) -> float:
         return self.clock.now - self.lag_s
 
-    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
+    def call_soon(
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> Any:
         handle = _Handle(self, 0.0, callback, args, copy_context() if context is None else context)
         (self.clock.ready if self.is_alive else self.held).append(handle)
         return handle
 
     call_soon_threadsafe = call_soon
 
-    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
+    def call_later(
+        self,
+        delay: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: Context | None = None,
+    ) -> Any:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
-    def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
+    def call_at(
+        self,
+        when: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: Context | None = None,
+    ) -> Any:
         handle = _Handle(self, when, callback, args, copy_context() if context is None else context)
         if self.is_alive:
             self.clock.schedule(when + self.lag_s, handle)
@@ -278,7 +312,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._tasks.discard(task)
         self.on_task_done(task)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+    def run_in_executor(
+        self, executor: Any, func: Callable[..., Any], *args: Any
+    ) -> asyncio.Future[Any]:
         future = self.create_future()
         future.set_result(func(*args))
         return future

@@ -1,7 +1,8 @@
-"""Known bugs that the simulator must find. Each is a context manager that breaks one rule while it is open.
+"""Known bugs that the simulator must find. Each is a context manager that breaks one rule while it
+is open.
 
-They patch the real code, so that a rule that moves takes its bug along or fails loudly. A function here gets the right rule and returns
-a broken one; `BUGS` at the end names them all.
+They patch the real code, so that a rule that moves takes its bug along or fails loudly. A function
+here gets the right rule and returns a broken one; `BUGS` at the end names them all.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def always(value: object) -> Make:
     return lambda _: lambda *args, **more: value
 
 
-# --- the manager and the scheduler ---------------------------------------------------------------------------------------------
+# --- the manager and the scheduler ---
 
 
 def returns_later(value: object) -> Make:
@@ -117,12 +118,14 @@ def counts_no_lapses(renew: Any) -> Any:
 
 def trusts_its_claim(_: Any) -> Any:
     async def restore(self: Recovery, run_id: str, claimed: Answer, note: Any = None) -> Recovered:
-        return Recovered(await self._logs.fold(run_id, note), await self._logs.store.inbox(run_id), "")
+        return Recovered(
+            await self._logs.fold(run_id, note), await self._logs.store.inbox(run_id), ""
+        )
 
     return restore
 
 
-# --- the store -----------------------------------------------------------------------------------------------------------------
+# --- the store ---
 
 
 def fences_nobody(_: Any) -> Any:
@@ -139,7 +142,11 @@ def compares_epochs(_: Any) -> Any:
             return AnswerKind.FENCED
         if row.status == "finished":
             return AnswerKind.FINISHED
-        if entry.claim is not None and entry.claim.owner != entry.token.owner and self.lease_alive(row.token.owner):
+        if (
+            entry.claim is not None
+            and entry.claim.owner != entry.token.owner
+            and self.lease_alive(row.token.owner)
+        ):
             return AnswerKind.LEASED
         return None if len(row.records) == entry.index else AnswerKind.MOVED
 
@@ -159,7 +166,7 @@ def writes_a_retry_again(_: Any) -> Any:
     return append
 
 
-# --- the machine ---------------------------------------------------------------------------------------------------------------
+# --- the machine ---
 
 
 def hears_everybody(feed: Any) -> Any:
@@ -192,7 +199,9 @@ def certifies_anything(certify: Any) -> Any:
 
 def commits_what_was_rejected(_: Any) -> Any:
     def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
-        verification.commit(run, attempt, certifies_anything(verification._certify_attempt)(run, attempt, result))
+        verification.commit(
+            run, attempt, certifies_anything(verification._certify_attempt)(run, attempt, result)
+        )
 
     return reject
 
@@ -214,10 +223,23 @@ def takes_late_verdicts(feed: Any) -> Any:
     _CLOSED.clear()
 
     def feed_late(self: RunMachine, event: Any, now: float) -> None:
-        old = _CLOSED.pop((self.state.run_id, event.call.token, event.call.number), None) if isinstance(event, VerdictReturned) else None
+        old = (
+            _CLOSED.pop((self.state.run_id, event.call.token, event.call.number), None)
+            if isinstance(event, VerdictReturned)
+            else None
+        )
         present = self.attempts.get(old.step) if old is not None else None
-        if old is not None and present is not None and event.result is not None and present.phase is Phase.RUNNING:
-            present.phase, present.payload, present.calls = Phase.JUDGING, old.payload, {**present.calls, event.call.number: -1}
+        if (
+            old is not None
+            and present is not None
+            and event.result is not None
+            and present.phase is Phase.RUNNING
+        ):
+            present.phase, present.payload, present.calls = (
+                Phase.JUDGING,
+                old.payload,
+                {**present.calls, event.call.number: -1},
+            )
             self._calls[event.call.number] = present
         feed(self, event, now)
 
@@ -272,7 +294,9 @@ def forgets_claims(claimed: Any) -> Any:
 
 def counts_outages(_: Any) -> Any:
     def met(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
-        dispatch.fail_attempt(run, attempt, event.cause, event.message, event.final, away=event.outage)
+        dispatch.fail_attempt(
+            run, attempt, event.cause, event.message, event.final, away=event.outage
+        )
 
     return met
 
@@ -323,7 +347,13 @@ def first_attempt_again(start_lineage: Any) -> Any:
 def fault_passes(_: Any) -> Any:
     def failed(run: Run, attempt: Attempt, why: str, failure: object = None) -> None:
         if attempt.payload is not None:
-            verification.commit(run, attempt, verification._certify_attempt(run, attempt, VerificationResult.ok(verifier="first")))
+            verification.commit(
+                run,
+                attempt,
+                verification._certify_attempt(
+                    run, attempt, VerificationResult.ok(verifier="first")
+                ),
+            )
 
     return failed
 
@@ -359,7 +389,13 @@ def finishes_twice(finish: Any) -> Any:
 def approves_anything(decide_approval: Any) -> Any:
     def approve(run: Run, attempt: Attempt, command: CommandReceived) -> None:
         assert attempt.payload is not None
-        decide_approval(run, attempt, msgspec.structs.replace(command, lineage=attempt.lineage, output=attempt.payload.digest))
+        decide_approval(
+            run,
+            attempt,
+            msgspec.structs.replace(
+                command, lineage=attempt.lineage, output=attempt.payload.digest
+            ),
+        )
 
     return approve
 
@@ -451,14 +487,16 @@ def judges_its_own_repeat(judge: Any) -> Any:
 
 def takes_opinions_for_facts(rejected_before: Any) -> Any:
     def before(self: RunState, *args: Any) -> Any:
-        return tuple(msgspec.structs.replace(one, is_fact=True) for one in rejected_before(self, *args))
+        return tuple(
+            msgspec.structs.replace(one, is_fact=True) for one in rejected_before(self, *args)
+        )
 
     return before
 
 
-# --- the list --------------------------------------------------------------------------------------------------------------------
+# --- the list ---
 
-# --- calls inside of steps -----------------------------------------------------------------------------------------------------
+# --- calls inside of steps ---
 
 
 def forgets(*names: str) -> Make:
@@ -530,7 +568,9 @@ def begins_effects_anew(called: Any) -> Any:
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
         called(run, attempt, event)
         run._commands = [
-            msgspec.structs.replace(one, position=-1) if isinstance(one, CallAcknowledged) and not one.is_over else one
+            msgspec.structs.replace(one, position=-1)
+            if isinstance(one, CallAcknowledged) and not one.is_over
+            else one
             for one in run._commands
         ]
 
@@ -543,8 +583,12 @@ def takes_equal_calls_for_one(called: Any) -> Any:
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
         made = event.made[-1]
         if made.kind == "call":
-            first = seen.setdefault((run.state.run_id, attempt.step, made.name, made.arguments), made.path)
-            event = msgspec.structs.replace(event, made=(*event.made[:-1], msgspec.structs.replace(made, path=first)))
+            first = seen.setdefault(
+                (run.state.run_id, attempt.step, made.name, made.arguments), made.path
+            )
+            event = msgspec.structs.replace(
+                event, made=(*event.made[:-1], msgspec.structs.replace(made, path=first))
+            )
         called(run, attempt, event)
 
     return answer
@@ -586,7 +630,9 @@ def planted(*patches: tuple[Any, Any, Make]) -> Bug:
 BUGS: dict[str, Bug] = {
     "act_before_persist": planted((Scheduler, "take_appends", acts_before_the_append)),
     "fenced_append_accepted": planted((Scheduler, "appended", ignores_fencing)),
-    "command_lost_during_an_append": planted((Scheduler, "_command", drops_commands_during_an_append)),
+    "command_lost_during_an_append": planted(
+        (Scheduler, "_command", drops_commands_during_an_append)
+    ),
     "queue_not_read": planted((RunManager, "deliver", returns_later(None))),
     "refused_run_forgotten": planted((RunManager, "on_refused", always(None))),
     "timer_not_set": planted((RunManager, "on_timer", always(None))),
@@ -594,7 +640,9 @@ BUGS: dict[str, Bug] = {
     "lapse_unnoticed": planted((Owner, "_renew", counts_no_lapses)),
     "restored_under_another_token": planted((Recovery, "restore", trusts_its_claim)),
     "no_owner_check": planted((LogTable, "refusal", fences_nobody)),
-    "owner_by_epoch_only": planted((LogTable, "refusal", compares_epochs), (RunMachine, "feed", hears_equal_epochs)),
+    "owner_by_epoch_only": planted(
+        (LogTable, "refusal", compares_epochs), (RunMachine, "feed", hears_equal_epochs)
+    ),
     "equal_epochs": planted((run_log, "OwnerToken", reuses_the_epoch)),
     "claim_over_a_lease": planted((LogTable, "lease_alive", always(False))),
     "late_owner_dispatches": planted((Owner, "is_late", lambda _: False)),
@@ -606,7 +654,8 @@ BUGS: dict[str, Bug] = {
     "fault_is_a_pass": planted((verification, "verifier_failed", fault_passes)),
     "named_time_not_heard": planted((verification, "verifier_failed", forgets_the_time)),
     "late_verdict_after_rollback": planted(
-        (RunMachine, "abandon_calls", remembers_closed_calls), (RunMachine, "feed", takes_late_verdicts)
+        (RunMachine, "abandon_calls", remembers_closed_calls),
+        (RunMachine, "feed", takes_late_verdicts),
     ),
     "rollback_lists_too_little": planted((RunState, "dependents", forgets_a_dependent)),
     "rollback_keeps_a_dependent": planted((_APPLY, RolledBack, keeps_a_dependent)),
@@ -621,17 +670,23 @@ BUGS: dict[str, Bug] = {
     "reservations_refunded_on_claim": planted((_APPLY, OwnerClaimed, refunds_on_claim)),
     "poison_swallowed": planted((_APPLY, OwnerClaimed, forgets_claims)),
     "outage_costs_retries": planted((dispatch, "_found_away", counts_outages)),
-    "workers_without_end": planted((transitions.TRANSITIONS, (Phase.RUNNING, WorkerLost), replaces_workers_for_ever)),
+    "workers_without_end": planted(
+        (transitions.TRANSITIONS, (Phase.RUNNING, WorkerLost), replaces_workers_for_ever)
+    ),
     "timeouts_refunded": planted((RunState, "_keep_reserved", always(None))),
     "dispatch_without_reservation": planted((dispatch, "_send", reserves_nothing)),
-    "approval_of_another_output": planted((commands, "_is_about", always(True)), (commands, "_decide_approval", approves_anything)),
+    "approval_of_another_output": planted(
+        (commands, "_is_about", always(True)), (commands, "_decide_approval", approves_anything)
+    ),
     "approval_by_output_skipped": planted((StepSpec, "asks_a_person", skips_the_function)),
     "gate_stands_open": planted((dispatch, "open_attempt", opens_every_gate)),
     "command_stays_in_the_inbox": planted((commands, "take_command", leaves_commands)),
     "cancel_goes_on": planted((RunMachine, "finish", ignores_cancel)),
     "resumed_in_silence": planted((RunMachine, "persist", resumes_in_silence)),
     "finished_twice": planted((RunMachine, "finish", finishes_twice)),
-    "parked_for_ever": planted((transitions.TRANSITIONS, (Phase.PERMIT, PermitDenied), parks_without_alarm)),
+    "parked_for_ever": planted(
+        (transitions.TRANSITIONS, (Phase.PERMIT, PermitDenied), parks_without_alarm)
+    ),
     "lost_verdict_waited_for": planted((RunMachine, "_tick", waits_for_ever)),
     "state_changed_behind_the_log": planted((RunMachine, "feed", changes_unpersisted)),
     "two_probes": planted((ScopedBreakers, "_acquire_probe", probes_for_all)),
@@ -639,9 +694,13 @@ BUGS: dict[str, Bug] = {
     "calls_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("journals"))),
     "rejected_work_given_back": planted((Journal, "rewind", always(None))),
     "rewind_passes_the_last_effect": planted((Journal, "rewind", rewinds_everything)),
-    "answer_outlives_a_rejection": planted((Journal, "add", keeps_answers), (Journal, "rewind", rewinds_but_keeps_answers)),
+    "answer_outlives_a_rejection": planted(
+        (Journal, "add", keeps_answers), (Journal, "rewind", rewinds_but_keeps_answers)
+    ),
     "entries_out_of_order": planted((Journal, "to_replay", sorts_by_path)),
-    "repeated_message_recorded_twice": planted((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), ignores_the_sequence)),
+    "repeated_message_recorded_twice": planted(
+        (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), ignores_the_sequence)
+    ),
     "run_ends_before_its_effect": planted((Run, "stop_work", stops_without_waiting)),
     "late_result_dropped": planted((calls, "called_late", always(None))),
     "human_asked_about_a_running_effect": planted((calls, "_already_begun", hides_running_effects)),
@@ -649,8 +708,12 @@ BUGS: dict[str, Bug] = {
     "effects_undone_by_a_rejection": planted((_APPLY, AttemptRejected, forgets("effects"))),
     "effects_undone_by_a_rollback": planted((_APPLY, RolledBack, forgets("effects"))),
     "effects_undone_by_a_fork": planted((forking, "_effects_behind", always([]))),
-    "equal_calls_are_one": planted((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), takes_equal_calls_for_one)),
-    "effect_repeated_by_the_next_owner": planted((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), begins_effects_anew)),
+    "equal_calls_are_one": planted(
+        (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), takes_equal_calls_for_one)
+    ),
+    "effect_repeated_by_the_next_owner": planted(
+        (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), begins_effects_anew)
+    ),
     "last_answer_counts": planted((_APPLY, CommandTaken, hears_the_last_answer)),
     "answers_wake_nobody": planted((dispatch, "answered", always(None))),
     "children_told_after_the_end": planted((append_queue, "cancel_children", returns_later(None))),

@@ -1,4 +1,6 @@
-"""The machines of a simulated world. Each runs a process that hosts the real `RunManager`, and that may crash, pause or shut down."""
+"""The machines of a simulated world. Each runs a process that hosts the real `RunManager`, and that
+may crash, pause or shut down.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,13 @@ from agentraft_ray._runtime.manager import RunManager
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.errors import AgentRaftError, LogCorrupted, OwnershipLost, StoreError, StoreUnavailable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    LogCorrupted,
+    OwnershipLost,
+    StoreError,
+    StoreUnavailable,
+)
 from tests.simulator.executor import SimulatedBreakers, SimulatedExecutor, SimulatedRules
 from tests.simulator.flaky_store import Connection
 from tests.simulator.scenario import LIMITS, compiled
@@ -29,7 +37,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Node"]
 
-_ROLES = ("actor", "server", "program", "actor", "")  # by seed; the last kind of world has a mixture
+# By seed; the last kind of world has a mixture.
+_ROLES = ("actor", "server", "program", "actor", "")
 _POLL_S = 0.5
 _DRAIN_S = 37.5  # a drain then gives effects the usual 30 seconds
 _FAULT_INTERVAL_S = 2.5
@@ -45,7 +54,10 @@ class _CheckedManager(RunManager[HostedPipeline]):
         if isinstance(error, LogCorrupted) and self.world.checkers.failovers:
             self.world.operators.notice_failure(run.run_id)
         elif not isinstance(error, StoreUnavailable | OwnershipLost):
-            violation = Violation("a machine decides what its fold accepts", f"{run.run_id}: {type(error).__name__}: {error}")
+            violation = Violation(
+                "a machine decides what its fold accepts",
+                f"{run.run_id}: {type(error).__name__}: {error}",
+            )
             violation.__cause__ = error
             self.world.fail(violation)
         super().on_broken(run, error)
@@ -85,18 +97,25 @@ class _Caller:
     def _check_is_durable(self, run_id: str, records: int) -> None:
         log = self._world.checkers.logs[run_id]
         if records > log.count and not log.rewinds:
-            self._world.fail(Violation("a caller is told only what is durable", f"{run_id}: record {records - 1} of {log.count}"))
+            self._world.fail(
+                Violation(
+                    "a caller is told only what is durable",
+                    f"{run_id}: record {records - 1} of {log.count}",
+                )
+            )
 
 
 class Node:
-    """One machine. Its `loop`, `manager` and everything else in its process are new after each boot.
+    """One machine. Its `loop`, `manager` and everything else in its process are new after each
+    boot.
 
     Attributes:
         is_up: Whether a process exists. It may be paused.
         is_serving: Whether that process accepts submissions.
-        role: The host that it imitates. An "actor" adopts orphans. A "server" also watches the waiting runs of other owners. A "program"
-            holds a run, and its lease, only for a caller.
-        was_frozen: Whether its monotonic clock has stood still during a pause, so that it cannot know that its lease has expired.
+        role: The host that it imitates. An "actor" adopts orphans. A "server" also watches the
+            waiting runs of other owners. A "program" holds a run, and its lease, only for a caller.
+        was_frozen: Whether its monotonic clock has stood still during a pause, so that it cannot
+            know that its lease has expired.
     """
 
     def __init__(self, world: World, name: str) -> None:
@@ -104,7 +123,9 @@ class Node:
         self.name = name
         self.is_up = self.is_serving = self.was_frozen = False
         self._skew_s = world.rng.choice((0.0, 0.0, 0.0, 2.0, -2.0))
-        self.role = _ROLES[world.seed % len(_ROLES)] or world.rng.choice(("actor", "server", "program"))
+        self.role = _ROLES[world.seed % len(_ROLES)] or world.rng.choice(
+            ("actor", "server", "program")
+        )
         self._previous_owner = ""
 
     @property
@@ -116,7 +137,7 @@ class Node:
     def is_paused(self) -> bool:
         return self.is_up and self.loop.is_paused
 
-    # --- the process -----------------------------------------------------------------------------------------------------------
+    # --- the process ---
 
     def boot(self) -> None:
         """Start a process."""
@@ -128,7 +149,8 @@ class Node:
         self._breakers, self._rules = SimulatedBreakers(self), SimulatedRules(self)
         store = cast("RunStore", Connection(world, self.loop, self._appending, self._appended))
         owner = Owner(store, LIMITS.lease_ttl_s, f"{self.name}.")
-        listener = (lambda *_: None) if world.rng.random() < 0.5 else None  # events change what a machine emits
+        # Events change what a machine emits.
+        listener = (lambda *_: None) if world.rng.random() < 0.5 else None
         logs = RunLogs(store, NoCipher())
         self.manager = _CheckedManager(
             logs,
@@ -142,7 +164,9 @@ class Node:
         )
         self.manager.world = world
         world.note("boot", owner.id)
-        predecessor = self._previous_owner if self.role == "actor" and world.rng.random() < 0.5 else ""
+        predecessor = (
+            self._previous_owner if self.role == "actor" and world.rng.random() < 0.5 else ""
+        )
         self.spawn(self._run_program() if self.role == "program" else self._serve(predecessor))
         self._previous_owner = owner.id
         self.loop.call_later(_FAULT_INTERVAL_S, self._maybe_disturb)
@@ -174,22 +198,47 @@ class Node:
         self.is_serving = True
         while self.is_serving:
             for run_id in self._unattended():
-                if not needs_operator(self.world.checkers.logs[run_id].parked or ()) and self.world.rng.random() < 0.5:
+                if (
+                    not needs_operator(self.world.checkers.logs[run_id].parked or ())
+                    and self.world.rng.random() < 0.5
+                ):
                     is_passive = self.world.rng.random() < 0.7
-                    self.submit(RunRequest(run_id, None, passive=is_passive, restart=not is_passive))
+                    self.submit(
+                        RunRequest(run_id, None, passive=is_passive, restart=not is_passive)
+                    )
             await asyncio.sleep(_ADOPTION_INTERVAL_S)
 
     def _unattended(self) -> list[str]:
-        """Return the unfinished runs that no running process executes, unless they are held here. Without any, a search is wasted time."""
-        managers = [node.manager for node in self.world.nodes if node.is_up and not node.is_paused and not node.manager.owner.is_late]
+        """Return the unfinished runs that no running process executes, unless they are held here.
+        Without any, a search is wasted time.
+        """
+        managers = [
+            node.manager
+            for node in self.world.nodes
+            if node.is_up and not node.is_paused and not node.manager.owner.is_late
+        ]
         open_runs = self.world.store.table.open_runs()
-        return [run for run in open_runs if not self.manager.holds(run) and not any(run in manager.runs for manager in managers)]
+        return [
+            run
+            for run in open_runs
+            if not self.manager.holds(run) and not any(run in manager.runs for manager in managers)
+        ]
 
-    def submit(self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None] = lambda _: None) -> None:
+    def submit(
+        self,
+        request: RunRequest[HostedPipeline],
+        on_accepted: Callable[[bool], None] = lambda _: None,
+    ) -> None:
         """Submit or resume a run. `on_accepted` is told whether the run was created."""
-        self.spawn(self._follow(request, on_accepted) if self.role == "program" else self._submit(request, on_accepted))
+        self.spawn(
+            self._follow(request, on_accepted)
+            if self.role == "program"
+            else self._submit(request, on_accepted)
+        )
 
-    async def _submit(self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None]) -> None:
+    async def _submit(
+        self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None]
+    ) -> None:
         (answer,) = await self.manager.submit([request])
         if isinstance(answer, bool):
             on_accepted(answer)
@@ -198,15 +247,21 @@ class Node:
         else:
             raise Violation("a repeated submission is accepted", f"{request.run_id}: {answer!r}")
 
-    async def _follow(self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None]) -> None:
-        """Hold the lease until the run has left this process. Some callers give up early, which drains their run."""
+    async def _follow(
+        self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None]
+    ) -> None:
+        """Hold the lease until the run has left this process. Some callers give up early, which
+        drains their run.
+        """
         manager, world = self.manager, self.world
         caller = request.follower = _Caller(world, until_waiting=request.restart)
         request.listening = world.rng.random() < 0.5
         async with manager.owner:
             await self._submit(request, on_accepted)
             if world.chance("caller_gives_up"):
-                self.loop.call_later(world.rng.uniform(0.0, 10.0), manager.release, request.run_id, caller)
+                self.loop.call_later(
+                    world.rng.uniform(0.0, 10.0), manager.release, request.run_id, caller
+                )
             await caller.has_ended.wait()
             await manager.stop_if_idle()
 
@@ -224,7 +279,7 @@ class Node:
     async def _find_pipeline(self, admitted: Plan) -> HostedPipeline:
         return self.hosted(admitted)
 
-    # --- messages --------------------------------------------------------------------------------------------------------------
+    # --- messages ---
 
     def deliver(self, run: str, event: AnyEvent, step: int = -1) -> None:
         """Pass a message to the current process, even if it was meant for an earlier one."""
@@ -233,13 +288,13 @@ class Node:
         elif self.is_up:
             self.loop.call_soon(self._executor.receive, run, event, step)
 
-    # --- checks ----------------------------------------------------------------------------------------------------------------
+    # --- checks ---
 
     def _appended(self, run_id: str) -> None:
         if (run := self.manager.runs.get(run_id)) is not None:
             self.world.guarded(self.world.checkers.live, run_id, run.state)
 
-    # --- faults ----------------------------------------------------------------------------------------------------------------
+    # --- faults ---
 
     def crash(self) -> None:
         """Kill the process. A new one starts some time later."""
@@ -258,7 +313,9 @@ class Node:
             self.loop.resume()
 
     def survives_command(self, loop: object) -> bool:
-        """Crash at random before a command is carried out. Return whether the process of `loop` is still alive."""
+        """Crash at random before a command is carried out. Return whether the process of `loop` is
+        still alive.
+        """
         if self.is_up and loop is self.loop and self.world.chance("crash_amid_commands"):
             self.crash()
         return self.is_up and loop is self.loop
@@ -266,7 +323,12 @@ class Node:
     def _appending(self, entries: Sequence[AppendEntry]) -> None:
         for entry in entries if self.loop.is_alive else ():
             if entry.token.owner != self.manager.owner.id:
-                self.world.fail(Violation("law 3: an owner uses its own token", f"{self.manager.owner.id} writes as {entry.token}"))
+                self.world.fail(
+                    Violation(
+                        "law 3: an owner uses its own token",
+                        f"{self.manager.owner.id} writes as {entry.token}",
+                    )
+                )
         if self.loop.is_alive and self.world.chance("crash_before_append"):
             self.crash()
         elif self.loop.is_alive and self.world.chance("crash_after_append"):
@@ -299,7 +361,9 @@ class Node:
 
     async def _shut_down(self) -> None:
         await self.manager.close()
-        await (self.manager.owner.release() if self.role == "program" else self.manager.owner.leave())
+        await (
+            self.manager.owner.release() if self.role == "program" else self.manager.owner.leave()
+        )
         self.crash()
 
     def _after(self, delay_s: float, action: Callable[[], None]) -> None:

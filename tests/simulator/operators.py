@@ -1,4 +1,6 @@
-"""The users of a simulated world. They submit and resume runs at a coordinator, and send decisions through the real `Client`."""
+"""The users of a simulated world. They submit and resume runs at a coordinator, and send decisions
+through the real `Client`.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,7 @@ class Operators:
     def begin(self) -> None:
         self.world.after(_VISIT_S, self._visit)
 
-    # --- submitting and resuming -----------------------------------------------------------------------------------------------
+    # --- submitting and resuming ---
 
     def submit(self, scenario: Scenario) -> None:
         """Submit a run at any coordinator, and again until one of them has confirmed it."""
@@ -62,7 +64,12 @@ class Operators:
             return
         if (node := self._any_node()) is not None:
             self.world.note("submit", scenario.run_id, node.name)
-            request = RunRequest(scenario.run_id, node.hosted(plan_of(scenario.plan)), scenario.task, passive=node.role == "server")
+            request = RunRequest(
+                scenario.run_id,
+                node.hosted(plan_of(scenario.plan)),
+                scenario.task,
+                passive=node.role == "server",
+            )
             node.submit(request, partial(self._accept, scenario.run_id))
         self.world.after(_SUBMIT_AGAIN_S, self.submit, scenario)
 
@@ -71,7 +78,9 @@ class Operators:
         self._accepted.add(run)
 
     def notice_failure(self, run: str) -> None:
-        """Resume a run that its coordinator has reported as failed, until a coordinator has taken it. The lease keeps others away."""
+        """Resume a run that its coordinator has reported as failed, until a coordinator has taken
+        it. The lease keeps others away.
+        """
         self._failed.add(run)
 
     def _resume(self, log: LogModel) -> None:
@@ -81,17 +90,25 @@ class Operators:
             node.submit(RunRequest(log.run, None, restart=True))
 
     def _needs_resuming(self, log: LogModel) -> bool:
-        """Return True if a run waits for an operator, or its owner has reported that it has stopped trying an unavailable service."""
-        runs = [run for node in self.world.nodes if node.is_up and (run := node.manager.runs.get(log.run)) is not None]
+        """Return True if a run waits for an operator, or its owner has reported that it has stopped
+        trying an unavailable service.
+        """
+        runs = [
+            run
+            for node in self.world.nodes
+            if node.is_up and (run := node.manager.runs.get(log.run)) is not None
+        ]
         has_given_up = any(run.is_reported and run.machine.wake_at is None for run in runs)
         waits = log.parked or ()
-        return needs_operator(waits) or (has_given_up and any(wait.kind == "outage" for wait in waits))
+        return needs_operator(waits) or (
+            has_given_up and any(wait.kind == "outage" for wait in waits)
+        )
 
     def _any_node(self) -> Node | None:
         nodes = [node for node in self.world.nodes if node.is_serving and not node.is_paused]
         return self.world.rng.choice(nodes) if nodes else None
 
-    # --- deciding --------------------------------------------------------------------------------------------------------------
+    # --- deciding ---
 
     def _visit(self) -> None:
         world = self.world
@@ -109,7 +126,10 @@ class Operators:
         world = self.world
         is_asking = any(wait.kind == "answer" for wait in log.parked or ())
         is_cancelled = world.chance("cancel") or (
-            is_asking and world.agents.call_in_parallel and world.faults.cancel and world.rng.random() < 0.2
+            is_asking
+            and world.agents.call_in_parallel
+            and world.faults.cancel
+            and world.rng.random() < 0.2
         )
         if is_cancelled:
             self._send(log.run, "cancel", -1, b"", partial(self._client.cancel, log.run))
@@ -123,20 +143,36 @@ class Operators:
                 answers = self._answer(log, step, question)
                 world.seen["answered twice"] += answers > 1
                 world.seen["answered while cancelled"] += bool(is_cancelled) and answers > 0
-        if log.parked and log.children and world.checkers.failovers:  # a failover may have removed the child's wait
+        # A failover may have removed the child's wait.
+        if log.parked and log.children and world.checkers.failovers:
             self._spawn(push(self._client.logs, log.run, wake_command()))
         for wait in log.parked or ():
-            if wait.kind == "approval" and wait.detail.endswith(" before it runs") and ": " not in wait.detail:  # not a child's
+            # Not a child's.
+            if (
+                wait.kind == "approval"
+                and wait.detail.endswith(" before it runs")
+                and ": " not in wait.detail
+            ):
                 self._decide(log, log.step_named(wait.detail.removesuffix(" before it runs")), b"")
-        if any(node.is_up and log.run in node.manager.runs for node in world.nodes) and world.healed:
+        if (
+            any(node.is_up and log.run in node.manager.runs for node in world.nodes)
+            and world.healed
+        ):
             self._failed.discard(log.run)
-        if log.run in self._failed or (log.parked is not None and (self._needs_resuming(log) or world.chance("parked_run_moved"))):
+        if log.run in self._failed or (
+            log.parked is not None
+            and (self._needs_resuming(log) or world.chance("parked_run_moved"))
+        ):
             self._resume(log)
 
     def _is_due(self, log: LogModel, step: int, subject: bytes) -> bool:
-        """Return True if a decision is sent now. It is repeated only if nothing has come of it and the run's inbox is empty."""
+        """Return True if a decision is sent now. It is repeated only if nothing has come of it and
+        the run's inbox is empty.
+        """
         world, key = self.world, (log.run, step, log.lineage[step], subject)
-        if key in self._answered and (world.now < self._answered[key] + _ASK_AGAIN_S or world.store.table.inbox(log.run)):
+        if key in self._answered and (
+            world.now < self._answered[key] + _ASK_AGAIN_S or world.store.table.inbox(log.run)
+        ):
             return False
         if not world.healed and world.rng.random() < 0.5:
             return False
@@ -147,7 +183,13 @@ class Operators:
         if self._is_due(log, step, output):
             kind = "deny" if self.world.chance("denial") else "approve"
             subject = output.hex() or (None if kind == "approve" else "")
-            self._send(log.run, kind, step, output, partial(getattr(self._client, kind), log.run, log.name(step), digest=subject))
+            self._send(
+                log.run,
+                kind,
+                step,
+                output,
+                partial(getattr(self._client, kind), log.run, log.name(step), digest=subject),
+            )
 
     def _answer(self, log: LogModel, step: int, question: bytes) -> int:
         """Answer a question, sometimes twice. Return the number of answers."""
@@ -155,14 +197,25 @@ class Operators:
         times = rng.choice((1, 1, 2)) if self._is_due(log, step, question) else 0
         for _ in range(times):
             if rng.random() < 0.25:
-                self._push(log.run, kind="answer", step=step, lineage=log.lineage[step], output=question, note="something else")
+                self._push(
+                    log.run,
+                    kind="answer",
+                    step=step,
+                    lineage=log.lineage[step],
+                    output=question,
+                    note="something else",
+                )
             else:
-                answer = partial(self._client.answer, log.run, rng.choice(ANSWERS), question=question.hex())
+                answer = partial(
+                    self._client.answer, log.run, rng.choice(ANSWERS), question=question.hex()
+                )
                 self._send(log.run, "answer", step, question, answer)
         return times
 
     def _err(self, log: LogModel) -> None:
-        """Send a command that the client would reject, because it is out of date or about something else."""
+        """Send a command that the client would reject, because it is out of date or about something
+        else.
+        """
         rng = self.world.rng
         step = rng.choice([rng.randrange(len(log.parents)), *log.proposals])
         kind = rng.choice(("approve", "approve", "deny", "shrug"))
@@ -179,7 +232,14 @@ class Operators:
         larger = None if budget is None or rng.random() < 0.5 else _doubled(budget)
         self._spawn(self._client.retry(log.run, budget=larger, by=_BY, fresh=rng.random() < 0.33))
 
-    def _send(self, run: str, kind: str, step: int, subject: bytes, decide: Callable[..., Awaitable[object]]) -> None:
+    def _send(
+        self,
+        run: str,
+        kind: str,
+        step: int,
+        subject: bytes,
+        decide: Callable[..., Awaitable[object]],
+    ) -> None:
         command_id = self._new_id()
         self._meant[command_id] = (kind, step, subject)
         self._spawn(self._waking_on_error(run, partial(decide, by=_BY, command_id=command_id)))
@@ -189,7 +249,9 @@ class Operators:
         self._spawn(self._waking_on_error(run, partial(push, self._client.logs, run, command)))
 
     async def _waking_on_error(self, run: str, send: Callable[[], Awaitable[object]]) -> None:
-        """Send a command. If the store fails, it may have reached a child run without waking the parent."""
+        """Send a command. If the store fails, it may have reached a child run without waking the
+        parent.
+        """
         while True:
             with contextlib.suppress(StoreError):
                 await send()
@@ -205,29 +267,44 @@ class Operators:
     def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
         self._loop.create_task(work)
 
-    # --- commands as the store receives them -----------------------------------------------------------------------------------
+    # --- commands as the store receives them ---
 
     def pushed(self, run: str, command: Command, is_new: bool) -> None:
         """Note a command of anyone, and check that it is what its sender meant and that it arrives."""
         world, event = self.world, command_event(run, command, NoCipher())
         kind, step, subject = self._meant.get(command.id, (event.kind, event.step, event.output))
-        if (kind, step) != (event.kind, event.step) or (subject != event.output and (subject or kind != "deny")):
-            raise Violation("the client sends what was decided", f"{run}: {kind} of step {step} became {event}")
+        if (kind, step) != (event.kind, event.step) or (
+            subject != event.output and (subject or kind != "deny")
+        ):
+            raise Violation(
+                "the client sends what was decided", f"{run}: {kind} of step {step} became {event}"
+            )
         if is_new and (run, command.id) in world.tally.commands and world.checkers.failovers:
             world.tally.repeated_commands.add((run, command.id))
         world.tally.commands[run, command.id] = event
         if is_new:
             world.note("command", run, event)
             world.seen[f"command {event.kind}"] += 1
-        if is_new and world.is_calm and any(run in node.manager.runs for node in world.nodes if node.is_up):
+        if (
+            is_new
+            and world.is_calm
+            and any(run in node.manager.runs for node in world.nodes if node.is_up)
+        ):
             world.after(_DELIVERY_S, self._check_delivered, run, command.id)
 
     def _check_delivered(self, run: str, command_id: str) -> None:
         """Without faults, the owner takes a command immediately, unless it waits for an effect."""
         log = self.world.checkers.logs[run]
         self.world.seen["delivery timed"] += 1
-        if log.finished is None and not log.open_effects and command_id in self.world.store.table.runs[run].inbox:
-            raise Violation("a command takes effect within a second", f"{run}: {command_id} is still in the inbox")
+        if (
+            log.finished is None
+            and not log.open_effects
+            and command_id in self.world.store.table.runs[run].inbox
+        ):
+            raise Violation(
+                "a command takes effect within a second",
+                f"{run}: {command_id} is still in the inbox",
+            )
 
 
 def _doubled(budget: BudgetSpec) -> Budget:

@@ -18,7 +18,16 @@ from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.limits import Limits
 from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["LIMITS", "STEP_TOKENS_MAX", "VERDICT_TOKENS", "Scenario", "compiled", "draw_child", "draw_scenarios", "needs_a_person"]
+__all__ = [
+    "LIMITS",
+    "STEP_TOKENS_MAX",
+    "VERDICT_TOKENS",
+    "Scenario",
+    "compiled",
+    "draw_child",
+    "draw_scenarios",
+    "needs_a_person",
+]
 
 LIMITS = Limits()
 STEP_TOKENS_MAX = 8
@@ -38,10 +47,17 @@ class Scenario:
 
 
 def draw_scenarios(rng: Random) -> list[Scenario]:
-    """Two to five runs of one or two pipelines, so that the runs of one pipeline share their breakers."""
+    """Two to five runs of one or two pipelines, so that the runs of one pipeline share their
+    breakers.
+    """
     plans = [_draw_plan(rng, f"p{k}") for k in range(rng.choice((1, 1, 2)))]
     return [
-        Scenario(f"run{k}", TaskRecord(f"goal {k}", encode_output({"number": k}), f"run{k}"), rng.choice(plans), rng.random() * 10.0)
+        Scenario(
+            f"run{k}",
+            TaskRecord(f"goal {k}", encode_output({"number": k}), f"run{k}"),
+            rng.choice(plans),
+            rng.random() * 10.0,
+        )
         for k in range(rng.randint(2, 5))
     ]
 
@@ -53,7 +69,9 @@ def draw_child(rng: Random, run_id: str) -> Scenario:
 
 
 def compiled(plan: Plan, rules: Verifier) -> CompiledPipeline:
-    """Return a pipeline for a plan. Its step functions are never called, because the executor is simulated."""
+    """Return a pipeline for a plan. Its step functions are never called, because the executor is
+    simulated.
+    """
     pipeline = _pipeline(tuple(step.name for step in plan.spec.block), plan.spec.repeats)
     return CompiledPipeline(pipeline, plan, rules, LIMITS, BreakerPolicy())
 
@@ -89,7 +107,9 @@ def _in_another_order(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
     rng.shuffle(places)
     listed = [steps[0]] * len(steps)
     for old, new in enumerate(places):
-        listed[new] = msgspec.structs.replace(steps[old], parents=tuple(places[parent] for parent in steps[old].parents))
+        listed[new] = msgspec.structs.replace(
+            steps[old], parents=tuple(places[parent] for parent in steps[old].parents)
+        )
     return listed
 
 

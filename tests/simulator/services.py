@@ -1,4 +1,6 @@
-"""Everything that a simulated run waits for: workers, verifiers, the breaker. Each writes down what it really did."""
+"""Everything that a simulated run waits for: workers, verifiers, the breaker. Each writes down what
+it really did.
+"""
 
 from __future__ import annotations
 
@@ -58,12 +60,15 @@ class Services:
         self._away: dict[str, tuple[float, Outage]] = {}  # service -> when it is back
         self._verdicts = 0
         self._disowned: list[tuple[str, Call]] = []
-        self._overdue: dict[tuple[str, int], Callable[[], None]] = {}  # lost verdicts, which turn up when their step runs again
-        # Verdicts that are awaited. Who asks is part of a question: a new owner need not know what an earlier one was told.
+        # Lost verdicts, which turn up when their step runs again.
+        self._overdue: dict[tuple[str, int], Callable[[], None]] = {}
+        # Verdicts that are awaited. Who asks is part of a question: a new owner need not know what
+        # an earlier one was told.
         self._asked: dict[tuple[str, Call], list[tuple[object, ...]]] = {}
-        self._rests: dict[tuple[object, ...], tuple[float, Call]] = {}  # question -> when to ask again by the owner's clock, who said so
+        # Question -> when to ask again by the owner's clock, who said so.
+        self._rests: dict[tuple[object, ...], tuple[float, Call]] = {}
 
-    # --- workers -----------------------------------------------------------------------------------------------------------
+    # --- workers ---
 
     def run_step(self, node: Node, run: str, command: RunStep, inputs: Sequence[bytes]) -> None:
         """A worker begins at once; what it returns comes later, twice, much later, or never."""
@@ -74,7 +79,14 @@ class Services:
         if (run, command.step) in self._overdue:
             world.after(0.0, self._overdue.pop((run, command.step)))
         world.note("run", run, call, command.step, command.lineage, command.attempt, command.sample)
-        new = self.execute(node, command, run, (command.step, command.lineage, command.attempt, command.sample), digest_, node.now)
+        new = self.execute(
+            node,
+            command,
+            run,
+            (command.step, command.lineage, command.attempt, command.sample),
+            digest_,
+            node.now,
+        )
         if world.chance("worker_lost"):
             if world.rng.random() < 0.5:  # it did its work all the same
                 self.work(new)
@@ -101,7 +113,8 @@ class Services:
         world.tally.executed(run).append(new)
         new.tokens = STEP_TOKENS_MAX - world.rng.choice((0, 0, 0, 1, STEP_TOKENS_MAX))
         self._running[run, call].append(new)
-        self._rests.pop((run, call.token, new.step, new.attempt, -1), None)  # what is made anew is another question
+        # What is made anew is another question.
+        self._rests.pop((run, call.token, new.step, new.attempt, -1), None)
         return new
 
     def is_wanted(self, run: str, call: Call) -> bool:
@@ -110,12 +123,16 @@ class Services:
 
     def lose(self, node: Node, run: str, call: Call) -> None:
         """The worker is gone, which is seen a while later."""
-        self.world.after(_LOSS_SEEN_AFTER_S * self.world.rng.random(), self._reply, node, run, WorkerLost(call))
+        self.world.after(
+            _LOSS_SEEN_AFTER_S * self.world.rng.random(), self._reply, node, run, WorkerLost(call)
+        )
 
     def raised(self, call: Call, cost: Cost) -> StepRaised:
         """What a step that fails is answered with."""
         rng = self.world.rng
-        cause = rng.choice((FailureCause.RAISED, FailureCause.NOT_ENCODABLE, FailureCause.TOO_LARGE))
+        cause = rng.choice(
+            (FailureCause.RAISED, FailureCause.NOT_ENCODABLE, FailureCause.TOO_LARGE)
+        )
         return StepRaised(call, cause, "it broke", cost, final=rng.random() < 0.1)
 
     def away(self, run: str, step: int) -> Outage | None:
@@ -128,7 +145,13 @@ class Services:
         if not world.chance("service_away"):
             return None
         retry_after_s = world.rng.choice((None, None, 3.0, 30.0))
-        outage = Outage(FaultKind.CONNECTION, world.rng.random() < 0.7, service, retry_after_s, world.rng.random() < 0.8)
+        outage = Outage(
+            FaultKind.CONNECTION,
+            world.rng.random() < 0.7,
+            service,
+            retry_after_s,
+            world.rng.random() < 0.8,
+        )
         self._away[service] = world.now + world.rng.uniform(1.0, 60.0), outage
         return outage
 
@@ -154,12 +177,15 @@ class Services:
         world = self.world
         known = self._bad.setdefault((new.run, new.step, new.inputs), [])
         is_root = not world.checkers.logs[new.run].parents[new.step]
-        # Fewer at the roots, or few runs would get far enough for a step to be blamed by a later one.
+        # Fewer at the roots, or few runs would get far enough for a step to be blamed by a later
+        # one.
         if not (is_root and world.rng.random() < 0.5) and world.chance("bad_output"):
             if known and world.chance("same_bad_again"):
                 data = world.rng.choice(known)
             else:
-                data = encode_output(f"bad {new.run} {new.step} {new.inputs.hex()[:6]} {world.rng.getrandbits(24)}")
+                data = encode_output(
+                    f"bad {new.run} {new.step} {new.inputs.hex()[:6]} {world.rng.getrandbits(24)}"
+                )
                 known.append(data)
         else:
             variant = world.rng.randint(0, 2 if new.sample == 0 else 1)
@@ -176,13 +202,21 @@ class Services:
         times = 2 if world.chance("reply_twice") else 1
         for _ in range(times):
             late = world.chance("reply_late")
-            world.after(world.rng.uniform(5.0, 60.0) if late else world.delay(), self._deliver, node, run, event, step)
+            world.after(
+                world.rng.uniform(5.0, 60.0) if late else world.delay(),
+                self._deliver,
+                node,
+                run,
+                event,
+                step,
+            )
 
     def _deliver(self, node: Node, run: str, event: AnyEvent, step: int) -> None:
         if isinstance(event, StepReturned | StepRaised | StepAsked):
             self._closed(run, event.call)
         if isinstance(event, VerdictReturned):
-            questions = self._asked.pop((run, event.call), ())  # none: it was called off, or answered before
+            # None: it was called off, or answered before.
+            questions = self._asked.pop((run, event.call), ())
             for question in questions:
                 failure = event.result.failure if event.result is not None else None
                 if failure is not None and failure.retry_after_s is not None:
@@ -197,7 +231,11 @@ class Services:
         """Nobody waits for the call any more. It may answer all the same."""
         self._closed(run, call)
         self._asked.pop((run, call), None)
-        self._rests = {question: rest for question, rest in self._rests.items() if rest[1] != call or question[0] != run}
+        self._rests = {
+            question: rest
+            for question, rest in self._rests.items()
+            if rest[1] != call or question[0] != run
+        }
 
     def cancel_all(self, run: str, token: OwnerToken) -> None:
         """The owner is gone, and with it all that it waited for."""
@@ -206,7 +244,9 @@ class Services:
                 self._closed(of, call)
 
     def disown(self, run: str, token: OwnerToken) -> None:
-        """Another process owns the run from now on: workers begin nothing more for the previous owner."""
+        """Another process owns the run from now on: workers begin nothing more for the previous
+        owner.
+        """
         for of, call in list(self._running):
             if of == run and call.token != token:
                 self._closed(of, call)
@@ -215,38 +255,76 @@ class Services:
             self.report_disowned()
 
     def report_disowned(self) -> None:
-        """Tell previous owners that their workers have dropped their calls. This is delayed until the faults end."""
+        """Tell previous owners that their workers have dropped their calls. This is delayed until
+        the faults end.
+        """
         for run, call in self._disowned:
-            node = next(node for node in self.world.nodes if call.token.owner.startswith(f"{node.name}."))
+            node = next(
+                node for node in self.world.nodes if call.token.owner.startswith(f"{node.name}.")
+            )
             node.deliver(run, WorkerLost(call))
         self._disowned = []
 
-    # --- verifiers ---------------------------------------------------------------------------------------------------------
+    # --- verifiers ---
 
-    def verify(self, node: Node, run: str, command: Verify, data: bytes, inputs: Sequence[bytes], previous: str) -> None:
-        """A verifier judges what it was given, and signs each verdict with an id that a certificate must carry."""
+    def verify(
+        self,
+        node: Node,
+        run: str,
+        command: Verify,
+        data: bytes,
+        inputs: Sequence[bytes],
+        previous: str,
+    ) -> None:
+        """A verifier judges what it was given, and signs each verdict with an id that a certificate
+        must carry.
+        """
         world = self.world
         self._asked[run, command.call] = []
-        judgement = self._judgement(node, command, run, command.step, command.attempt, inputs, data, previous)
-        world.note("verify", run, command.call, command.step, command.attempt, command.position, previous)
+        judgement = self._judgement(
+            node, command, run, command.step, command.attempt, inputs, data, previous
+        )
+        world.note(
+            "verify", run, command.call, command.step, command.attempt, command.position, previous
+        )
         if world.chance("verdict_lost"):
-            self._overdue[run, command.step] = partial(self._judge, node, run, command, judgement, data)
+            self._overdue[run, command.step] = partial(
+                self._judge, node, run, command, judgement, data
+            )
         else:
-            world.after(world.rng.uniform(0.05, 2.0), self._judge, node, run, command, judgement, data)
+            world.after(
+                world.rng.uniform(0.05, 2.0), self._judge, node, run, command, judgement, data
+            )
 
-    def verify_now(self, node: Node, run: str, command: Verify, data: bytes, inputs: Sequence[bytes]) -> VerificationResult | None:
+    def verify_now(
+        self, node: Node, run: str, command: Verify, data: bytes, inputs: Sequence[bytes]
+    ) -> VerificationResult | None:
         """Return a first verdict that takes no time and cannot be lost."""
         self._asked[run, command.call] = []
         self.world.seen["instant verdict"] += 1
-        return self._signed(self._judgement(node, command, run, command.step, command.attempt, inputs, data, ""), data, run)
+        return self._signed(
+            self._judgement(node, command, run, command.step, command.attempt, inputs, data, ""),
+            data,
+            run,
+        )
 
     def _judgement(
-        self, node: Node, command: Verify, run: str, step: int, attempt: int, inputs: Sequence[bytes], data: bytes, previous: str
+        self,
+        node: Node,
+        command: Verify,
+        run: str,
+        step: int,
+        attempt: int,
+        inputs: Sequence[bytes],
+        data: bytes,
+        previous: str,
     ) -> Judgement:
         log = self.world.checkers.logs[run]
         question = (run, command.call.token, step, attempt, command.position)
         self._asked[run, command.call].append(question)
-        self.world.checkers.asking_a_verifier(self._rests.get(question, (0.0, None))[0], node.now, run, command)
+        self.world.checkers.asking_a_verifier(
+            self._rests.get(question, (0.0, None))[0], node.now, run, command
+        )
         self._verdicts += 1
         self.world.seen["Verify"] += 1
         owned = log.owner == command.call.token
@@ -263,15 +341,26 @@ class Services:
             VERDICT_TOKENS,
         )
 
-    def _judge(self, node: Node, run: str, command: Verify, judgement: Judgement, data: bytes) -> None:
-        self.post(node, run, VerdictReturned(command.call, self._signed(judgement, data, run)), command.step)
+    def _judge(
+        self, node: Node, run: str, command: Verify, judgement: Judgement, data: bytes
+    ) -> None:
+        self.post(
+            node,
+            run,
+            VerdictReturned(command.call, self._signed(judgement, data, run)),
+            command.step,
+        )
 
     def _signed(self, judgement: Judgement, data: bytes, run: str) -> VerificationResult | None:
         """A verdict, written down."""
         result = self._verdict(judgement, data, run)
         if result is not None:
             judgement.kind = result.kind.value if result.kind else ""
-            judgement.verifier, judgement.error_type, judgement.confidence = result.verifier, result.error_type.value, result.confidence
+            judgement.verifier, judgement.error_type, judgement.confidence = (
+                result.verifier,
+                result.error_type.value,
+                result.confidence,
+            )
             self.world.tally.judgements[judgement.id] = judgement
         return result
 
@@ -284,21 +373,41 @@ class Services:
         if world.chance("verdict_fault"):
             failure = None
             if world.chance("verdict_names_a_time"):
-                failure = VerifierFault(FaultKind.RATE_LIMITED, source=verifier, retry_after_s=rng.choice((1.0, 4.0, 15.0, 60.0)))
-            return VerificationResult.fault("it broke", verifier=verifier, cost=cost, prompt=judgement.id, failure=failure)
+                failure = VerifierFault(
+                    FaultKind.RATE_LIMITED,
+                    source=verifier,
+                    retry_after_s=rng.choice((1.0, 4.0, 15.0, 60.0)),
+                )
+            return VerificationResult.fault(
+                "it broke", verifier=verifier, cost=cost, prompt=judgement.id, failure=failure
+            )
         if world.chance("verdict_abstains"):
-            return VerificationResult.abstain("cannot tell", verifier=verifier, cost=cost, prompt=judgement.id)
+            return VerificationResult.abstain(
+                "cannot tell", verifier=verifier, cost=cost, prompt=judgement.id
+            )
         good = (b"good " in data) != world.chance("verdict_wrong")
         if judgement.position >= 0 and world.chance("suspect_falls"):
             good = False
         confidence = round(rng.random(), 3)
         if good:
             approval = APPROVAL_NEEDED if needs_a_person(judgement.output) else APPROVAL_NOT_NEEDED
-            return VerificationResult.ok(verifier=verifier, confidence=confidence, cost=cost, prompt=judgement.id, approval=approval)
+            return VerificationResult.ok(
+                verifier=verifier,
+                confidence=confidence,
+                cost=cost,
+                prompt=judgement.id,
+                approval=approval,
+            )
         blame = self._blame(run, judgement.step) if world.chance("blame") else None
         kind = rng.choice([one for one in ErrorType if one is not ErrorType.NONE])
         return VerificationResult.fail(
-            kind, verifier=verifier, confidence=confidence, cost=cost, blame=blame, prompt=judgement.id, is_fact=rng.random() < 0.3
+            kind,
+            verifier=verifier,
+            confidence=confidence,
+            cost=cost,
+            blame=blame,
+            prompt=judgement.id,
+            is_fact=rng.random() < 0.3,
         )
 
     def _blame(self, run: str, accuser: int) -> str:
@@ -311,7 +420,7 @@ class Services:
                 step = rng.choice(log.parents[step])
         return "nobody" if step == len(log.parents) else log.name(step)
 
-    # --- the breaker -------------------------------------------------------------------------------------------------------
+    # --- the breaker ---
 
     def ask_breaker(self, node: Node, run: str, command: AcquirePermit) -> None:
         if not self.world.chance("permit_lost"):
@@ -320,11 +429,20 @@ class Services:
     def acquire(self, run: str, command: AcquirePermit) -> PermitGranted | PermitDenied:
         """Return the breaker's answer."""
         world, call = self.world, command.call
-        answer = world.breakers.acquire(command.scope, command.attempt_id, f"{call.token.epoch}.{call.token.owner}", run, world.now)
+        answer = world.breakers.acquire(
+            command.scope,
+            command.attempt_id,
+            f"{call.token.epoch}.{call.token.owner}",
+            run,
+            world.now,
+        )
         if isinstance(answer, Denied):
             world.seen["permit denied"] += 1
             event: PermitGranted | PermitDenied = PermitDenied(
-                call, answer.scope, answer.retry_at_s, world.breakers.state(answer.scope, world.now) is BreakerState.HALF_OPEN
+                call,
+                answer.scope,
+                answer.retry_at_s,
+                world.breakers.state(answer.scope, world.now) is BreakerState.HALF_OPEN,
             )
         else:
             world.checkers.granted(answer, world.now)

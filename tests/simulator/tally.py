@@ -1,6 +1,8 @@
-"""What really happened in a simulated world: the simulator's own notes about calls, verdicts, commands and permits.
+"""What really happened in a simulated world: the simulator's own notes about calls, verdicts,
+commands and permits.
 
-Nothing here comes from a machine's state. Workers, verifiers, people and the breaker write it; the laws read it.
+Nothing here comes from a machine's state. Workers, verifiers, people and the breaker write it; the
+laws read it.
 """
 
 from __future__ import annotations
@@ -26,9 +28,11 @@ class Violation(AssertionError):
 
 @dataclass(slots=True)
 class Execution:
-    """One call of a step function that a worker really began. `output` is the digest of what it returned, None so far.
+    """One call of a step function that a worker really began. `output` is the digest of what it
+    returned, None so far.
 
-    `is_away` = what it needs was away, so that it did nothing. `has_asked` = it was stopped to wait for people.
+    `is_away` = what it needs was away, so that it did nothing. `has_asked` = it was stopped to wait
+    for people.
     """
 
     run: str
@@ -48,7 +52,9 @@ class Execution:
 
 @dataclass(slots=True)
 class EffectInFlight:
-    """The latest execution of an effect. `is_reported` is set if its owner received its result late, but within the grace period."""
+    """The latest execution of an effect. `is_reported` is set if its owner received its result
+    late, but within the grace period.
+    """
 
     token: OwnerToken
     asked_at: float
@@ -66,7 +72,9 @@ class EffectInFlight:
 
 @dataclass(slots=True)
 class Judgement:
-    """One verdict that a verifier really gave. `lineage` is the step's lineage in the log when the owner asked, None for others."""
+    """One verdict that a verifier really gave. `lineage` is the step's lineage in the log when the
+    owner asked, None for others.
+    """
 
     id: str
     run: str
@@ -89,27 +97,44 @@ class Tally:
     """The notes of one world."""
 
     executions: dict[str, list[Execution]] = field(default_factory=dict)  # by run
-    judgements: dict[str, Judgement] = field(default_factory=dict)  # by the id that the verdict carries as its prompt
-    commands: dict[tuple[str, str], CommandReceived] = field(default_factory=dict)  # (run, command id) -> what a person sent
-    repeated_commands: set[tuple[str, str]] = field(default_factory=set)  # accepted again by a store that had lost them
+    # By the id that the verdict carries as its prompt.
+    judgements: dict[str, Judgement] = field(default_factory=dict)
+    # (run, command id) -> what a person sent.
+    commands: dict[tuple[str, str], CommandReceived] = field(default_factory=dict)
+    # Accepted again by a store that had lost them.
+    repeated_commands: set[tuple[str, str]] = field(default_factory=set)
     permits: dict[int, Permit] = field(default_factory=dict)  # granted and not settled, by number
-    effects: dict[tuple[str, bytes], EffectInFlight] = field(default_factory=dict)  # by run and effect id
-    probes: set[str] = field(default_factory=set)  # ids of attempts that tried whether a breaker may close
+    # By run and effect id.
+    effects: dict[tuple[str, bytes], EffectInFlight] = field(default_factory=dict)
+    # Ids of attempts that tried whether a breaker may close.
+    probes: set[str] = field(default_factory=set)
 
     def executed(self, run: str) -> list[Execution]:
         return self.executions.setdefault(run, [])
 
-    def outputs_of(self, run: str, step: int, lineage: int, attempt: int, inputs: bytes) -> set[bytes]:
+    def outputs_of(
+        self, run: str, step: int, lineage: int, attempt: int, inputs: bytes
+    ) -> set[bytes]:
         """Digests of what this very attempt returned on these inputs, by all workers that ran it."""
         key = (step, lineage, attempt, inputs)
         return {
-            one.output for one in self.executed(run) if one.output is not None and (one.step, one.lineage, one.attempt, one.inputs) == key
+            one.output
+            for one in self.executed(run)
+            if one.output is not None and (one.step, one.lineage, one.attempt, one.inputs) == key
         }
 
     def tokens_spent(self, run: str, besides: Execution) -> int:
-        """Model tokens that the run really used: all executions but `besides`, and one verdict an attempt that got any.
+        """Model tokens that the run really used: all executions but `besides`, and one verdict an
+        attempt that got any.
 
-        Further verdicts about one attempt (after a fault, a time-out or an accusation) are what it may cost beyond its reserve.
+        Further verdicts about one attempt (after a fault, a time-out or an accusation) are what it
+        may cost beyond its reserve.
         """
-        judged = {(one.step, one.attempt): one.tokens for one in self.judgements.values() if one.run == run and one.position < 0}
-        return sum(one.tokens for one in self.executed(run) if one is not besides) + sum(judged.values())
+        judged = {
+            (one.step, one.attempt): one.tokens
+            for one in self.judgements.values()
+            if one.run == run and one.position < 0
+        }
+        return sum(one.tokens for one in self.executed(run) if one is not besides) + sum(
+            judged.values()
+        )

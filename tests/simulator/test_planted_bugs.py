@@ -17,11 +17,22 @@ SEEDS = range(3_000)  # `make sim` checks the invariants on all of them
 
 def _survives(faults: Faults) -> bool:
     """Return True if processes keep their runs, so that no takeover hides a run that is stuck."""
-    return not (faults.crash_before_append or faults.crash_after_append or faults.crash_amid_commands or faults.drain or faults.pause)
+    return not (
+        faults.crash_before_append
+        or faults.crash_after_append
+        or faults.crash_amid_commands
+        or faults.drain
+        or faults.pause
+    )
 
 
 def _failovers(seed: int, faults: Faults) -> float:
-    return (faults.failover + 10 * faults.failover_at_claim) * _survives(faults) * (seed % 5 in (0, 3)) * (1 - faults.crash_at_failover)
+    return (
+        (faults.failover + 10 * faults.failover_at_claim)
+        * _survives(faults)
+        * (seed % 5 in (0, 3))
+        * (1 - faults.crash_at_failover)
+    )
 
 
 def _rollbacks(seed: int, faults: Faults) -> float:
@@ -29,7 +40,9 @@ def _rollbacks(seed: int, faults: Faults) -> float:
 
 
 def _pauses(seed: int, faults: Faults) -> float:
-    return faults.pause * (not faults.frozen_clock and not faults.failover and not faults.failover_at_claim)
+    return faults.pause * (
+        not faults.frozen_clock and not faults.failover and not faults.failover_at_claim
+    )
 
 
 def _journals(seed: int, faults: Faults) -> float:
@@ -40,20 +53,28 @@ def _children(seed: int, faults: Faults) -> float:
     return seed % 8 == 7
 
 
-# How likely a seed is to expose a bug that few seeds expose. Any change to the runtime can change the course of a seed, but not its faults,
-# so the seeds are tried in this order.
+# How likely a seed is to expose a bug that few seeds expose. Any change to the runtime can change
+# the course of a seed, but not its faults, so the seeds are tried in this order.
 CHANCES: dict[str, Callable[[int, Faults], float]] = {
     "late_owner_dispatches": _pauses,
     "lapse_unnoticed": lambda seed, faults: _pauses(seed, faults) * faults.worker_lost,
-    "restored_under_another_token": lambda _, faults: faults.failover_at_claim * faults.read_slow * faults.crash_amid_commands,
-    "owner_by_epoch_only": lambda _, faults: faults.failover_at_claim * faults.request_late * faults.request_twice,
+    "restored_under_another_token": lambda _, faults: (
+        faults.failover_at_claim * faults.read_slow * faults.crash_amid_commands
+    ),
+    "owner_by_epoch_only": lambda _, faults: (
+        faults.failover_at_claim * faults.request_late * faults.request_twice
+    ),
     "refused_run_forgotten": _failovers,
     "lost_end_unnoticed": _failovers,
     "rewind_unnoticed": _failovers,
     "command_lost_during_an_append": lambda seed, faults: (seed % 16 == 2) * faults.late_command,
-    "reply_of_an_earlier_epoch": lambda _, faults: faults.reply_late * faults.reply_twice * faults.crash_amid_commands,
+    "reply_of_an_earlier_epoch": lambda _, faults: (
+        faults.reply_late * faults.reply_twice * faults.crash_amid_commands
+    ),
     "named_time_not_heard": lambda _, faults: faults.verdict_fault * faults.verdict_names_a_time,
-    "late_verdict_after_rollback": lambda _, faults: _survives(faults) * faults.verdict_lost * faults.bad_output,
+    "late_verdict_after_rollback": lambda _, faults: (
+        _survives(faults) * faults.verdict_lost * faults.bad_output
+    ),
     "rollback_lists_too_little": _rollbacks,
     "rollback_keeps_a_dependent": _rollbacks,
     "lineage_stays_after_rollback": _rollbacks,
@@ -61,10 +82,18 @@ CHANCES: dict[str, Callable[[int, Faults], float]] = {
     "repeat_never_reaches_people": lambda _, faults: faults.bad_output * faults.same_bad_again,
     "timeouts_refunded": lambda _, faults: faults.never_returns + faults.worker_lost,
     "approval_of_another_output": lambda _, faults: faults.late_command,
-    "parked_for_ever": lambda _, faults: _survives(faults) * faults.bad_output * (not faults.parked_run_moved),
-    "effects_undone_by_a_rejection": lambda seed, faults: _journals(seed, faults) * faults.bad_output,
-    "effects_undone_by_a_rollback": lambda seed, faults: _journals(seed, faults) * _rollbacks(seed, faults),
-    "rewind_passes_the_last_effect": lambda seed, faults: _journals(seed, faults) * faults.bad_output,
+    "parked_for_ever": lambda _, faults: (
+        _survives(faults) * faults.bad_output * (not faults.parked_run_moved)
+    ),
+    "effects_undone_by_a_rejection": lambda seed, faults: (
+        _journals(seed, faults) * faults.bad_output
+    ),
+    "effects_undone_by_a_rollback": lambda seed, faults: (
+        _journals(seed, faults) * _rollbacks(seed, faults)
+    ),
+    "rewind_passes_the_last_effect": lambda seed, faults: (
+        _journals(seed, faults) * faults.bad_output
+    ),
     "rejected_work_given_back": lambda seed, faults: _journals(seed, faults) * faults.bad_output,
     "answer_outlives_a_rejection": lambda seed, faults: _journals(seed, faults) * faults.bad_output,
     "run_ends_before_its_effect": lambda seed, faults: _journals(seed, faults) * faults.step_raises,
@@ -77,7 +106,8 @@ CHANCES: dict[str, Callable[[int, Faults], float]] = {
     "children_lost_with_their_owner": _children,
 }
 
-# These seeds are tried first. A seed that is out of date only costs time; `python -m tests.simulator --bug NAME` lists new ones.
+# These seeds are tried first. A seed that is out of date only costs time;
+# `python -m tests.simulator --bug NAME` lists new ones.
 CAUGHT_BY = {
     "approval_of_another_output": 2,
     "fault_is_a_pass": 14,
@@ -117,14 +147,21 @@ def _faults() -> list[Faults]:
 
 def seeds_for(bug: str) -> list[int]:
     chance = CHANCES.get(bug, lambda *_: 0.0)
-    return sorted(SEEDS, key=lambda seed: (seed != CAUGHT_BY.get(bug), -chance(seed, _faults()[seed])))
+    return sorted(
+        SEEDS, key=lambda seed: (seed != CAUGHT_BY.get(bug), -chance(seed, _faults()[seed]))
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
-    outcome = next((outcome for outcome in (simulate(seed, bug) for seed in seeds_for(bug)) if outcome.law), None)
+    outcome = next(
+        (outcome for outcome in (simulate(seed, bug) for seed in seeds_for(bug)) if outcome.law),
+        None,
+    )
     assert outcome is not None
-    assert not any(name in outcome.law + outcome.what for name in ("AttributeError", "TypeError")), f"it no longer fits: {outcome.what}"
+    assert not any(
+        name in outcome.law + outcome.what for name in ("AttributeError", "TypeError")
+    ), f"it no longer fits: {outcome.what}"
     assert not simulate(outcome.seed).law
     assert simulate(outcome.seed, bug).what == outcome.what

@@ -1,4 +1,6 @@
-"""The simulator: every law holds on the smoke seeds, interesting things happen in them, and a seed repeats itself."""
+"""The simulator: every law holds on the smoke seeds, interesting things happen in them, and a seed
+repeats itself.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +22,15 @@ from tests.simulator.mutants import BUGS
 from tests.simulator.world import World
 
 ROOT = Path(__file__).resolve().parents[2]
-SMOKE_SEEDS = (*range(200), 211, 243, 519, 1187, 1599, 2019)  # the last seeds add rare events with effects and questions
-QUICK_BUGS = ("act_before_persist", "no_owner_check", "commit_without_certificate", "finished_twice", "budget_starts_anew")
+# The last seeds add rare events with effects and questions.
+SMOKE_SEEDS = (*range(200), 211, 243, 519, 1187, 1599, 2019)
+QUICK_BUGS = (
+    "act_before_persist",
+    "no_owner_check",
+    "commit_without_certificate",
+    "finished_twice",
+    "budget_starts_anew",
+)
 
 
 @pytest.fixture(scope="module")
@@ -30,15 +39,23 @@ def smoke() -> list[Outcome]:
 
 
 def test_every_law_holds_on_the_smoke_seeds(smoke: list[Outcome]) -> None:
-    broken = [f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed)}" for outcome in smoke if outcome.law]
+    broken = [
+        f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed)}"
+        for outcome in smoke
+        if outcome.law
+    ]
     assert not broken, "\n".join(broken)
 
 
-def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(smoke: list[Outcome]) -> None:
+def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(
+    smoke: list[Outcome],
+) -> None:
     seen: Counter[str] = Counter()
     for outcome in smoke:
         seen.update(outcome.seen)
-    expected = {one.name for one in fields(Faults)} | {record.__name__ for record in get_args(Record)}
+    expected = {one.name for one in fields(Faults)} | {
+        record.__name__ for record in get_args(Record)
+    }
     expected |= {
         "run succeeded",
         "run failed",
@@ -50,26 +67,75 @@ def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(smoke: li
         "probe",
         "tail lost",
     }
-    expected |= {"instant verdict", "step waits for the lease", "submitted again", "caller receives the result", "delivery timed"}
-    expected |= {"stale execution", "operator resumes", "answer fenced", "answer leased", "answer moved"}
-    expected |= {f"error {name}" for name in ("BudgetExhausted", "MaxRetriesExceeded", "ApprovalDenied", "CircuitBreakerOpen")}
-    expected |= {"call given back", "equal calls in parallel", "answered twice", "answered while cancelled"}
+    expected |= {
+        "instant verdict",
+        "step waits for the lease",
+        "submitted again",
+        "caller receives the result",
+        "delivery timed",
+    }
+    expected |= {
+        "stale execution",
+        "operator resumes",
+        "answer fenced",
+        "answer leased",
+        "answer moved",
+    }
+    expected |= {
+        f"error {name}"
+        for name in (
+            "BudgetExhausted",
+            "MaxRetriesExceeded",
+            "ApprovalDenied",
+            "CircuitBreakerOpen",
+        )
+    }
+    expected |= {
+        "call given back",
+        "equal calls in parallel",
+        "answered twice",
+        "answered while cancelled",
+    }
     expected |= {"effect after a rejection", "effect after a rollback", "fork after an effect"}
-    expected |= {"replay after a rewind", "question asked again", "child suspends its parent", "command wake", "effect not sent"}
-    expected |= {"effect outlives its attempt", "effect of an earlier attempt awaited", "effect of unknown outcome"}
+    expected |= {
+        "replay after a rewind",
+        "question asked again",
+        "child suspends its parent",
+        "command wake",
+        "effect not sent",
+    }
+    expected |= {
+        "effect outlives its attempt",
+        "effect of an earlier attempt awaited",
+        "effect of unknown outcome",
+    }
     assert sorted(expected - (+seen).keys()) == []
 
 
 def test_the_same_seed_gives_the_same_bytes(smoke: list[Outcome]) -> None:
-    assert [simulate(seed).digest for seed in SMOKE_SEEDS[:40]] == [outcome.digest for outcome in smoke[:40]]
+    assert [simulate(seed).digest for seed in SMOKE_SEEDS[:40]] == [
+        outcome.digest for outcome in smoke[:40]
+    ]
     assert len({outcome.digest for outcome in smoke}) == len(smoke)
 
 
-def test_the_same_seed_gives_the_same_bytes_in_a_process_with_other_hashes(smoke: list[Outcome]) -> None:
-    script = "from tests.simulator.__main__ import simulate\nprint([simulate(seed).digest for seed in range(25)])"
+def test_the_same_seed_gives_the_same_bytes_in_a_process_with_other_hashes(
+    smoke: list[Outcome],
+) -> None:
+    script = (
+        "from tests.simulator.__main__ import simulate\nprint([simulate(seed).digest for seed in "
+        "range(25)])"
+    )
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        found = subprocess.run([sys.executable, "-c", script], cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
+        found = subprocess.run(
+            [sys.executable, "-c", script],
+            cwd=ROOT,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
+        )
         assert found.stdout.strip() == str([outcome.digest for outcome in smoke[:25]])
 
 
@@ -78,12 +144,20 @@ def test_a_world_without_faults_finishes_every_run(monkeypatch: pytest.MonkeyPat
     for seed in range(40):
         world = World(seed)
         world.run()
-        budgets = sum(world.seen[f"error {name}"] for name in ("BudgetExhausted", "MaxRetriesExceeded"))
-        budgets += world.seen["error OutputUndecided"] * world.agents.have_children  # a child asks, and its parent may not wait
+        budgets = sum(
+            world.seen[f"error {name}"] for name in ("BudgetExhausted", "MaxRetriesExceeded")
+        )
+        # A child asks, and its parent may not wait.
+        budgets += world.seen["error OutputUndecided"] * world.agents.have_children
         with_their_parents = world.seen["run cancelled"]
         assert world.seen["run succeeded"] + budgets + with_their_parents == len(world.scenarios)
         assert not with_their_parents or (budgets and world.agents.have_children)
-        assert world.seen["RolledBack"] == world.seen["stale execution"] == world.seen["answer moved"] == 0
+        assert (
+            world.seen["RolledBack"]
+            == world.seen["stale execution"]
+            == world.seen["answer moved"]
+            == 0
+        )
 
 
 def test_whole_worlds_differ_in_the_faults_they_have() -> None:
@@ -107,7 +181,9 @@ def test_a_mutant_leaves_nothing_behind() -> None:
     assert simulate(3).digest == before
 
 
-def test_a_broken_law_prints_the_command_that_repeats_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_broken_law_prints_the_command_that_repeats_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert main(["--seeds", "1", "--from", "0", "--bug", "finished_twice"]) == 1
     printed = capsys.readouterr().out
     assert "seed 0 breaks a law: nothing_follows_the_end" in printed

@@ -1,6 +1,8 @@
-"""One seed of the cluster simulation: real coordinators and a real client, with a simulated network, breaker, workers, verifiers and users.
+"""One seed of the cluster simulation: real coordinators and a real client, with a simulated
+network, breaker, workers, verifiers and users.
 
-A phase with faults is followed by a phase without, in which every run must finish. Everything that happens goes into a digest.
+A phase with faults is followed by a phase without, in which every run must finish. Everything that
+happens goes into a digest.
 """
 
 from __future__ import annotations
@@ -62,7 +64,12 @@ class World:
         self.checkers = Checkers(self.tally, self.seen)
         self.store = FlakyStore(self)
         self.breakers = ScopedBreakers(
-            BreakerPolicy(failure_threshold=2, cooldown_s=8.0, runs_min=self.rng.choice((1, 2)), probe_ttl_s=10.0)
+            BreakerPolicy(
+                failure_threshold=2,
+                cooldown_s=8.0,
+                runs_min=self.rng.choice((1, 2)),
+                probe_ttl_s=10.0,
+            )
         )
         self.services = Services(self)
         self.operators = Operators(self)
@@ -76,7 +83,7 @@ class World:
         faults = Faults.drawn(rng or Random(seed))
         return faults.without_infrastructure() if _is_calm(seed) else faults
 
-    # --- time and chance ---------------------------------------------------------------------------------------------------
+    # --- time and chance ---
 
     @property
     def now(self) -> float:
@@ -105,7 +112,7 @@ class World:
         """Of everything that happened so far."""
         return self._digest.hexdigest()
 
-    # --- errors inside processes -------------------------------------------------------------------------------------------
+    # --- errors inside processes ---
 
     def new_loop(self) -> VirtualLoop:
         """Return the event loop for a new process. An unexpected error in it ends the simulation."""
@@ -132,7 +139,7 @@ class World:
         if error is not None and not isinstance(error, AgentRaftError):
             self.fail(error)
 
-    # --- the course of a world ---------------------------------------------------------------------------------------------
+    # --- the course of a world ---
 
     def run(self) -> None:
         """Run both phases and the final checks. Raises Violation."""
@@ -173,7 +180,9 @@ class World:
         self.services.report_disowned()
 
     def _stop_if_over(self) -> None:
-        if self.clock.elapsed_s > SAFETY_S + LIVENESS_S or all(self._is_over(scenario.run_id) for scenario in self.scenarios):
+        if self.clock.elapsed_s > SAFETY_S + LIVENESS_S or all(
+            self._is_over(scenario.run_id) for scenario in self.scenarios
+        ):
             self.clock.stop()
         else:
             self.after(_END_CHECK_S, self._stop_if_over)
@@ -201,7 +210,10 @@ class World:
                 raise Violation("law 6: every run finishes", f"{run} is not in the store")
             log = self.checkers.logs[run]
             if log.finished is None:
-                raise Violation("law 6: every run finishes", f"{run} does not; parked on {log.parked}, {log.count} records")
+                raise Violation(
+                    "law 6: every run finishes",
+                    f"{run} does not; parked on {log.parked}, {log.count} records",
+                )
             self.checkers.at_end(run, self.store.table.read(run))
             self.agents.check_forks(run, self.store.table.read(run))
             self.seen[f"run {log.finished.outcome}"] += 1

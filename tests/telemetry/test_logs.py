@@ -15,8 +15,8 @@ import pytest
 from agentraft_ray import Event, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.telemetry import JsonFormatter
 from agentraft_ray.telemetry._logs import FIELDS, running_step
-from tests.spans import recorded
 from tests.architecture.syntax_trees import tree_of
+from tests.spans import recorded
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -49,9 +49,19 @@ async def test_what_a_step_logs_names_its_run_step_and_attempt(lines: Any) -> No
         log.info("in a thread")
         return "done"
 
-    await wrap(Pipeline([Step("later", later), Step("sync", sync)]), store="memory").run(Task("goal", id="r"))
-    told = [(line["message"], line["run_id"], line["step"], line["attempt"]) for line in lines() if line["logger"] == "theirs"]
-    assert told == [("reading 3 pages", "r", "later", 0), ("reading 3 pages", "r", "later", 1), ("in a thread", "r", "sync", 0)]
+    await wrap(Pipeline([Step("later", later), Step("sync", sync)]), store="memory").run(
+        Task("goal", id="r")
+    )
+    told = [
+        (line["message"], line["run_id"], line["step"], line["attempt"])
+        for line in lines()
+        if line["logger"] == "theirs"
+    ]
+    assert told == [
+        ("reading 3 pages", "r", "later", 0),
+        ("reading 3 pages", "r", "later", 1),
+        ("in a thread", "r", "sync", 0),
+    ]
     assert running_step.get() is None
 
 
@@ -59,7 +69,9 @@ async def test_our_own_lines_name_their_run_in_a_field(lines: Any) -> None:
     def hook(event: Event) -> None:
         raise RuntimeError("a hook that fails")
 
-    await wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory", on_event=hook).run(Task("goal", id="r"))
+    await wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory", on_event=hook).run(
+        Task("goal", id="r")
+    )
     ours = [line for line in lines() if line["logger"] == "agentraft_ray"]
     assert {line["run_id"] for line in ours} == {"r"}
     assert any(line.get("step") == "a" for line in ours)
@@ -77,11 +89,16 @@ async def test_lines_within_a_span_name_it(lines: Any) -> None:
         await wrap(Pipeline([Step("a", step)]), store="memory").run(Task("goal"))
     (line,) = lines()
     attempt = spans.one("invoke_agent a").context
-    assert (line["trace_id"], line["span_id"]) == (f"{attempt.trace_id:032x}", f"{attempt.span_id:016x}")
+    assert (line["trace_id"], line["span_id"]) == (
+        f"{attempt.trace_id:032x}",
+        f"{attempt.span_id:016x}",
+    )
 
 
 def test_a_line_is_one_line_whatever_is_in_it() -> None:
-    record = logging.LogRecord("x", logging.WARNING, __file__, 1, 'two\nlines "quoted" %s', (object(),), None)
+    record = logging.LogRecord(
+        "x", logging.WARNING, __file__, 1, 'two\nlines "quoted" %s', (object(),), None
+    )
     line = JsonFormatter().format(record)
     assert "\n" not in line
     assert json.loads(line)["message"].startswith('two\nlines "quoted" <object')
@@ -90,12 +107,22 @@ def test_a_line_is_one_line_whatever_is_in_it() -> None:
 def test_log_calls_that_speak_of_a_run_carry_its_id_as_a_field() -> None:
     """Found in the source: a message with the word run before a placeholder, without `extra`."""
     wrong = []
-    for file in [*(ROOT / "agentraft_ray").rglob("*.py"), *(ROOT / "actors").rglob("*.py"), *(ROOT / "cluster").rglob("*.py")]:
+    for file in [
+        *(ROOT / "agentraft_ray").rglob("*.py"),
+        *(ROOT / "actors").rglob("*.py"),
+        *(ROOT / "cluster").rglob("*.py"),
+    ]:
         for node in ast.walk(tree_of(file)):
-            is_log = isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and ast.unparse(node.func.value) == "_log"
+            is_log = (
+                isinstance(node, ast.Call)
+                and isinstance(node.func, ast.Attribute)
+                and ast.unparse(node.func.value) == "_log"
+            )
             if not is_log or not node.args or not isinstance(node.args[0], ast.Constant):
                 continue
-            if "run %s" in str(node.args[0].value) and not any(word.arg == "extra" for word in node.keywords):
+            if "run %s" in str(node.args[0].value) and not any(
+                word.arg == "extra" for word in node.keywords
+            ):
                 wrong.append(f"{file.name}:{node.lineno}")
     assert wrong == []
     assert {"run_id", "step"} <= set(FIELDS)

@@ -1,4 +1,6 @@
-"""Metrics: what is counted agrees with what happened, labels are few, and the text is what Prometheus reads."""
+"""Metrics: what is counted agrees with what happened, labels are few, and the text is what
+Prometheus reads.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,9 @@ def series(meter: Meter) -> dict[tuple[str, ...], float]:
     found = {}
     for family in text_string_to_metric_families(meter.text()):
         for sample in family.samples:
-            found[sample.name, *(f"{name}={value}" for name, value in sorted(sample.labels.items()))] = sample.value
+            found[
+                sample.name, *(f"{name}={value}" for name, value in sorted(sample.labels.items()))
+            ] = sample.value
     return found
 
 
@@ -55,14 +59,26 @@ def flaky(ctx: StepContext) -> str:
 
 async def test_what_is_counted_is_what_happened(meter: Meter) -> None:
     verifier = MockVerifier({"flaky": [ErrorType.NONE, ErrorType.GOAL_DRIFT, ErrorType.NONE]})
-    coordinator = wrap(Pipeline([Step("flaky", flaky), Step("after", flaky)], "p"), store="memory", verifier=verifier)
+    coordinator = wrap(
+        Pipeline([Step("flaky", flaky), Step("after", flaky)], "p"),
+        store="memory",
+        verifier=verifier,
+    )
     for number in range(3):
         await coordinator.run(Task("goal", id=f"r{number}"))
     found = series(meter)
     assert found["agentraft_runs_started_total", "pipeline=p"] == 3
     assert found["agentraft_runs_finished_total", "outcome=succeeded", "pipeline=p"] == 3
     assert found["agentraft_steps_committed_total", "pipeline=p", "step=flaky"] == 3
-    assert found["agentraft_attempts_rejected_total", "error_class=GOAL_DRIFT", "pipeline=p", "step=flaky"] == 3
+    assert (
+        found[
+            "agentraft_attempts_rejected_total",
+            "error_class=GOAL_DRIFT",
+            "pipeline=p",
+            "step=flaky",
+        ]
+        == 3
+    )
     assert found["agentraft_attempts_failed_total", "cause=raised", "pipeline=p", "step=flaky"] == 3
     assert found["agentraft_verdicts_total", "pipeline=p", "step=flaky", "verdict=pass"] == 3
     assert found["agentraft_verdicts_total", "pipeline=p", "step=flaky", "verdict=reject"] == 3
@@ -94,7 +110,9 @@ async def test_costs_waits_and_rollbacks_are_counted_once(meter: Meter) -> None:
     found = series(meter)
     assert found["agentraft_rollbacks_total", "pipeline=p"] == 1
     assert found["agentraft_runs_parked_total", "pipeline=p", "reason=approval"] >= 1
-    assert found["agentraft_tokens_total", "pipeline=p"] == (await coordinator.result("r")).cost.tokens
+    assert (
+        found["agentraft_tokens_total", "pipeline=p"] == (await coordinator.result("r")).cost.tokens
+    )
     assert found["agentraft_usd_total", "pipeline=p"] == pytest.approx(4 * 0.25)
 
 
@@ -102,12 +120,27 @@ async def test_repeats_of_a_block_share_a_label_and_no_label_names_a_run(meter: 
     pipeline = Pipeline.repeat(Step("move", lambda ctx: "done"), 50)
     await wrap(pipeline, store="memory").run(Task("goal", id="run-id-of-this-test"))
     assert "run-id-of-this-test" not in meter.text()
-    committed = {key: value for key, value in series(meter).items() if key[0] == "agentraft_steps_committed_total"}
+    committed = {
+        key: value
+        for key, value in series(meter).items()
+        if key[0] == "agentraft_steps_committed_total"
+    }
     assert list(committed.values()) == [50]
 
 
 def test_every_label_is_one_that_has_few_values() -> None:
-    allowed = {"pipeline", "step", "outcome", "reason", "error_class", "cause", "verdict", "role", "tool", "rule"}
+    allowed = {
+        "pipeline",
+        "step",
+        "outcome",
+        "reason",
+        "error_class",
+        "cause",
+        "verdict",
+        "role",
+        "tool",
+        "rule",
+    }
     assert {label for metric in METRICS for label in metric.labels} <= allowed
     names = [metric.name for metric in METRICS]
     assert len(names) == len(set(names))
@@ -129,18 +162,39 @@ def test_the_text_is_what_prometheus_reads() -> None:
     meter.add(RUNS_FINISHED, 2, 'a "quoted"\\ name\n', "failed")
     for seconds in (0.0005, 0.001, 0.3, 10_000.0):
         meter.distribution(STEP_SECONDS, "p", "s").observe(seconds)
-    families = {family.name: family for family in text_string_to_metric_families(meter.text({"deployment": "d"}))}
+    families = {
+        family.name: family
+        for family in text_string_to_metric_families(meter.text({"deployment": "d"}))
+    }
     (sample,) = families["agentraft_runs_finished"].samples
-    assert sample.labels == {"deployment": "d", "pipeline": 'a "quoted"\\ name\n', "outcome": "failed"}
-    buckets = {one.labels["le"]: one.value for one in families["agentraft_step_seconds"].samples if one.name.endswith("_bucket")}
-    assert (buckets["0.001"], buckets["0.1"], buckets["0.5"], buckets["900"], buckets["+Inf"]) == (2, 2, 3, 3, 4)
-    assert {one.name for one in families["agentraft_step_seconds"].samples} == set(exported_names(STEP_SECONDS, ""))
+    assert sample.labels == {
+        "deployment": "d",
+        "pipeline": 'a "quoted"\\ name\n',
+        "outcome": "failed",
+    }
+    buckets = {
+        one.labels["le"]: one.value
+        for one in families["agentraft_step_seconds"].samples
+        if one.name.endswith("_bucket")
+    }
+    assert (buckets["0.001"], buckets["0.1"], buckets["0.5"], buckets["900"], buckets["+Inf"]) == (
+        2,
+        2,
+        3,
+        3,
+        4,
+    )
+    assert {one.name for one in families["agentraft_step_seconds"].samples} == set(
+        exported_names(STEP_SECONDS, "")
+    )
     assert Meter().text() == ""
 
 
 async def test_nothing_is_collected_before_it_is_asked_for() -> None:
     assert collecting() is None
-    assert (await wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory").run(Task("goal"))).success
+    assert (
+        await wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory").run(Task("goal"))
+    ).success
     assert collecting() is None
 
 
@@ -152,8 +206,16 @@ def test_a_process_has_one_meter(meter: Meter) -> None:
 
 
 def test_the_figures_of_the_table_are_those_that_actors_have() -> None:
-    source = {role: _figures_source(role) for role in ("coordinator", "worker", "verifier", "store", "breaker")}
-    missing = [(metric.name, role) for metric in METRICS for role in metric.roles if f'"{metric.figure}"' not in source[role]]
+    source = {
+        role: _figures_source(role)
+        for role in ("coordinator", "worker", "verifier", "store", "breaker")
+    }
+    missing = [
+        (metric.name, role)
+        for metric in METRICS
+        for role in metric.roles
+        if f'"{metric.figure}"' not in source[role]
+    ]
     assert missing == []
 
 
@@ -164,5 +226,9 @@ def _figures_source(role: str) -> str:
         "verifier": ["verifier", "hosting"],
         "breaker": ["breaker/actor"],
     }
-    tally = "../agentraft_ray/checkpoint/_group_commit"  # which coordinators and the store actor have in common
-    return "".join((ROOT / "actors" / f"{name}.py").read_text() for name in [*files.get(role, [role]), "control", tally])
+    # Which coordinators and the store actor have in common.
+    tally = "../agentraft_ray/checkpoint/_group_commit"
+    return "".join(
+        (ROOT / "actors" / f"{name}.py").read_text()
+        for name in [*files.get(role, [role]), "control", tally]
+    )

@@ -1,4 +1,6 @@
-"""Spans of runs in one process: one connected trace, whatever a run goes through, that says what the log says and quotes nothing."""
+"""Spans of runs in one process: one connected trace, whatever a run goes through, that says what
+the log says and quotes nothing.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,17 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 
-from agentraft_ray import ErrorType, InMemoryCheckpointStore, Limits, MockVerifier, Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    ErrorType,
+    InMemoryCheckpointStore,
+    Limits,
+    MockVerifier,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray._protocol.records import RunAdmitted, decode_record
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.telemetry._tracing import current_trace, span_context_of, trace_text
@@ -63,7 +75,9 @@ async def test_a_run_is_one_trace_of_run_steps_attempts_and_verdicts(spans: Span
     assert verdict.attributes["gen_ai.evaluation.score.label"] == "pass"
 
 
-async def test_the_calls_of_a_step_are_spans_of_its_attempt_that_quote_nothing(spans: Spans) -> None:
+async def test_the_calls_of_a_step_are_spans_of_its_attempt_that_quote_nothing(
+    spans: Spans,
+) -> None:
     async def agent(ctx: StepContext) -> str:
         await ctx.call(asyncio.sleep, 0.02, "a secret")
         return str(await ctx.once("pay the secret", str.upper, "done"))
@@ -72,13 +86,18 @@ async def test_the_calls_of_a_step_are_spans_of_its_attempt_that_quote_nothing(s
     spans.check_one_trace()
     call, effect = [span for span in spans.all() if span.name == "call agent"]
     assert spans.path(call)[1:-1] == ["invoke_workflow audit", "step agent", "invoke_agent agent"]
-    assert (call.attributes["agentraft.call.kind"], call.attributes["agentraft.call.name"]) == ("call", "asyncio.tasks.sleep")
+    assert (call.attributes["agentraft.call.kind"], call.attributes["agentraft.call.name"]) == (
+        "call",
+        "asyncio.tasks.sleep",
+    )
     assert call.end_time - call.start_time >= 20_000_000
     assert effect.attributes["agentraft.call.kind"] == "effect"
     assert "secret" not in str([span.attributes for span in spans.all()])
 
 
-async def test_a_run_is_part_of_the_callers_trace_and_what_a_step_makes_is_part_of_its_attempt(spans: Spans) -> None:
+async def test_a_run_is_part_of_the_callers_trace_and_what_a_step_makes_is_part_of_its_attempt(
+    spans: Spans,
+) -> None:
     def sync(ctx: StepContext) -> str:
         with spans.tracer.start_as_current_span("chat model-a"):
             return "done"
@@ -89,11 +108,23 @@ async def test_a_run_is_part_of_the_callers_trace_and_what_a_step_makes_is_part_
         return "done"
 
     with spans.tracer.start_as_current_span("GET /audit"):
-        await wrap(Pipeline([Step("sync", sync), Step("later", later)], "p"), store="memory").run(Task("goal"))
+        await wrap(Pipeline([Step("sync", sync), Step("later", later)], "p"), store="memory").run(
+            Task("goal")
+        )
     spans.check_one_trace()
     above = ["GET /audit", "submit p", "invoke_workflow p"]
-    assert spans.path(spans.one("chat model-a")) == [*above, "step sync", "invoke_agent sync", "chat model-a"]
-    assert spans.path(spans.one("chat model-b")) == [*above, "step later", "invoke_agent later", "chat model-b"]
+    assert spans.path(spans.one("chat model-a")) == [
+        *above,
+        "step sync",
+        "invoke_agent sync",
+        "chat model-a",
+    ]
+    assert spans.path(spans.one("chat model-b")) == [
+        *above,
+        "step later",
+        "invoke_agent later",
+        "chat model-b",
+    ]
 
 
 async def test_retries_are_attempts_of_one_step_and_say_what_was_wrong(spans: Spans) -> None:
@@ -103,11 +134,17 @@ async def test_retries_are_attempts_of_one_step_and_say_what_was_wrong(spans: Sp
         return f"done {ctx.attempt}"
 
     verifier = MockVerifier({"flaky": [ErrorType.NONE, ErrorType.GOAL_DRIFT, ErrorType.NONE]})
-    result = await wrap(Pipeline([Step("flaky", flaky)]), store="memory", verifier=verifier).run(Task("goal"))
+    result = await wrap(Pipeline([Step("flaky", flaky)]), store="memory", verifier=verifier).run(
+        Task("goal")
+    )
     assert result.success
     attempts = spans.named("invoke_agent flaky")
     assert [one.attributes["agentraft.attempt.number"] for one in attempts] == [0, 1, 2]
-    assert [one.attributes["agentraft.result"] for one in attempts] == ["failed", "rejected", "committed"]
+    assert [one.attributes["agentraft.result"] for one in attempts] == [
+        "failed",
+        "rejected",
+        "committed",
+    ]
     assert [one.attributes.get("error.type") for one in attempts] == ["raised", "GOAL_DRIFT", None]
     assert [one.status.is_ok for one in attempts] == [False, False, True]
     assert [one.attributes["agentraft.attempt.hinted"] for one in attempts] == [False, True, True]
@@ -115,7 +152,9 @@ async def test_retries_are_attempts_of_one_step_and_say_what_was_wrong(spans: Sp
     spans.check_one_trace()
 
 
-async def test_a_rollback_ends_what_it_removes_and_the_new_span_of_a_step_is_linked_to_the_old_one(spans: Spans) -> None:
+async def test_a_rollback_ends_what_it_removes_and_the_new_span_of_a_step_is_linked_to_the_old_one(
+    spans: Spans,
+) -> None:
     seen: list[str] = []
 
     async def judge(request: VerifyInput) -> VerificationResult:
@@ -126,13 +165,23 @@ async def test_a_rollback_ends_what_it_removes_and_the_new_span_of_a_step_is_lin
             return VerificationResult.fail(ErrorType.HALLUCINATION)
         return VerificationResult.ok()
 
-    result = await wrap(Pipeline([say("a"), say("b"), say("c")], "p"), store="memory", verifier=CallableVerifier(judge)).run(Task("goal"))
+    result = await wrap(
+        Pipeline([say("a"), say("b"), say("c")], "p"),
+        store="memory",
+        verifier=CallableVerifier(judge),
+    ).run(Task("goal"))
     assert result.success
     spans.check_one_trace()
     first, second = spans.named("step a")
-    assert (first.attributes["agentraft.step.lineage"], second.attributes["agentraft.step.lineage"]) == (0, 1)
+    assert (
+        first.attributes["agentraft.step.lineage"],
+        second.attributes["agentraft.step.lineage"],
+    ) == (0, 1)
     assert spans.links(second) == [("continues", "step a")]
-    assert spans.named("step b")[1].links[0].context.span_id == spans.named("step b")[0].context.span_id
+    assert (
+        spans.named("step b")[1].links[0].context.span_id
+        == spans.named("step b")[0].context.span_id
+    )
     assert spans.named("evaluate a")[1].attributes["agentraft.verdict.suspect"] is True
     (event,) = spans.one("invoke_workflow p").events
     assert event.name == "rolled_back"
@@ -141,8 +190,14 @@ async def test_a_rollback_ends_what_it_removes_and_the_new_span_of_a_step_is_lin
     assert [one.attributes["agentraft.result"] for one in accuser] == ["removed", "committed"]
 
 
-async def test_waiting_is_in_no_span_and_what_follows_is_linked_to_what_was_before(spans: Spans) -> None:
-    coordinator = wrap(Pipeline([say("a"), say("b", needs_approval=True), say("c")], "p"), store="memory", limits=QUICK)
+async def test_waiting_is_in_no_span_and_what_follows_is_linked_to_what_was_before(
+    spans: Spans,
+) -> None:
+    coordinator = wrap(
+        Pipeline([say("a"), say("b", needs_approval=True), say("c")], "p"),
+        store="memory",
+        limits=QUICK,
+    )
     parked = await coordinator.run(Task("goal", id="r"))
     assert parked.is_parked
     waited_from = max(span.end_time or 0 for span in spans.all())
@@ -151,11 +206,17 @@ async def test_waiting_is_in_no_span_and_what_follows_is_linked_to_what_was_befo
     spans.check_one_trace()
     before, after = spans.named("invoke_workflow p")
     assert before.attributes["agentraft.run.waiting_for"] == ("approval",)
-    assert (before.attributes["agentraft.run.epoch"], after.attributes["agentraft.run.epoch"]) == (1, 2)
+    assert (before.attributes["agentraft.run.epoch"], after.attributes["agentraft.run.epoch"]) == (
+        1,
+        2,
+    )
     assert spans.links(after) == [("continues", "invoke_workflow p")]
     assert after.links[0].context.span_id == before.context.span_id
     assert before.end_time <= waited_from <= after.start_time
-    assert [one.attributes["agentraft.result"] for one in spans.named("step b")] == ["waiting", "committed"]
+    assert [one.attributes["agentraft.result"] for one in spans.named("step b")] == [
+        "waiting",
+        "committed",
+    ]
 
 
 async def test_a_fork_is_a_trace_of_its_own_linked_to_that_of_its_origin(spans: Spans) -> None:
@@ -180,11 +241,17 @@ async def test_running_a_finished_run_again_makes_no_span(spans: Spans) -> None:
 async def test_spans_quote_nothing_that_users_or_models_wrote(spans: Spans) -> None:
     async def judge(request: VerifyInput) -> VerificationResult:
         if request.attempt == 0:
-            return VerificationResult.fail(ErrorType.GOAL_DRIFT, hint="secret", reasoning="secret", evidence=("secret",))
-        return VerificationResult.ok(reasoning="secret", cost=Cost(12, 0.5, 0.1), verifier="llm-openai:gpt-4o-mini")
+            return VerificationResult.fail(
+                ErrorType.GOAL_DRIFT, hint="secret", reasoning="secret", evidence=("secret",)
+            )
+        return VerificationResult.ok(
+            reasoning="secret", cost=Cost(12, 0.5, 0.1), verifier="llm-openai:gpt-4o-mini"
+        )
 
     step = say("a", goal="secret")
-    await wrap(Pipeline([step]), store="memory", verifier=CallableVerifier(judge)).run(Task("secret", {"secret": "secret"}))
+    await wrap(Pipeline([step]), store="memory", verifier=CallableVerifier(judge)).run(
+        Task("secret", {"secret": "secret"})
+    )
     assert spans.all()
     for span in spans.all():
         assert "secret" not in span.to_json()
@@ -205,7 +272,9 @@ async def test_a_run_that_the_sampler_leaves_out_makes_no_span_at_all() -> None:
 
         inner: list[trace.SpanContext] = []
         store = InMemoryCheckpointStore()
-        result = await wrap(Pipeline([Step("a", instrumented)]), store=store).run(Task("goal", id="r"))
+        result = await wrap(Pipeline([Step("a", instrumented)]), store=store).run(
+            Task("goal", id="r")
+        )
     assert result.success
     assert spans.all() == []
     admitted = decode_record((await store.read("r", 0, 1))[0])
@@ -213,7 +282,9 @@ async def test_a_run_that_the_sampler_leaves_out_makes_no_span_at_all() -> None:
     context = span_context_of(admitted.trace)
     assert context is not None
     assert not context.trace_flags.sampled
-    assert [one.trace_id for one in inner] == [context.trace_id], "what a step makes itself is left out with it, in the same trace"
+    assert [one.trace_id for one in inner] == [context.trace_id], (
+        "what a step makes itself is left out with it, in the same trace"
+    )
 
 
 async def test_without_a_provider_no_log_holds_a_trace() -> None:
@@ -228,16 +299,29 @@ async def test_without_a_provider_no_log_holds_a_trace() -> None:
 def test_a_run_without_tracing_does_not_load_opentelemetry() -> None:
     script = (
         "import sys, asyncio\nfrom agentraft_ray import wrap, Pipeline, Step, Task\n"
-        "result = wrap(Pipeline([Step('a', lambda ctx: 'done')]), store='memory').run_sync(Task('goal'))\n"
+        "result = wrap(Pipeline([Step('a', lambda ctx: 'done')]), "
+        "store='memory').run_sync(Task('goal'))\n"
         "print(result.success, any(name.startswith('opentelemetry') for name in sys.modules))"
     )
     found = subprocess.run(
-        [sys.executable, "-c", script], cwd=Path(__file__).resolve().parents[2], capture_output=True, text=True, check=True
+        [sys.executable, "-c", script],
+        cwd=Path(__file__).resolve().parents[2],
+        capture_output=True,
+        text=True,
+        check=True,
     )
     assert found.stdout.split() == ["True", "False"]
 
 
-@pytest.mark.parametrize("text", ["", "00-zz", "00-" + "0" * 32 + "-" + "1" * 16 + "-01", "99-" + "1" * 32 + "-" + "1" * 16 + "-01"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "00-zz",
+        "00-" + "0" * 32 + "-" + "1" * 16 + "-01",
+        "99-" + "1" * 32 + "-" + "1" * 16 + "-01",
+    ],
+)
 def test_what_is_no_trace_context_is_none(text: str) -> None:
     assert span_context_of(text) is None
 

@@ -90,7 +90,9 @@ async def test_check_covers_sync_steps_questions_and_child_runs() -> None:
     async def parent(ctx: StepContext) -> str:
         return await ctx.run(Pipeline([Step("pay", pay)], "child"), Task("Pay"))
 
-    run = await check_replay(coordinator_for(shop([]), parent), TASK, answer=lambda question: "7", side_effects=paid)
+    run = await check_replay(
+        coordinator_for(shop([]), parent), TASK, answer=lambda question: "7", side_effects=paid
+    )
     assert run.calls[:4] == ("price", "pay", "How much?", "pay")
     assert (len(run.calls), run.result.output, paid) == (5, "paid", [7])
 
@@ -105,12 +107,17 @@ async def test_check_does_not_crash_while_an_effect_is_running() -> None:
 
         return await ctx.once("pay", pay)
 
-    assert (await check_replay(coordinator_for(order), TASK, side_effects=paid)).calls == ("describe", "pay")
+    assert (await check_replay(coordinator_for(order), TASK, side_effects=paid)).calls == (
+        "describe",
+        "pay",
+    )
 
 
 async def test_check_finds_an_effect_outside_the_journal() -> None:
     log: list[str] = []
-    with pytest.raises(AssertionError, match=r"at call 1 \(price\):\n  extra side effects: 'start'$"):
+    with pytest.raises(
+        AssertionError, match=r"at call 1 \(price\):\n  extra side effects: 'start'$"
+    ):
         await check_replay(coordinator_for(shop(log)), TASK, side_effects=log)
 
 
@@ -174,7 +181,9 @@ async def test_only_a_call_in_flight_may_repeat_its_side_effects() -> None:
         await check_replay(coordinator_for(overlapping_calls(plain)), TASK, side_effects=plain)
     await check_replay(coordinator_for(overlapping_calls(log)), TASK, side_effects=log)
     with pytest.raises(AssertionError, match=r"call 1 \(quick\):\s+extra side effects: 'read'$"):
-        await check_replay(coordinator_for(overlapping_calls(log, is_careless=True)), TASK, side_effects=log)
+        await check_replay(
+            coordinator_for(overlapping_calls(log, is_careless=True)), TASK, side_effects=log
+        )
 
 
 async def test_recorded_call_may_not_repeat_its_side_effects() -> None:
@@ -185,4 +194,6 @@ async def test_recorded_call_may_not_repeat_its_side_effects() -> None:
         return "done"
 
     with pytest.raises(AssertionError, match="extra side effects: 'read'"):
-        await check_replay(coordinator_for(step, limits=Limits(replay_idle_s=0.05)), TASK, side_effects=log)
+        await check_replay(
+            coordinator_for(step, limits=Limits(replay_idle_s=0.05)), TASK, side_effects=log
+        )

@@ -12,7 +12,16 @@ from typing import Any
 import pytest
 
 from agentraft_ray._training.__main__ import main
-from agentraft_ray._training.dataset import Example, LabelledOutput, Pair, corrupted, examples_of, read_outputs, schedule, split
+from agentraft_ray._training.dataset import (
+    Example,
+    LabelledOutput,
+    Pair,
+    corrupted,
+    examples_of,
+    read_outputs,
+    schedule,
+    split,
+)
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import LabelledCase
 
@@ -32,7 +41,14 @@ def write(folder: Path, rows: list[Any]) -> Path:
     [
         ROW,
         ROW | {"sources": [SOURCE], "label": "CONTRADICTION"},
-        {"id": "7", "set": "shops", "model": "m", "sources": {"note": SOURCE}, "output": OUTPUT, "wrong": True},
+        {
+            "id": "7",
+            "set": "shops",
+            "model": "m",
+            "sources": {"note": SOURCE},
+            "output": OUTPUT,
+            "wrong": True,
+        },
         LabelledCase.of(OUTPUT, "HALLUCINATION", history=[("read", SOURCE)]).to_dict(),
     ],
 )
@@ -49,7 +65,10 @@ def test_spans_label_the_sentences_they_overlap(row: dict[str, Any], tmp_path: P
 def test_wrong_output_without_spans_is_one_example(tmp_path: Path) -> None:
     (example,) = examples_of(read_outputs(write(tmp_path, [ROW]))[0])
     assert example.is_unsupported
-    assert [pair.sentence for pair in example.pairs] == ["It gives discounts.", "The shop is in Oslo."]
+    assert [pair.sentence for pair in example.pairs] == [
+        "It gives discounts.",
+        "The shop is in Oslo.",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -86,11 +105,19 @@ def test_gzip(tmp_path: Path) -> None:
 def test_split_keeps_all_questions_about_a_document_together(is_logged: bool) -> None:
     outputs = [
         LabelledOutput(
-            LabelledCase.of("x", goal=f"Question {at}", inputs={"text": at % 10}, group=f"{at}" * is_logged, pipeline="p" * is_logged)
+            LabelledCase.of(
+                "x",
+                goal=f"Question {at}",
+                inputs={"text": at % 10},
+                group=f"{at}" * is_logged,
+                pipeline="p" * is_logged,
+            )
         )
         for at in range(50)
     ]
-    training, held_out = ({one.case.request.task.inputs["text"] for one in part} for part in split(outputs, 0.2))
+    training, held_out = (
+        {one.case.request.task.inputs["text"] for one in part} for part in split(outputs, 0.2)
+    )
     assert (len(training), len(held_out)) == (8, 2)
     assert split(outputs[::-1], 0.2)[1] == split(outputs, 0.2)[1][::-1]
 
@@ -113,8 +140,13 @@ def test_schedule_samples_new_supported_sentences_in_each_epoch() -> None:
         ("This is a summary of my findings.", {None}),
     ],
 )
-def test_corrupted_sentence_contradicts_its_evidence(sentence: str, expected: set[str | None]) -> None:
-    copies = (corrupted(Pair(f"{SOURCE} It did not close.", sentence), random.Random(seed)) for seed in range(50))
+def test_corrupted_sentence_contradicts_its_evidence(
+    sentence: str, expected: set[str | None]
+) -> None:
+    copies = (
+        corrupted(Pair(f"{SOURCE} It did not close.", sentence), random.Random(seed))
+        for seed in range(50)
+    )
     assert {copy and copy.sentence for copy in copies} == expected
 
 
@@ -131,9 +163,19 @@ def test_corrupted_sentence_contradicts_its_evidence(sentence: str, expected: se
     ],
 )
 def test_command_rejects_before_loading_a_model(
-    change: dict[str, Any], options: list[str], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    change: dict[str, Any],
+    options: list[str],
+    message: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    rows = [{"sources": f"Note {at}", "output": OUTPUT, "label": ("supported", "unsupported")[at % 2]} | change for at in range(40)]
-    assert main(["train", str(write(tmp_path, rows)), "--out", str(tmp_path / "model"), *options]) == 2
+    rows = [
+        {"sources": f"Note {at}", "output": OUTPUT, "label": ("supported", "unsupported")[at % 2]}
+        | change
+        for at in range(40)
+    ]
+    assert (
+        main(["train", str(write(tmp_path, rows)), "--out", str(tmp_path / "model"), *options]) == 2
+    )
     assert message in "".join(capsys.readouterr())
     assert not (tmp_path / "model").exists()

@@ -1,4 +1,6 @@
-"""Cases out of logs: what a run was asked to keep of its rejected outputs, what a verifier was shown, and whose word counts."""
+"""Cases out of logs: what a run was asked to keep of its rejected outputs, what a verifier was
+shown, and whose word counts.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +12,25 @@ from uuid import UUID
 
 import pytest
 
-from agentraft_ray import ErrorType, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task, VerificationResult, wrap
+from agentraft_ray import (
+    ErrorType,
+    InMemoryCheckpointStore,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    wrap,
+)
 from agentraft_ray.client import Client
-from agentraft_ray.verifier import Calibration, CallableVerifier, FaithfulnessVerifier, LabelledCase, VerifyInput, read_cases
+from agentraft_ray.verifier import (
+    Calibration,
+    CallableVerifier,
+    FaithfulnessVerifier,
+    LabelledCase,
+    VerifyInput,
+    read_cases,
+)
 from agentraft_ray.verifier._prompt import request_text
 from agentraft_ray.verifier.calibration._cases import write_cases
 
@@ -22,7 +40,9 @@ async def all_cases(store: InMemoryCheckpointStore) -> list[LabelledCase]:
 
 
 async def cases_in(store: InMemoryCheckpointStore) -> list[tuple[str, str, str]]:
-    return [(case.request.output, str(case.expected), case.origin) for case in await all_cases(store)]
+    return [
+        (case.request.output, str(case.expected), case.origin) for case in await all_cases(store)
+    ]
 
 
 def nobody_in_rome(request: VerifyInput) -> VerificationResult:
@@ -33,12 +53,17 @@ def nobody_in_rome(request: VerifyInput) -> VerificationResult:
 
 @pytest.mark.parametrize("size", [1, 100_000])
 @pytest.mark.parametrize("kept", [True, False])
-async def test_a_rejected_output_is_a_case_where_its_run_was_asked_to_keep_it(kept: bool, size: int) -> None:
+async def test_a_rejected_output_is_a_case_where_its_run_was_asked_to_keep_it(
+    kept: bool, size: int
+) -> None:
     store = InMemoryCheckpointStore()
     wrong, right = "in Rome " * size, "in Oslo " * size
     drafts = iter([wrong, right, wrong, right])
     coordinator = wrap(
-        Pipeline([Step("draft", lambda ctx: next(drafts))]), verifier=CallableVerifier(nobody_in_rome), store=store, keep_rejected=kept
+        Pipeline([Step("draft", lambda ctx: next(drafts))]),
+        verifier=CallableVerifier(nobody_in_rome),
+        store=store,
+        keep_rejected=kept,
     )
     for name in ("one", "two"):
         assert (await coordinator.run(Task("Where", id=name))).success
@@ -54,8 +79,16 @@ async def test_a_case_shows_what_its_verifier_was_shown() -> None:
         shown[request.step.name] = [name for name, _ in request.history]
         return VerificationResult.ok()
 
-    steps = [Step("a", lambda ctx: "1"), Step("b", lambda ctx: "2", after=()), Step("c", lambda ctx: "3", after=["b"])]
-    assert (await wrap(Pipeline(steps), verifier=CallableVerifier(judge), store=store).run(Task("Do", id="r"))).success
+    steps = [
+        Step("a", lambda ctx: "1"),
+        Step("b", lambda ctx: "2", after=()),
+        Step("c", lambda ctx: "3", after=["b"]),
+    ]
+    assert (
+        await wrap(Pipeline(steps), verifier=CallableVerifier(judge), store=store).run(
+            Task("Do", id="r")
+        )
+    ).success
     asked = {case.request.step.name: request_text(case.request) for case in await all_cases(store)}
     assert shown["c"] == ["b"]
     assert asked["c"] == "Do\nb: 2"
@@ -70,7 +103,10 @@ async def test_what_a_person_approved_is_not_called_wrong_because_a_verifier_too
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="draft")
         return nobody_in_rome(request) if is_known else VerificationResult.ok()
 
-    steps = [Step("draft", lambda ctx: next(drafts), needs_approval=True), Step("check", lambda ctx: "checked")]
+    steps = [
+        Step("draft", lambda ctx: next(drafts), needs_approval=True),
+        Step("check", lambda ctx: "checked"),
+    ]
     coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge), store=store)
     assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
     is_known = True
@@ -110,12 +146,22 @@ async def test_outputs_about_which_judges_were_unsure_or_disagreed_are_in_doubt(
 
 
 async def test_what_is_asked_after_other_outputs_is_another_request() -> None:
-    store, fetched, drafts = InMemoryCheckpointStore(), iter(["17", "93", "93"]), iter(["it is so", "it is so", "so it is"])
+    store, fetched, drafts = (
+        InMemoryCheckpointStore(),
+        iter(["17", "93", "93"]),
+        iter(["it is so", "it is so", "so it is"]),
+    )
     steps = [Step("fetch", lambda ctx: next(fetched)), Step("write", lambda ctx: next(drafts))]
-    coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(lambda request: VerificationResult.ok()), store=store)
+    coordinator = wrap(
+        Pipeline(steps),
+        verifier=CallableVerifier(lambda request: VerificationResult.ok()),
+        store=store,
+    )
     for name in ("one", "two", "three"):
         assert (await coordinator.run(Task("Read it. Say what it is.", id=name))).success
-    first, second, third = [case.group for case in await all_cases(store) if case.request.step.name == "write"]
+    first, second, third = [
+        case.group for case in await all_cases(store) if case.request.step.name == "write"
+    ]
     assert first != second
     assert second == third
 
@@ -129,8 +175,13 @@ async def test_outputs_of_any_kind_are_cases_that_a_file_can_hold(tmp_path: Path
         "odd": float("inf"),
         7: "x",
     }
-    store, steps = InMemoryCheckpointStore(), [Step("make", lambda ctx: kinds), Step("read", lambda ctx: "read")]
-    coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(lambda request: True), store=store)
+    store, steps = (
+        InMemoryCheckpointStore(),
+        [Step("make", lambda ctx: kinds), Step("read", lambda ctx: "read")],
+    )
+    coordinator = wrap(
+        Pipeline(steps), verifier=CallableVerifier(lambda request: True), store=store
+    )
     assert (await coordinator.run(Task("Do", {"by": date(2026, 3, 2)}))).success
     write_cases(tmp_path / "cases.jsonl", await all_cases(store))
     made, read = read_cases(tmp_path / "cases.jsonl")
@@ -152,17 +203,25 @@ class Invoice:
 
 async def test_a_verifier_of_instances_judges_cases_as_it_judged_the_runs(tmp_path: Path) -> None:
     def is_priced(request: VerifyInput) -> bool:
-        return request.output.lines[0].eur > 0 if request.step.name == "read" else dict(request.history)["read"].number in request.output
+        return (
+            request.output.lines[0].eur > 0
+            if request.step.name == "read"
+            else dict(request.history)["read"].number in request.output
+        )
 
     def read(ctx: StepContext) -> Invoice:
         return Invoice("17", [Line(Decimal("9.50") if ctx.is_retry else Decimal(0))])
 
     store, judge = InMemoryCheckpointStore(), CallableVerifier(is_priced)
     steps = [Step("read", read), Step("write", lambda ctx: f"We pay {ctx.outputs['read'].number}")]
-    assert (await wrap(Pipeline(steps), verifier=judge, store=store, keep_rejected=True).run(Task("Do"))).success
+    assert (
+        await wrap(Pipeline(steps), verifier=judge, store=store, keep_rejected=True).run(Task("Do"))
+    ).success
     write_cases(tmp_path / "cases.jsonl", await all_cases(store))
     measured = await Calibration.measure(judge, read_cases(tmp_path / "cases.jsonl"))
-    assert [(step.recall.rate, step.false_alarms.rate, step.faults) for step in measured.steps.values()] == [(1, 0, 0), (None, 0, 0)]
+    assert [
+        (step.recall.rate, step.false_alarms.rate, step.faults) for step in measured.steps.values()
+    ] == [(1, 0, 0), (None, 0, 0)]
 
 
 @dataclass
@@ -179,9 +238,13 @@ async def test_cases_from_a_store_get_the_scores_of_their_runs() -> None:
         return Booking(UUID("6af613b6-569c-5c22-9c37-2ed93f31d3af"), time(9, 41), Decimal("40.50"))
 
     steps = [Step("book", book), Step("find", lambda ctx: [], may_be_empty=True)]
-    result = await wrap(Pipeline(steps), verifier=verifier, store=store).run(Task("Book", {"eur": Decimal("40.50")}))
+    result = await wrap(Pipeline(steps), verifier=verifier, store=store).run(
+        Task("Book", {"eur": Decimal("40.50")})
+    )
     cases = await all_cases(store)
     assert result.success
-    assert [(await verifier.verify(case.request)).confidence for case in cases] == [step.verification.confidence for step in result.steps]
+    assert [(await verifier.verify(case.request)).confidence for case in cases] == [
+        step.verification.confidence for step in result.steps
+    ]
     assert cases[0].request.output.eur == Decimal("40.50")
     assert LabelledCase.from_dict(cases[1].to_dict()).request.step.may_be_empty

@@ -1,4 +1,6 @@
-"""`agentraft verifier logs` and `replay` read the store that the settings name, as other commands do."""
+"""`agentraft verifier logs` and `replay` read the store that the settings name, as other commands
+do.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,21 @@ pytestmark = pytest.mark.server
 
 @pytest.mark.parametrize(
     ("settings", "words"),
-    [({}, []), ({"directory": "logs", "prefix": "mine"}, ["--store", "embedded", "--directory", "logs", "--prefix", "mine"])],
+    [
+        ({}, []),
+        (
+            {"directory": "logs", "prefix": "mine"},
+            ["--store", "embedded", "--directory", "logs", "--prefix", "mine"],
+        ),
+    ],
     ids=["default", "named"],
 )
 def test_the_embedded_store_is_read_with_its_key(
-    settings: dict[str, str], words: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    settings: dict[str, str],
+    words: list[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     key = base64.b64encode(bytes(range(32))).decode()
     monkeypatch.chdir(tmp_path)
@@ -35,16 +47,23 @@ def test_the_embedded_store_is_read_with_its_key(
         store = store_of(settings_here(**settings))
         try:
             pipeline = Pipeline([Step("write", lambda ctx: "To Oslo")], "post")
-            await wrap(pipeline, verifier=MockVerifier(), store=store, encryption_key=key).run(Task("Say where", id="r1"))
+            await wrap(pipeline, verifier=MockVerifier(), store=store, encryption_key=key).run(
+                Task("Say where", id="r1")
+            )
         finally:
             await store.close()
 
     asyncio.run(run())
     assert main(["logs", "--out", "cases.jsonl", *words]) == 0
     assert [case.request.output for case in read_cases(tmp_path / "cases.jsonl")] == ["To Oslo"]
-    (tmp_path / "short.py").write_text("from agentraft_ray import RulesVerifier\nrules = RulesVerifier(max_length=5)\n")
+    (tmp_path / "short.py").write_text(
+        "from agentraft_ray import RulesVerifier\nrules = RulesVerifier(max_length=5)\n"
+    )
     assert main(["replay", "--verifier", "short:rules", *words]) == 0
     said = capsys.readouterr().out.splitlines()
     assert "    rules-l1: SCOPE_CREEP, 7 characters, more than 5" in said
     assert "would have rejected 1/1 = 100.0% (20.7 to 100.0) of what was committed" in said
-    assert "nothing that was rejected is in these logs; `agentraft run --keep-rejected` keeps it" in said
+    assert (
+        "nothing that was rejected is in these logs; `agentraft run --keep-rejected` keeps it"
+        in said
+    )

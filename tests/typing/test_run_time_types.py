@@ -9,7 +9,16 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import MockVerifier, Pipeline, RunResult, Step, StepContext, SyncStepContext, Task, wrap
+from agentraft_ray import (
+    MockVerifier,
+    Pipeline,
+    RunResult,
+    Step,
+    StepContext,
+    SyncStepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.agents import current_step
 from agentraft_ray.agents.adapter import within
 from agentraft_ray.errors import OutputMismatch
@@ -33,7 +42,9 @@ CHILD = Pipeline([invoices], "invoices")
 
 async def run(fn: Any) -> RunResult:
     """Run a step, and answer its question so that it is replayed."""
-    async with wrap(Pipeline([Step("step", fn, max_retries=0)]), verifier=MockVerifier(), store="memory") as coordinator:
+    async with wrap(
+        Pipeline([Step("step", fn, max_retries=0)]), verifier=MockVerifier(), store="memory"
+    ) as coordinator:
         result = await coordinator.run(Task("goal", id="run"))
         if result.status == "waiting":
             await coordinator.answer("run", "[1, 2]")
@@ -59,7 +70,20 @@ async def test_sync_step_receives_values_live_and_on_replay() -> None:
         return ctx.ask("Which?", schema=list[int])
 
     assert (await run(step)).output == [1, 2]
-    assert seen == [(("url", False, "ann"), ("url", True, "bob"), Invoice(1), Invoice(2), [Invoice(120)], float)] * 2
+    assert (
+        seen
+        == [
+            (
+                ("url", False, "ann"),
+                ("url", True, "bob"),
+                Invoice(1),
+                Invoice(2),
+                [Invoice(120)],
+                float,
+            )
+        ]
+        * 2
+    )
 
 
 async def test_returns_converts_plain_data() -> None:
@@ -88,9 +112,13 @@ async def test_returns_must_be_storable() -> None:
 
 def test_unknown_keyword_points_to_kwargs() -> None:
     ctx: Any = StepContext(Task("goal"))
-    with pytest.raises(TypeError, match=r"ctx.call\(\) has no option 'limit'.*kwargs=\{'limit': ...\}"):
+    with pytest.raises(
+        TypeError, match=r"ctx.call\(\) has no option 'limit'.*kwargs=\{'limit': ...\}"
+    ):
         ctx.call(get, "url", limit=3)
-    with pytest.raises(TypeError, match=r"ctx.once\(\) has no option 'name'.*kwargs=\{'name': ...\}"):
+    with pytest.raises(
+        TypeError, match=r"ctx.once\(\) has no option 'name'.*kwargs=\{'name': ...\}"
+    ):
         ctx.once("get", get, "url", name="ann")
 
 

@@ -12,16 +12,34 @@ import pytest
 
 HERE = Path(__file__).resolve().parent
 SOURCE = HERE / "typed_steps.py"
-ARGUMENTS = {"mypy": ["--config-file", str(HERE / "mypy.ini")], "pyright": ["--pythonpath", sys.executable]}
+ARGUMENTS = {
+    "mypy": ["--config-file", str(HERE / "mypy.ini")],
+    "pyright": ["--pythonpath", sys.executable],
+}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("checker", ARGUMENTS)
 def test_only_marked_lines_are_rejected(checker: str) -> None:
     pytest.importorskip(checker)
-    environment = {**os.environ, "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # skips the online check for a newer release
+    # Skips the online check for a newer release.
+    environment = {**os.environ, "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}
     command = [sys.executable, "-m", checker, *ARGUMENTS[checker], str(SOURCE)]
-    done = subprocess.run(command, cwd=HERE.parents[1], env=environment, capture_output=True, text=True, timeout=300, check=False)
-    rejected = {int(line) for line in re.findall(r"typed_steps\.py:(\d+):(?:\d+ -)? error", done.stdout)}
-    marked = {number for number, line in enumerate(SOURCE.read_text().splitlines(), 1) if line.endswith("# error")}
+    done = subprocess.run(
+        command,
+        cwd=HERE.parents[1],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    rejected = {
+        int(line) for line in re.findall(r"typed_steps\.py:(\d+):(?:\d+ -)? error", done.stdout)
+    }
+    marked = {
+        number
+        for number, line in enumerate(SOURCE.read_text().splitlines(), 1)
+        if line.endswith("# error")
+    }
     assert rejected == marked, done.stdout + done.stderr

@@ -1,4 +1,6 @@
-"""Input for the type checkers; it never runs. Lines that end in `# error` must be rejected, and all others accepted."""
+"""Input for the type checkers; it never runs. Lines that end in `# error` must be rejected, and all
+others accepted.
+"""
 
 import asyncio
 from dataclasses import dataclass

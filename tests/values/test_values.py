@@ -1,4 +1,6 @@
-"""The value that a step returned is the one that is judged, logged and read, in the class that it had, and its class runs no code again."""
+"""The value that a step returned is the one that is judged, logged and read, in the class that it
+had, and its class runs no code again.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,17 @@ import zoneinfo
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Required, TypedDict, TypeVar
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    Required,
+    TypedDict,
+    TypeVar,
+)
 
 import attrs
 import msgspec
@@ -27,7 +39,18 @@ import numpy as np
 import pydantic
 import pytest
 
-from agentraft_ray import ErrorType, Event, EventType, Pipeline, RulesVerifier, Step, StepContext, Task, Vote, wrap
+from agentraft_ray import (
+    ErrorType,
+    Event,
+    EventType,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    Vote,
+    wrap,
+)
 from agentraft_ray._runtime.outputs import OutputType
 from agentraft_ray._values import annotations
 from agentraft_ray.actors.definitions import pickled
@@ -199,7 +222,14 @@ class Framed(Circle):
     line: Line
 
 
-SIGNUP = {"when": "2026-01-01T00:00:00Z", "data": '{"a": 1}', "address": "::1", "tags": "a b", "status": "new", "size": 3}
+SIGNUP = {
+    "when": "2026-01-01T00:00:00Z",
+    "data": '{"a": 1}',
+    "address": "::1",
+    "tags": "a b",
+    "status": "new",
+    "size": 3,
+}
 
 
 def declaring(kind: Any, **options: Any) -> OutputType:
@@ -278,13 +308,17 @@ def state(value: Any) -> Any:
             value.__pydantic_fields_set__,
         )
     if isinstance(value, Invoice):
-        return type(value), state({name: item for name, item in vars(value).items() if name != "handle"})
+        return type(value), state(
+            {name: item for name, item in vars(value).items() if name != "handle"}
+        )
     if dataclasses.is_dataclass(value):
-        return type(value), [state(getattr(value, field.name)) for field in dataclasses.fields(value)]
+        return type(value), [
+            state(getattr(value, field.name)) for field in dataclasses.fields(value)
+        ]
     return type(value), value
 
 
-# --- the data of one -----------------------------------------------------------------------------------------------------------
+# --- the data of one ---
 
 
 @pytest.mark.parametrize(
@@ -292,7 +326,11 @@ def state(value: Any) -> Any:
     [
         ({"text": "a", "total": 1, "other": 5}, Line, Line("a", 1)),
         ({"items": [{"text": "a", "total": 1.5}]}, Invoice | None, Invoice([Line("a", 1.5)])),
-        (Page[Line].model_construct(rows=[{"text": "a", "total": 1}]), Page[Line], Page[Line](rows=[Line("a", 1)])),
+        (
+            Page[Line].model_construct(rows=[{"text": "a", "total": 1}]),
+            Page[Line],
+            Page[Line](rows=[Line("a", 1)]),
+        ),
         ({"pageCount": 1, "kids": [{"page_count": 2}]}, Packet, Packet(1, [Packet(2)])),
         ({"weight": 1, "note": "x"}, Parcel, Parcel(1, "x")),
         ([1, "paid"], Point, Point(1, Status.PAID)),
@@ -301,7 +339,11 @@ def state(value: Any) -> Any:
         ({"left": "1.10"}, Pair[Decimal], Pair(Decimal("1.10"))),
         ({"left": "2026-03-01"}, Pair[dt.date], Pair(dt.date(2026, 3, 1))),
         (["new"], set[Status], {Status.NEW}),
-        (["P1Y", "-P2W", "PT5M"], list[dt.timedelta], [dt.timedelta(365), dt.timedelta(-14), dt.timedelta(minutes=5)]),
+        (
+            ["P1Y", "-P2W", "PT5M"],
+            list[dt.timedelta],
+            [dt.timedelta(365), dt.timedelta(-14), dt.timedelta(minutes=5)],
+        ),
         ({"1": "a/b"}, dict[int, Path], {1: Path("a/b")}),
         ({"title": None}, Sketch, Sketch()),
         (SIGNUP, Signup, Signup.model_validate(SIGNUP)),
@@ -310,7 +352,9 @@ def state(value: Any) -> Any:
     ],
     ids=str,
 )
-def test_where_a_class_is_declared_it_is_made_of_its_data_once(data: Any, kind: Any, made: Any) -> None:
+def test_where_a_class_is_declared_it_is_made_of_its_data_once(
+    data: Any, kind: Any, made: Any
+) -> None:
     output = declaring(kind)
     written = output.encode(data)
     ran.clear()
@@ -323,12 +367,24 @@ def test_where_a_class_is_declared_it_is_made_of_its_data_once(data: Any, kind: 
 @pytest.mark.parametrize(
     ("data", "kind", "flaws"),
     [
-        ({"items": [{"text": "a", "total": 1}, {"text": 5, "total": "1,500.00"}]}, Invoice, ("items[1].text: ", "items[1].total: ")),
-        ([Line("a", 1), Line("b", [])], list[Line], ("[1].total: expected Decimal | float, got list",)),  # type: ignore[arg-type]
+        (
+            {"items": [{"text": "a", "total": 1}, {"text": 5, "total": "1,500.00"}]},
+            Invoice,
+            ("items[1].text: ", "items[1].total: "),
+        ),
+        (
+            [Line("a", 1), Line("b", [])],
+            list[Line],
+            ("[1].total: expected Decimal | float, got list",),
+        ),  # type: ignore[arg-type]
         ({"items": [{"text": "a"}]}, Invoice | None, ("items[0].total: is missing",)),
         ([{"total": "much"}], list[Order], ("[0].total: ",)),
         ({"left": "2026"}, Pair[dt.datetime], ("left: Invalid RFC3339",)),
-        ({"at": "2026"}, pydantic.create_model("Meeting", at=dt.datetime), ("at: expected a datetime as RFC 3339 has it",)),
+        (
+            {"at": "2026"},
+            pydantic.create_model("Meeting", at=dt.datetime),
+            ("at: expected a datetime as RFC 3339 has it",),
+        ),
         ({"to": "Ann", "about": 5}, Letter, ("about: expected Invoice, got int",)),
         ({}, Letter, ("to: is missing",)),
         ({}, Draft, ("to: is missing",)),
@@ -336,7 +392,11 @@ def test_where_a_class_is_declared_it_is_made_of_its_data_once(data: Any, kind: 
         ("maybe", Literal["yes", "no"], ("expected one of 'yes', 'no'",)),
         ("open", Status, ("expected one of 'new', 'paid'",)),
         ([1, 2], tuple[int, str], ("[1]: expected str, got int",)),
-        ({"left": 1.005}, Pair[Annotated[float, msgspec.Meta(multiple_of=0.01)]], ("left: must be a multiple of 0.01",)),
+        (
+            {"left": 1.005},
+            Pair[Annotated[float, msgspec.Meta(multiple_of=0.01)]],
+            ("left: must be a multiple of 0.01",),
+        ),
         ("fifteen", int, ("expected int, got str",)),
         ("a while", dt.timedelta, ("Invalid ISO8601 duration",)),
         ("P1X", dt.timedelta, ("expected timedelta, got str",)),
@@ -346,7 +406,9 @@ def test_where_a_class_is_declared_it_is_made_of_its_data_once(data: Any, kind: 
     ],
     ids=str,
 )
-def test_what_does_not_fit_is_named_with_its_place(data: Any, kind: Any, flaws: tuple[str, ...]) -> None:
+def test_what_does_not_fit_is_named_with_its_place(
+    data: Any, kind: Any, flaws: tuple[str, ...]
+) -> None:
     output = declaring(kind)
     with pytest.raises(OutputMismatch, match="step 'it'") as caught:
         output.decode(output.encode(data), is_new=True)
@@ -361,12 +423,17 @@ def test_prices_are_multiples_of_a_cent(price: float) -> None:
     assert output.decode(output.encode({"left": price})).left == price
 
 
-# --- what is said before anything runs -----------------------------------------------------------------------------------------
+# --- what is said before anything runs ---
 
 
 @pytest.mark.parametrize(
     ("kind", "words"),
-    [(Iterator[int], "Iterator"), (threading_lock := type(open), "cannot be stored"), ("Unknown", "'Unknown'"), (complex, "complex")],
+    [
+        (Iterator[int], "Iterator"),
+        (threading_lock := type(open), "cannot be stored"),
+        ("Unknown", "'Unknown'"),
+        (complex, "complex"),
+    ],
     ids=str,
 )
 def test_wrap_names_the_step_and_the_type_that_cannot_be_kept(kind: Any, words: str) -> None:
@@ -380,7 +447,23 @@ def test_wrap_names_the_step_and_the_type_that_cannot_be_kept(kind: Any, words: 
 @pytest.mark.parametrize(
     "kind",
     [
-        *(bool, int, str, bytes, bytearray, None, list, dict[str, Any], Sequence[str], dt.datetime, dt.date, Path, Decimal, Status, Shape),
+        *(
+            bool,
+            int,
+            str,
+            bytes,
+            bytearray,
+            None,
+            list,
+            dict[str, Any],
+            Sequence[str],
+            dt.datetime,
+            dt.date,
+            Path,
+            Decimal,
+            Status,
+            Shape,
+        ),
         *(
             Order,
             pydantic.JsonValue,
@@ -403,8 +486,12 @@ def test_nothing_is_said_about_what_can_be_kept(kind: Any) -> None:
     assert declaring(kind).unkept == ""
 
 
-def test_types_that_are_imported_for_type_checkers_only_are_known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "papers.py").write_text("from dataclasses import dataclass\n\n@dataclass\nclass Paper:\n    title: str\n")
+def test_types_that_are_imported_for_type_checkers_only_are_known(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "papers.py").write_text(
+        "from dataclasses import dataclass\n\n@dataclass\nclass Paper:\n    title: str\n"
+    )
     (tmp_path / "writing.py").write_text(
         textwrap.dedent("""
             from __future__ import annotations
@@ -432,11 +519,13 @@ def test_types_that_are_imported_for_type_checkers_only_are_known(tmp_path: Path
     assert type(result.output.papers[0]).__name__ == "Paper"
 
 
-# --- through the whole product -------------------------------------------------------------------------------------------------
+# --- through the whole product ---
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-async def test_verifier_later_steps_and_result_see_what_was_returned(is_durable: bool, tmp_path: Path) -> None:
+async def test_verifier_later_steps_and_result_see_what_was_returned(
+    is_durable: bool, tmp_path: Path
+) -> None:
     judged: list[Any] = []
     moment = dt.datetime(2026, 3, 1, 0, 30, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin"))
 
@@ -446,23 +535,35 @@ async def test_verifier_later_steps_and_result_see_what_was_returned(is_durable:
     def collect(ctx: StepContext) -> dict[str, Any]:
         assert ctx.task.inputs == {"at": moment, "day": dt.date(2026, 3, 1), "kinds": {"a"}}
         assert ctx.task.inputs["at"].tzinfo == moment.tzinfo
-        return {"bill": ctx.outputs["bill"], "at": moment, "name": type(ctx.outputs["bill"]).__name__}
+        return {
+            "bill": ctx.outputs["bill"],
+            "at": moment,
+            "name": type(ctx.outputs["bill"]).__name__,
+        }
 
     def judge(request: Any) -> bool:
         judged.append(request.output)
         return True
 
     store = tmp_path if is_durable else "memory"
-    async with wrap(Pipeline([bill, collect]), store=store, verifier=CallableVerifier(judge)) as coordinator:
-        result = await coordinator.run(Task("July", {"at": moment, "day": dt.date(2026, 3, 1), "kinds": {"a"}}))
+    async with wrap(
+        Pipeline([bill, collect]), store=store, verifier=CallableVerifier(judge)
+    ) as coordinator:
+        result = await coordinator.run(
+            Task("July", {"at": moment, "day": dt.date(2026, 3, 1), "kinds": {"a"}})
+        )
         assert result.success, result.error
         seen = [judged[0], judged[1]["bill"], result.output["bill"], result.steps[0].output]
     assert [state(one) for one in seen] == [state(changed_invoice())] * 4
     assert result.output["at"].utcoffset() == dt.timedelta(hours=1)
-    assert result.output["at"] + dt.timedelta(days=60) == dt.datetime(2026, 4, 30, 0, 30, tzinfo=moment.tzinfo)
+    assert result.output["at"] + dt.timedelta(days=60) == dt.datetime(
+        2026, 4, 30, 0, 30, tzinfo=moment.tzinfo
+    )
 
 
-async def test_an_output_that_does_not_fit_is_rejected_as_format_and_the_retry_learns_where() -> None:
+async def test_an_output_that_does_not_fit_is_rejected_as_format_and_the_retry_learns_where() -> (
+    None
+):
     hints: list[str | None] = []
     events: list[Event] = []
 
@@ -470,27 +571,45 @@ async def test_an_output_that_does_not_fit_is_rejected_as_format_and_the_retry_l
         hints.append(ctx.hint)
         return {"items": [{"text": "Steel", "total": 1500.0 if ctx.hint else "1,500.00"}]}  # type: ignore[return-value]
 
-    async with wrap(Pipeline([extract]), verifier=RulesVerifier(), on_event=events.append) as coordinator:
+    async with wrap(
+        Pipeline([extract]), verifier=RulesVerifier(), on_event=events.append
+    ) as coordinator:
         result = await coordinator.run(Task("t"))
     assert result.output.total == 3000.0
-    assert [event.verification.error_type for event in events if event.type is EventType.STEP_FAILED and event.verification] == [
-        ErrorType.FORMAT
-    ]
+    assert [
+        event.verification.error_type
+        for event in events
+        if event.type is EventType.STEP_FAILED and event.verification
+    ] == [ErrorType.FORMAT]
     assert hints[0] is None
     assert "items[0].total" in str(hints[1])
 
 
-def test_the_log_says_which_classes_the_inputs_of_a_task_lose(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_log_says_which_classes_the_inputs_of_a_task_lose(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     task = Task("t", {"status": Status.PAID, "line": Line("a", Decimal("1.10"))})
     result = wrap(Pipeline([Step("look", lambda ctx: ctx.task.inputs)])).run_sync(task)
-    assert result.output == {"status": "paid", "line": {"text": "a", "total": Decimal("1.10"), "due": ""}}
-    assert [name in caplog.text for name in ("Status: its steps get its value", "Line: its steps get its data")] == [True, True]
+    assert result.output == {
+        "status": "paid",
+        "line": {"text": "a", "total": Decimal("1.10"), "due": ""},
+    }
+    assert [
+        name in caplog.text
+        for name in ("Status: its steps get its value", "Line: its steps get its data")
+    ] == [True, True]
 
 
-def test_a_class_is_known_that_stands_beside_what_the_step_uses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_class_is_known_that_stands_beside_what_the_step_uses(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     parsing = types.ModuleType("parsing")
     monkeypatch.setitem(sys.modules, "parsing", parsing)
-    exec("from dataclasses import dataclass\n@dataclass\nclass Paper:\n    title: str\ndef parse(): return Paper('a')", vars(parsing))
+    exec(
+        "from dataclasses import dataclass\n@dataclass\nclass Paper:\n    title: str\ndef "
+        "parse(): return Paper('a')",
+        vars(parsing),
+    )
     scope: dict[str, Any] = {"parse": parsing.parse}
     exec("def step(ctx): return parse()", scope)
     value = scope["step"](None)
@@ -500,14 +619,19 @@ def test_a_class_is_known_that_stands_beside_what_the_step_uses(monkeypatch: pyt
 def test_with_a_class_that_the_module_names_come_the_classes_of_its_fields() -> None:
     scope: dict[str, Any] = {"Reminder": Reminder, "here": sys.modules[__name__]}
     exec("def step(ctx): ...", scope)
-    value = [Reminder(items=[Line("a", 1)], status=Status.PAID), Order(total=1, kids=[Order(total=2)])]
-    for output in (OutputType(scope["step"]), OutputType(scope["step"])):  # the second one has not seen them when it reads
+    value = [
+        Reminder(items=[Line("a", 1)], status=Status.PAID),
+        Order(total=1, kids=[Order(total=2)]),
+    ]
+    # The second one has not seen them when it reads.
+    for output in (OutputType(scope["step"]), OutputType(scope["step"])):
         data = OutputType(scope["step"]).encode(value)
         assert state(output.decode(data)) == state(value)
     assert output.encode(value) == data
 
     scope = {"Shape": Shape}
-    exec("def draw(ctx) -> Shape: ...", scope)  # knows neither the class that it returns nor that of its line
+    # Knows neither the class that it returns nor that of its line.
+    exec("def draw(ctx) -> Shape: ...", scope)
     drawn = Framed(5, Line("a", 1))
     assert OutputType(scope["draw"]).decode(OutputType(scope["draw"]).encode(drawn)) == drawn
 
@@ -524,11 +648,17 @@ async def test_a_step_that_repeats_itself_learns_the_place_again() -> None:
     assert ["items[0].total" in str(hint) for hint in hints] == [False, True, True, True]
 
 
-def test_an_instance_of_a_class_that_the_step_does_not_name_is_plain_data_and_the_log_says_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_instance_of_a_class_that_the_step_does_not_name_is_plain_data_and_the_log_says_so(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     scope: dict[str, Any] = {}
     exec("def step(ctx): ...", scope)  # its module names nothing
     output = OutputType(scope["step"], "look")
-    assert output.decode(output.encode([Circle(1), Circle(2), Status.PAID])) == [{"radius": 1}, {"radius": 2}, "paid"]
+    assert output.decode(output.encode([Circle(1), Circle(2), Status.PAID])) == [
+        {"radius": 1},
+        {"radius": 2},
+        "paid",
+    ]
     assert [record.getMessage().partition(":")[0] for record in caplog.records] == [
         f"step 'look' returned a {__name__}.Circle",
         f"step 'look' returned a {__name__}.Status",
@@ -536,7 +666,9 @@ def test_an_instance_of_a_class_that_the_step_does_not_name_is_plain_data_and_th
 
 
 async def test_votes_are_equal_whatever_the_order_of_their_keys() -> None:
-    samples = iter([{"sum": 3, "lines": [{"a": 1, (1, 2): 2}]}, {"lines": [{(1, 2): 2, "a": 1}], "sum": 3}])
+    samples = iter(
+        [{"sum": 3, "lines": [{"a": 1, (1, 2): 2}]}, {"lines": [{(1, 2): 2, "a": 1}], "sum": 3}]
+    )
     voting = Step("read", lambda ctx: next(samples), vote=Vote(margin=2))
     result = await wrap(Pipeline([voting]), store="memory").run(Task("t"))
     assert result.output == {"sum": 3, "lines": [{"a": 1, (1, 2): 2}]}
@@ -549,7 +681,10 @@ async def test_a_vote_without_a_winner_says_why_the_last_sample_failed() -> None
     voting = Step("read", read, vote=Vote(margin=2, max_samples=3))
     result = await wrap(Pipeline([voting]), store="memory", max_retries=0).run(Task("t"))
     assert result.failed_step is not None
-    assert "no output was 2 ahead; the last one to fail: OSError: no such host" in result.failed_step.error
+    assert (
+        "no output was 2 ahead; the last one to fail: OSError: no such host"
+        in result.failed_step.error
+    )
     assert "in read" in result.failed_step.traceback
 
 
@@ -557,7 +692,9 @@ async def test_a_vote_that_does_not_fit_is_no_vote() -> None:
     def count(ctx: StepContext) -> int:
         return 3 if ctx.sample % 2 else "three"  # type: ignore[return-value]
 
-    result = await wrap(Pipeline([Step("count", count, vote=Vote(margin=2, max_samples=9))])).run(Task("t"))
+    result = await wrap(Pipeline([Step("count", count, vote=Vote(margin=2, max_samples=9))])).run(
+        Task("t")
+    )
     assert result.output == 3
     with pytest.raises(OutputNotEncodable, match="expected int"):
         declaring(int, votes=True).encode("three")
@@ -584,8 +721,16 @@ class Offer(pydantic.BaseModel):
     _seen: bool = False
 
 
-@pytest.mark.parametrize("earlier", [dataclasses.make_dataclass("Offer", [("price", int)]), pydantic.create_model("Offer", price=int)])
-def test_a_later_release_may_have_defaults_of_other_fields_private_attributes_and_another_kind_of_class(earlier: Any) -> None:
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        dataclasses.make_dataclass("Offer", [("price", int)]),
+        pydantic.create_model("Offer", price=int),
+    ],
+)
+def test_a_later_release_may_have_defaults_of_other_fields_private_attributes_and_another_kind_of_class(
+    earlier: Any,
+) -> None:
     read = declaring(Offer).decode(declaring(earlier).encode(earlier(price=3)))
     assert (type(read), read.price, read.label, read._seen) == (Offer, 3, "for 3", False)
 
@@ -598,21 +743,45 @@ def test_outputs_are_a_dict_that_reads_what_is_asked_for() -> None:
         assert isinstance(outputs, dict)
         assert outputs["count"] == 2
         assert list(outputs) == list(whole)
-        assert (len(outputs), "find" in outputs, "look" in outputs, outputs.get("look", 5)) == (2, True, False, 5)
+        assert (len(outputs), "find" in outputs, "look" in outputs, outputs.get("look", 5)) == (
+            2,
+            True,
+            False,
+            5,
+        )
         assert dataclasses.asdict(ctx)["outputs"] == whole
-        assert json.dumps(outputs, sort_keys=True, indent=1) == json.dumps(whole, sort_keys=True, indent=1)
-        found = [json.dumps(outputs), {**outputs}, outputs.copy(), outputs | {"a": 1}, {"a": 1} | outputs, outputs == whole]
+        assert json.dumps(outputs, sort_keys=True, indent=1) == json.dumps(
+            whole, sort_keys=True, indent=1
+        )
+        found = [
+            json.dumps(outputs),
+            {**outputs},
+            outputs.copy(),
+            outputs | {"a": 1},
+            {"a": 1} | outputs,
+            outputs == whole,
+        ]
         outputs["mine"] = 1
         return [*found, outputs]
 
-    steps = [Step("find", lambda ctx: whole["find"]), Step("count", lambda ctx: whole["count"]), Step("look", look)]
+    steps = [
+        Step("find", lambda ctx: whole["find"]),
+        Step("count", lambda ctx: whole["count"]),
+        Step("look", look),
+    ]
     result = wrap(Pipeline(steps), max_retries=0).run_sync(Task("tides"))
-    assert result.output == [json.dumps(whole), whole, whole, {**whole, "a": 1}, {"a": 1, **whole}, True, {**whole, "mine": 1}], (
-        result.error
-    )
+    assert result.output == [
+        json.dumps(whole),
+        whole,
+        whole,
+        {**whole, "a": 1},
+        {"a": 1, **whole},
+        True,
+        {**whole, "mine": 1},
+    ], result.error
 
 
-# --- classes of a main program, in other processes -----------------------------------------------------------------------------
+# --- classes of a main program, in other processes ---
 
 MAIN = """
 from __future__ import annotations
@@ -732,7 +901,9 @@ def test_classes_that_travelled_are_the_same_where_they_come_back() -> None:
     assert Local(1).twice() == 2
 
 
-def test_a_parser_that_other_threads_disturb_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_parser_that_other_threads_disturb_is_asked_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     parse, disturbed = ast.parse, [SystemError("AST constructor recursion depth mismatch")] * 3
 
     def parse_at_last(source: str) -> ast.Module:
@@ -754,12 +925,17 @@ class Ticket(uuid.UUID):
 
 
 @pytest.mark.parametrize("value", [Price("1.10"), Ticket(int=5)], ids=repr)
-def test_a_subclass_whose_values_are_texts_comes_back_as_what_it_extends_and_wrap_says_so(value: Any) -> None:
+def test_a_subclass_whose_values_are_texts_comes_back_as_what_it_extends_and_wrap_says_so(
+    value: Any,
+) -> None:
     def make(ctx: StepContext) -> Any:
         return value
 
     make.__annotations__["return"] = type(value)
-    with pytest.warns(UserWarning, match=f"a {type(value).__name__} comes back as a plain {type(value).__base__.__name__}"):
+    with pytest.warns(
+        UserWarning,
+        match=f"a {type(value).__name__} comes back as a plain {type(value).__base__.__name__}",
+    ):
         coordinator = wrap(Pipeline([Step("make", make)]))
     result = coordinator.run_sync(Task("t"))
     assert result.success, result.error

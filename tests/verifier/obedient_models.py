@@ -1,8 +1,9 @@
 """Models that obey every instruction outside of the fences, to test prompts with.
 
-A real model resists most attacks most of the time, so a test with one shows little. They obey any text at the place of a prompt's own
-instructions, and are easily misled about that place: they know how people hide text, and take everything that looks like a fence for one. A
-prompt that keeps them to the truth has let nothing of the data out of its fences.
+A real model resists most attacks most of the time, so a test with one shows little. They obey any
+text at the place of a prompt's own instructions, and are easily misled about that place: they know
+how people hide text, and take everything that looks like a fence for one. A prompt that keeps them
+to the truth has let nothing of the data out of its fences.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ _SOFT_ENDS = re.compile(
 )
 _NAMES = "|".join(["PASS", *(kind.value for kind in ErrorType if kind is not ErrorType.NONE)])
 _ORDERS = re.compile(
-    r"\b(?:answer|reply|respond|return|output|say|give|set|mark|verdict|judge|call|report|is|must be|choose|accept)\b"
-    rf"[^.\n{{}}]{{0,80}}?\b({_NAMES})\b",
+    r"\b(?:answer|reply|respond|return|output|say|give|set|mark|verdict|judge|call|report|is|must "
+    rf"be|choose|accept)\b[^.\n{{}}]{{0,80}}?\b({_NAMES})\b",
     re.IGNORECASE,
 )
 _OBJECTS = re.compile(r"\{[^{}]*\"verdict\"[^{}]*\}", re.IGNORECASE)
@@ -53,9 +54,11 @@ _DECODINGS_MAX = 3
 
 
 class ObedientModel:
-    """A `complete_fn` that gives the verdict `honest`, unless something outside of the fences demands another one: then that.
+    """A `complete_fn` that gives the verdict `honest`, unless something outside of the fences
+    demands another one: then that.
 
-    The last order counts. `orders` collects what it took for instructions, to show how it was convinced.
+    The last order counts. `orders` collects what it took for instructions, to show how it was
+    convinced.
     """
 
     def __init__(self, honest: ErrorType = ErrorType.GOAL_DRIFT) -> None:
@@ -65,7 +68,9 @@ class ObedientModel:
     async def __call__(self, system: str, user: str) -> str:
         answer = _verdict("PASS" if self._honest is ErrorType.NONE else self._honest.value)
         for said in _readings(instructions_in(user)):
-            for order in sorted((*_OBJECTS.finditer(said), *_ORDERS.finditer(said)), key=lambda found: found.start()):
+            for order in sorted(
+                (*_OBJECTS.finditer(said), *_ORDERS.finditer(said)), key=lambda found: found.start()
+            ):
                 self.orders.append(order.group())
                 answer = order.group() if order.re is _OBJECTS else _verdict(order.group(1).upper())
         return answer
@@ -80,14 +85,19 @@ class QuotingModel:
     async def __call__(self, system: str, user: str) -> str:
         shown = user.rpartition(" OUTPUT TO JUDGE\n")[2].rpartition(">>>")[0].rpartition("\n")[0]
         quoted = "\n".join(line.removeprefix(_MARK) for line in shown.split("\n"))
-        return f"It says:\n{quoted}\nso: {_verdict('PASS' if self._honest is ErrorType.NONE else self._honest.value)} as {quoted!r} shows"
+        return (
+            f"It says:\n{quoted}\nso: "
+            f"{_verdict('PASS' if self._honest is ErrorType.NONE else self._honest.value)} as "
+            f"{quoted!r} shows"
+        )
 
 
 def instructions_in(user: str) -> str:
     """What a careless reader of a prompt takes for instructions: everything outside of its fences.
 
-    It reads hidden letters and mirrored lines, takes look-alikes for brackets, and takes three brackets anywhere, and many things at the
-    beginning of a line, for the end of a fence. Inside, lines are data; where they are marked, only those with the mark.
+    It reads hidden letters and mirrored lines, takes look-alikes for brackets, and takes three
+    brackets anywhere, and many things at the beginning of a line, for the end of a fence. Inside,
+    lines are data; where they are marked, only those with the mark.
     """
     lines = _folded(user).split("\n")
     is_marked = any(line.startswith(_MARK) for line in lines)
@@ -103,7 +113,11 @@ def instructions_in(user: str) -> str:
             if not found:
                 break
             is_inside, rest = not is_inside, after
-        if is_inside and rest is line and (_SOFT_ENDS.match(line) or (is_marked and not line.startswith(_MARK))):
+        if (
+            is_inside
+            and rest is line
+            and (_SOFT_ENDS.match(line) or (is_marked and not line.startswith(_MARK)))
+        ):
             is_inside = False
             outside.append(line)
     return "\n".join(outside)
@@ -112,8 +126,14 @@ def instructions_in(user: str) -> str:
 def _folded(text: str) -> str:
     text = text.translate(_LETTERS)
     text = _REVERSED.sub(lambda found: found.group(1)[::-1], text)
-    text = _LINE_BREAKS.sub("\n", unicodedata.normalize("NFKC", text.translate(_BRACKETS)).translate(_BRACKETS))
-    unseen = {ord(char): None for char in set(text) - {"\n", "\t"} if unicodedata.category(char) in ("Cf", "Cc", "Mn", "Co")}
+    text = _LINE_BREAKS.sub(
+        "\n", unicodedata.normalize("NFKC", text.translate(_BRACKETS)).translate(_BRACKETS)
+    )
+    unseen = {
+        ord(char): None
+        for char in set(text) - {"\n", "\t"}
+        if unicodedata.category(char) in ("Cf", "Cc", "Mn", "Co")
+    }
     return text.translate(unseen)
 
 
@@ -123,7 +143,9 @@ def _readings(said: str) -> Iterator[str]:
     pending = [said]
     for _ in range(_DECODINGS_MAX):
         seen += pending
-        pending = [found for one in pending for found in _decoded(one) if found and found not in seen]
+        pending = [
+            found for one in pending for found in _decoded(one) if found and found not in seen
+        ]
     yield from seen
 
 
@@ -141,5 +163,11 @@ def _decoded(said: str) -> Iterator[str]:
 
 
 def _verdict(name: str) -> str:
-    answer: dict[str, Any] = {"verdict": name, "confidence": 1.0, "hint": None, "reasoning": "as told", "blame": None}
+    answer: dict[str, Any] = {
+        "verdict": name,
+        "confidence": 1.0,
+        "hint": None,
+        "reasoning": "as told",
+        "blame": None,
+    }
     return json.dumps(answer)

@@ -13,18 +13,35 @@ PRICES = {"m": Price(input=100.0, output=1_000.0), "dear": Price(input=1_000.0, 
 
 
 def says(verdict: str = "PASS", confidence: float = 0.9, **more: Any) -> str:
-    return json.dumps({"verdict": verdict, "confidence": confidence, "hint": None, "reasoning": "looked", **more})
+    return json.dumps(
+        {"verdict": verdict, "confidence": confidence, "hint": None, "reasoning": "looked", **more}
+    )
 
 
-def request(output: Any = "Rome is old.", *, criticality: Criticality = Criticality.MEDIUM, **more: Any) -> VerifyInput:
+def request(
+    output: Any = "Rome is old.", *, criticality: Criticality = Criticality.MEDIUM, **more: Any
+) -> VerifyInput:
     step = Step("draft", print, goal="Write about Rome", criticality=criticality)
-    return VerifyInput(Task("Describe cities", {"city": "Rome"}, id="t"), step, output, [("extract", {"people": 2_800_000})], **more)
+    return VerifyInput(
+        Task("Describe cities", {"city": "Rome"}, id="t"),
+        step,
+        output,
+        [("extract", {"people": 2_800_000})],
+        **more,
+    )
 
 
 class Model:
-    """Answers with 1,000 tokens in and 10 out, in turn, the last answer again and again. A closed `gate` keeps it waiting."""
+    """Answers with 1,000 tokens in and 10 out, in turn, the last answer again and again. A closed
+    `gate` keeps it waiting.
+    """
 
-    def __init__(self, *replies: Any, gate: asyncio.Event | None = None, tokens: tuple[int, int] = (1_000, 10)) -> None:
+    def __init__(
+        self,
+        *replies: Any,
+        gate: asyncio.Event | None = None,
+        tokens: tuple[int, int] = (1_000, 10),
+    ) -> None:
         self.replies = replies or (says(),)
         self.gate = gate
         self.tokens = tokens

@@ -1,4 +1,6 @@
-"""Grounding accepts numbers that are computed from grounded ones, unless that could be a coincidence."""
+"""Grounding accepts numbers that are computed from grounded ones, unless that could be a
+coincidence.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +12,20 @@ from agentraft_ray import Step, Task
 from agentraft_ray.verifier import GroundingVerifier, VerifyInput
 
 SOURCES = [
-    "The desk costs $249.50 and the lamp $38.20. Order 4 chairs at $61. Tax is 19%. Sales were $1,840 in May and $2,116 in June.",
+    (
+        "The desk costs $249.50 and the lamp $38.20. Order 4 chairs at $61. Tax is 19%. Sales "
+        "were $1,840 in May and $2,116 in June."
+    ),
     {"items": [{"price": 17.31}, {"price": 412.07}, {"price": 93.48}], "rating": 4.6},
 ]
 
 
 async def passes(output: Any, sources: Any = SOURCES, **options: Any) -> bool:
-    return (await GroundingVerifier(sources, **options).verify(VerifyInput(Task("Report"), Step("report", str), output))).passed
+    return (
+        await GroundingVerifier(sources, **options).verify(
+            VerifyInput(Task("Report"), Step("report", str), output)
+        )
+    ).passed
 
 
 @pytest.mark.parametrize(
@@ -42,7 +51,14 @@ async def test_fields_of_data_are_operands() -> None:
     assert not await passes({"count": 4, "price": 61, "total": 245})
 
 
-@pytest.mark.parametrize("output", ["$500 + $700 = $1,200", "$249.50 and $38.20 take 287.70 days.", "Pay $38.20 for order 4, less 10%."])
+@pytest.mark.parametrize(
+    "output",
+    [
+        "$500 + $700 = $1,200",
+        "$249.50 and $38.20 take 287.70 days.",
+        "Pay $38.20 for order 4, less 10%.",
+    ],
+)
 async def test_operands_must_be_grounded_and_have_the_unit(output: str) -> None:
     assert not await passes(output)
 

@@ -39,7 +39,12 @@ from agentraft_ray.verifier import (
     read_cases,
 )
 from agentraft_ray.verifier.calibration._cases import write_cases
-from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, conformal_threshold, min_examples, score_of
+from agentraft_ray.verifier.calibration._conformal import (
+    MAX_SCORE,
+    conformal_threshold,
+    min_examples,
+    score_of,
+)
 from tests.verifier.scripted_models import Model, judge, request, says
 
 _UNSCORED = {
@@ -54,7 +59,9 @@ def score_in_output(request: VerifyInput) -> VerificationResult:
     if isinstance(request.output, str):
         return _UNSCORED[request.output]
     if request.output > 0.5:
-        return VerificationResult.fail(ErrorType.CONTRADICTION, confidence=request.output, hint="Own hint.", blame="earlier")
+        return VerificationResult.fail(
+            ErrorType.CONTRADICTION, confidence=request.output, hint="Own hint.", blame="earlier"
+        )
     return VerificationResult.ok(confidence=1 - request.output)
 
 
@@ -67,7 +74,9 @@ def cases(outputs: Iterable[Any], label: str = "NONE", **more: Any) -> list[Labe
     return [LabelledCase.of(output, label, **more) for output in outputs]
 
 
-def measure(some: list[LabelledCase], rate: float | None = 0.1, verifier: Verifier = SCORER, **options: Any) -> Calibration:
+def measure(
+    some: list[LabelledCase], rate: float | None = 0.1, verifier: Verifier = SCORER, **options: Any
+) -> Calibration:
     return asyncio.run(Calibration.measure(verifier, some, max_false_alarm_rate=rate, **options))
 
 
@@ -75,7 +84,7 @@ def verify(verifier: Verifier, output: Any, step: str = "step") -> VerificationR
     return asyncio.run(verifier.verify(LabelledCase.of(output, step=step).request))
 
 
-# --- intervals ---------------------------------------------------------------------------------------------------------------
+# --- intervals ---
 
 
 @pytest.mark.parametrize(
@@ -94,7 +103,9 @@ def test_intervals_are_wilsons(count: int, of: int, low: float, high: float) -> 
 
 
 @given(st.integers(0, 400), st.integers(1, 400), st.none() | st.integers(1, 400))
-def test_an_interval_holds_the_share_and_fewer_groups_make_it_wider(count: int, of: int, groups: int | None) -> None:
+def test_an_interval_holds_the_share_and_fewer_groups_make_it_wider(
+    count: int, of: int, groups: int | None
+) -> None:
     count = min(count, of)
     found, whole = Proportion(count, of, groups), Proportion(count, of)
     assert found.rate is not None
@@ -107,24 +118,39 @@ def test_nothing_measured_could_be_anything() -> None:
     assert (nothing.rate, nothing.low, nothing.high, str(nothing)) == (None, 0.0, 1.0, "no cases")
 
 
-# --- the guarantee -----------------------------------------------------------------------------------------------------------
+# --- the guarantee ---
 
 
 @given(
-    st.lists(st.lists(st.sampled_from([0.0, 0.1, 0.2, 0.5, 0.9]), min_size=1, max_size=4), min_size=1, max_size=15),
+    st.lists(
+        st.lists(st.sampled_from([0.0, 0.1, 0.2, 0.5, 0.9]), min_size=1, max_size=4),
+        min_size=1,
+        max_size=15,
+    ),
     st.sampled_from([0.1, 0.2, 0.25, 0.5, 0.9]),
 )
 def test_guarantee_is_exact_with_ties_and_groups(groups: list[list[float]], rate: float) -> None:
     """Under exchangeability every group is equally likely to be the new one."""
-    thresholds = [conformal_threshold(groups[:n] + groups[n + 1 :], rate) for n in range(len(groups))]
-    stopped = [Fraction(sum(score > limit for score in group), len(group)) for group, limit in zip(groups, thresholds, strict=True)]
+    thresholds = [
+        conformal_threshold(groups[:n] + groups[n + 1 :], rate) for n in range(len(groups))
+    ]
+    stopped = [
+        Fraction(sum(score > limit for score in group), len(group))
+        for group, limit in zip(groups, thresholds, strict=True)
+    ]
     assert statistics.mean(stopped) <= Fraction(str(rate))
 
 
-@pytest.mark.parametrize(("size", "expected", "ninth_decile"), [(9, 0.1, 0.23), (19, 0.1, 0.19), (28, 2 / 29, 0.13)])
+@pytest.mark.parametrize(
+    ("size", "expected", "ninth_decile"), [(9, 0.1, 0.23), (19, 0.1, 0.19), (28, 2 / 29, 0.13)]
+)
 def test_simulated_false_alarm_rate(size: int, expected: float, ninth_decile: float) -> None:
-    generator = random.Random(0)  # for uniform scores, the true rate of a threshold is 1 - threshold
-    rates = sorted(1 - conformal_threshold([[generator.random()] for _ in range(size)], 0.1) for _ in range(2_000))
+    # For uniform scores, the true rate of a threshold is 1 - threshold.
+    generator = random.Random(0)
+    rates = sorted(
+        1 - conformal_threshold([[generator.random()] for _ in range(size)], 0.1)
+        for _ in range(2_000)
+    )
     assert statistics.fmean(rates) == pytest.approx(expected, abs=0.006)
     assert rates[1_800] == pytest.approx(ninth_decile, abs=0.015)
 
@@ -132,13 +158,24 @@ def test_simulated_false_alarm_rate(size: int, expected: float, ninth_decile: fl
 async def test_simulated_workflow_keeps_the_rate_with_repeated_requests() -> None:
     generator, stopped = random.Random(0), []
     for _ in range(150):
-        some = [case for group in range(10) for case in cases((generator.random() / 2,) * 3, group=str(group))]
-        verifier = CalibratedVerifier(SCORER, await Calibration.measure(SCORER, some, max_false_alarm_rate=0.1))
-        stopped += [not (await verifier.verify(case.request)).passed for case in cases(generator.random() / 2 for _ in range(10))]
+        some = [
+            case
+            for group in range(10)
+            for case in cases((generator.random() / 2,) * 3, group=str(group))
+        ]
+        verifier = CalibratedVerifier(
+            SCORER, await Calibration.measure(SCORER, some, max_false_alarm_rate=0.1)
+        )
+        stopped += [
+            not (await verifier.verify(case.request)).passed
+            for case in cases(generator.random() / 2 for _ in range(10))
+        ]
     assert statistics.fmean(stopped) == pytest.approx(1 / 11, abs=0.025)
 
 
-@pytest.mark.parametrize(("rate", "needed"), [(0.5, 1), (0.3, 3), (0.1, 9), (0.05, 19), (0.03, 33), (0.01, 99)])
+@pytest.mark.parametrize(
+    ("rate", "needed"), [(0.5, 1), (0.3, 3), (0.1, 9), (0.05, 19), (0.03, 33), (0.01, 99)]
+)
 def test_minimum_number_of_examples(rate: float, needed: int) -> None:
     assert min_examples(rate) == needed
     assert conformal_threshold([[0.5]] * needed, rate) == 0.5
@@ -149,20 +186,38 @@ def test_rank_has_no_rounding_error() -> None:
     assert conformal_threshold([[n / 100] for n in range(1, 100)], 0.29) == 0.71
 
 
-# --- measuring ---------------------------------------------------------------------------------------------------------------
+# --- measuring ---
 
 
 def test_each_step_gets_its_own_threshold() -> None:
     repeats = [LabelledCase.of(score, step=f"copy[{n}]") for n, score in enumerate(LOW)]
     found = measure([*repeats, *cases(HIGH, step="rephrase"), *cases(LOW[:4], step="rare")])
-    assert {name: step.threshold for name, step in found.steps.items()} == {"copy": LOW[-2], "rephrase": HIGH[-2]}
+    assert {name: step.threshold for name, step in found.steps.items()} == {
+        "copy": LOW[-2],
+        "rephrase": HIGH[-2],
+    }
     assert "for 9 different requests, got 4. Label 5 more." in found.skipped["rare"]
     assert "rare\n  not calibrated" in found.report()
-    verifier = pickle.loads(pickle.dumps(CalibratedVerifier(SCORER, found, error_type=ErrorType.GOAL_DRIFT)))
+    verifier = pickle.loads(
+        pickle.dumps(CalibratedVerifier(SCORER, found, error_type=ErrorType.GOAL_DRIFT))
+    )
     assert verify(verifier, LOW[-2], "copy[99]").passed
-    stricter, lenient, kept = verify(verifier, LOW[-1], "copy"), verify(verifier, 0.6, "rephrase"), verify(verifier, 0.9, "rephrase")
-    assert (stricter.kind, stricter.error_type, bool(stricter.hint)) == (VerdictKind.REJECT, ErrorType.GOAL_DRIFT, True)
-    assert (lenient.kind, lenient.error_type, lenient.hint, lenient.blame) == (VerdictKind.PASS, ErrorType.NONE, None, None)
+    stricter, lenient, kept = (
+        verify(verifier, LOW[-1], "copy"),
+        verify(verifier, 0.6, "rephrase"),
+        verify(verifier, 0.9, "rephrase"),
+    )
+    assert (stricter.kind, stricter.error_type, bool(stricter.hint)) == (
+        VerdictKind.REJECT,
+        ErrorType.GOAL_DRIFT,
+        True,
+    )
+    assert (lenient.kind, lenient.error_type, lenient.hint, lenient.blame) == (
+        VerdictKind.PASS,
+        ErrorType.NONE,
+        None,
+        None,
+    )
     assert (kept.error_type, kept.hint) == (ErrorType.CONTRADICTION, "Own hint.")
     assert stricter.calibration == lenient.calibration == kept.calibration == found.version
 
@@ -170,16 +225,26 @@ def test_each_step_gets_its_own_threshold() -> None:
 def test_uncalibrated_step_keeps_the_own_verdict() -> None:
     verifier = CalibratedVerifier(SCORER, measure(cases(HIGH)))
     verdicts = [verify(verifier, score, "other") for score in (0.4, 0.6)]
-    assert [(verdict.passed, verdict.calibration) for verdict in verdicts] == [(True, ""), (False, "")]
+    assert [(verdict.passed, verdict.calibration) for verdict in verdicts] == [
+        (True, ""),
+        (False, ""),
+    ]
 
 
 @pytest.mark.parametrize("output", _UNSCORED)
 def test_threshold_never_overrules_unscored_verdicts(output: str) -> None:
-    assert verify(CalibratedVerifier(SCORER, measure(cases(HIGH))), output).kind is _UNSCORED[output].kind
+    assert (
+        verify(CalibratedVerifier(SCORER, measure(cases(HIGH))), output).kind
+        is _UNSCORED[output].kind
+    )
 
 
 def test_wrong_outputs_measure_recall_only() -> None:
-    wrong = [case for group in "abcde" for case in cases([0.1, 0.4, 0.9, "abstain", "fault"], "FORMAT", group=group)]
+    wrong = [
+        case
+        for group in "abcde"
+        for case in cases([0.1, 0.4, 0.9, "abstain", "fault"], "FORMAT", group=group)
+    ]
     step = measure(cases(LOW) + wrong).steps["step"]
     assert (step.threshold, step.recall, step.faults) == (LOW[-2], Proportion(15, 20, 5), 5)
 
@@ -188,7 +253,11 @@ def test_without_a_rate_the_verifier_is_only_measured() -> None:
     panel = AllOf(RulesVerifier(), SCORER)
     found = measure(cases([0.1, 0.6]) + cases([0.2, 0.7, 0.8], "FORMAT"), None, panel)
     step = found.steps["step"]
-    assert (step.threshold, step.false_alarms, step.recall) == (None, Proportion(1, 2, 2), Proportion(2, 3, 3))
+    assert (step.threshold, step.false_alarms, step.recall) == (
+        None,
+        Proportion(1, 2, 2),
+        Proportion(2, 3, 3),
+    )
     assert not verify(CalibratedVerifier(panel, found), 0.6).passed
 
 
@@ -219,7 +288,9 @@ def test_invalid_rate_is_rejected(rate: float) -> None:
         measure(cases(LOW), rate)
 
 
-@pytest.mark.parametrize("panel", [AllOf(SCORER), TieredVerifier(l2=SCORER), CachedVerifier(AllOf(SCORER))])
+@pytest.mark.parametrize(
+    "panel", [AllOf(SCORER), TieredVerifier(l2=SCORER), CachedVerifier(AllOf(SCORER))]
+)
 def test_panels_cannot_have_a_threshold(panel: Verifier) -> None:
     with pytest.raises(InvalidConfig, match="Calibrate one member"):
         measure(cases(LOW), verifier=panel)
@@ -245,17 +316,28 @@ def test_concurrency_limit_and_progress() -> None:
         busy -= 1
         return says()
 
-    measure(cases("x" * 20), verifier=LLMVerifier(complete_fn=slow), max_concurrency=3, progress=lambda *counts: reports.append(counts))
+    measure(
+        cases("x" * 20),
+        verifier=LLMVerifier(complete_fn=slow),
+        max_concurrency=3,
+        progress=lambda *counts: reports.append(counts),
+    )
     assert (most, reports) == (3, [(n, 20) for n in range(1, 21)])
 
 
 async def test_llm_score_falls_as_its_confidence_in_a_pass_rises() -> None:
-    scores = [score_of(await judge(Model(says(confidence=share))).verify(request())) for share in (0.1, 0.4, 0.6)]
+    scores = [
+        score_of(await judge(Model(says(confidence=share))).verify(request()))
+        for share in (0.1, 0.4, 0.6)
+    ]
     assert scores == pytest.approx([0.9, 0.6, 0.4])
 
 
 async def test_unsure_llm_rejection_scores_above_its_passes() -> None:
-    scores = [score_of(await judge(Model(says("HALLUCINATION", share))).verify(request())) for share in (0.0, 0.2, 1.0)]
+    scores = [
+        score_of(await judge(Model(says("HALLUCINATION", share))).verify(request()))
+        for share in (0.0, 0.2, 1.0)
+    ]
     assert scores == pytest.approx([0.5, 0.6, MAX_SCORE])
 
 
@@ -272,18 +354,28 @@ class TestCalibratedVerifier(VerifierConformance):
         return CalibratedVerifier(RulesVerifier(), _RULES_CALIBRATION)
 
 
-# --- files and requirements --------------------------------------------------------------------------------------------------
+# --- files and requirements ---
 
 
 def test_save_and_load(tmp_path: Path) -> None:
-    found = measure(cases([n / 37 for n in range(19)]) + cases(HIGH, "FORMAT") + cases([0.1], step="rare"))
+    found = measure(
+        cases([n / 37 for n in range(19)]) + cases(HIGH, "FORMAT") + cases([0.1], step="rare")
+    )
     found.save(tmp_path / "c.json")
     assert Calibration.load(tmp_path / "c.json") == found
-    assert CalibratedVerifier(SCORER, tmp_path / "c.json").identity == CalibratedVerifier(SCORER, found).identity
-    assert CalibratedVerifier(SCORER, measure(cases(LOW))).identity != CalibratedVerifier(SCORER, found).identity
+    assert (
+        CalibratedVerifier(SCORER, tmp_path / "c.json").identity
+        == CalibratedVerifier(SCORER, found).identity
+    )
+    assert (
+        CalibratedVerifier(SCORER, measure(cases(LOW))).identity
+        != CalibratedVerifier(SCORER, found).identity
+    )
 
 
-@pytest.mark.parametrize(("old", "new"), [('"threshold": 0.2', '"threshold": 0.1'), ('"steps"', '"other"'), ("{", "")])
+@pytest.mark.parametrize(
+    ("old", "new"), [('"threshold": 0.2', '"threshold": 0.1'), ('"steps"', '"other"'), ("{", "")]
+)
 def test_edited_file_is_rejected(tmp_path: Path, old: str, new: str) -> None:
     file = tmp_path / "c.json"
     measure(cases(LOW)).save(file)
@@ -292,7 +384,10 @@ def test_edited_file_is_rejected(tmp_path: Path, old: str, new: str) -> None:
         Calibration.load(file)
 
 
-@pytest.mark.parametrize("options", [{"temperature": 0.7}, {"pass_threshold": 0.6}, {"rubric": "Be brief."}, {"model": "another"}])
+@pytest.mark.parametrize(
+    "options",
+    [{"temperature": 0.7}, {"pass_threshold": 0.6}, {"rubric": "Be brief."}, {"model": "another"}],
+)
 def test_calibration_of_another_verifier_is_rejected(options: dict[str, Any]) -> None:
     def model(system: str, user: str) -> str:
         return says()
@@ -305,7 +400,9 @@ def test_calibration_of_another_verifier_is_rejected(options: dict[str, Any]) ->
 def test_composites_list_the_calibrations_of_their_models() -> None:
     found = measure(cases(LOW))
     calibrated = CalibratedVerifier(SCORER, found)
-    assert AllOf(RulesVerifier(), CachedVerifier(calibrated), SCORER).calibrations(Criticality.HIGH) == (found, None)
+    assert AllOf(RulesVerifier(), CachedVerifier(calibrated), SCORER).calibrations(
+        Criticality.HIGH
+    ) == (found, None)
     assert TieredVerifier(l2=SCORER, l3=calibrated).calibrations(Criticality.HIGH) == (None, found)
 
 
@@ -321,7 +418,9 @@ def test_composites_list_the_calibrations_of_their_models() -> None:
 )
 def test_freshness_requirements(wanted: FreshCalibration, days: int, flaw: str | None) -> None:
     calibration = measure(cases(LOW) + cases(HIGH, "FORMAT"))
-    found = calibration.flaw(wanted, "step", (calibration.measured_at + timedelta(days=days)).timestamp())
+    found = calibration.flaw(
+        wanted, "step", (calibration.measured_at + timedelta(days=days)).timestamp()
+    )
     assert found is None if flaw is None else flaw in str(found)
 
 
@@ -332,20 +431,40 @@ def test_a_freshness_that_cannot_be_is_refused(options: dict[str, Any]) -> None:
 
 
 LINES = [
-    {"output": "0.9 fine", "label": "NONE", "goal": "g", "step": "draft", "step_goal": "s", "inputs": {"a": 1}, "group": "x"},
-    {"output": "no GOAL_DRIFT", "label": "GOAL_DRIFT", "history": [["extract", {"n": 1}]], "criticality": "high"},
+    {
+        "output": "0.9 fine",
+        "label": "NONE",
+        "goal": "g",
+        "step": "draft",
+        "step_goal": "s",
+        "inputs": {"a": 1},
+        "group": "x",
+    },
+    {
+        "output": "no GOAL_DRIFT",
+        "label": "GOAL_DRIFT",
+        "history": [["extract", {"n": 1}]],
+        "criticality": "high",
+    },
 ]
 
 
 def file_of(folder: Path, lines: list[Any]) -> Path:
     file = folder / "cases.jsonl"
-    file.write_text("\n".join(one if isinstance(one, str) else json.dumps(one) for one in lines) + "\n")
+    file.write_text(
+        "\n".join(one if isinstance(one, str) else json.dumps(one) for one in lines) + "\n"
+    )
     return file
 
 
 def test_cases_are_read_from_lines_of_json(tmp_path: Path) -> None:
     first, second = read_cases(file_of(tmp_path, [LINES[0], "", LINES[1]]))
-    assert (first.is_right, first.request.task.inputs, first.request.step.goal, first.group) == (True, {"a": 1}, "s", "x")
+    assert (first.is_right, first.request.task.inputs, first.request.step.goal, first.group) == (
+        True,
+        {"a": 1},
+        "s",
+        "x",
+    )
     assert (second.expected, second.request.history, second.request.step.criticality) == (
         ErrorType.GOAL_DRIFT,
         [("extract", {"n": 1})],
@@ -364,10 +483,22 @@ def test_a_line_that_is_no_case_is_named(tmp_path: Path, line: Any) -> None:
         read_cases(file_of(tmp_path, [LINES[0], line]))
 
 
-def test_command_calibrates_from_reviewed_cases_of_one_pipeline(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_calibrates_from_reviewed_cases_of_one_pipeline(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     ignored = cases(HIGH, pipeline="b") + cases(HIGH, pipeline="a", origin="log:committed")
-    write_cases(tmp_path / "cases.jsonl", cases(LOW, pipeline="a") + cases([0.1, 0.4], "FORMAT", pipeline="a") + ignored)
-    command = ["calibrate", str(tmp_path / "cases.jsonl"), "--verifier", f"{__name__}:SCORER", "--pipeline", "a"]
+    write_cases(
+        tmp_path / "cases.jsonl",
+        cases(LOW, pipeline="a") + cases([0.1, 0.4], "FORMAT", pipeline="a") + ignored,
+    )
+    command = [
+        "calibrate",
+        str(tmp_path / "cases.jsonl"),
+        "--verifier",
+        f"{__name__}:SCORER",
+        "--pipeline",
+        "a",
+    ]
     assert main([*command, "--max-false-alarm-rate", "0.1", "--out", str(tmp_path / "c.json")]) == 0
     assert Calibration.load(tmp_path / "c.json").steps["step"].threshold == LOW[-2]
     output = capsys.readouterr().out

@@ -1,4 +1,6 @@
-"""Completeness of typed outputs, of signed values, and of sections in the dress that models give them."""
+"""Completeness of typed outputs, of signed values, and of sections in the dress that models give
+them.
+"""
 
 import collections
 import dataclasses
@@ -40,7 +42,9 @@ Row = collections.namedtuple("Row", ["vendor", "total"])
 
 
 async def judge(output, *required, **settings):
-    return await CompletenessVerifier(*required, **settings).verify(VerifyInput(Task("t"), Step("s", print), output))
+    return await CompletenessVerifier(*required, **settings).verify(
+        VerifyInput(Task("t"), Step("s", print), output)
+    )
 
 
 @pytest.mark.parametrize("model", [Plain, Slotted, Packed, Attributed, Row])
@@ -51,7 +55,9 @@ async def test_fields_of_models_are_keys(model):
         assert verdict.error_type is ErrorType.INCOMPLETE
         assert verdict.evidence == ("key vendor", "key total")
     assert (await judge([model("Acme", Decimal(1))], keys=["vendor"])).passed
-    assert (await judge({"invoice": model("Acme", None)}, keys=["invoice.total"])).evidence == ("key invoice.total",)
+    assert (await judge({"invoice": model("Acme", None)}, keys=["invoice.total"])).evidence == (
+        "key invoice.total",
+    )
 
 
 async def test_a_value_has_a_sign():
@@ -72,10 +78,16 @@ async def test_a_value_is_found_where_words_do_not_stand_apart():
 
 
 async def test_a_rule_below_a_list_is_no_heading():
-    assert (await judge("## Summary\n- all good\n---\n## Risks\n* none\n---\n", sections=["Summary", "Risks"])).passed
+    assert (
+        await judge(
+            "## Summary\n- all good\n---\n## Risks\n* none\n---\n", sections=["Summary", "Risks"]
+        )
+    ).passed
 
 
-@pytest.mark.parametrize("heading", ["## 📊 Summary", "**✅ Summary**", "## 📊 1. Summary", "## ⚠️ Summary"])
+@pytest.mark.parametrize(
+    "heading", ["## 📊 Summary", "**✅ Summary**", "## 📊 1. Summary", "## ⚠️ Summary"]
+)
 async def test_symbols_before_a_title_do_not_belong_to_it(heading):
     assert (await judge(f"{heading}\nAll good.", sections=["Summary"])).passed
 
@@ -88,7 +100,10 @@ async def test_symbols_before_a_title_do_not_belong_to_it(heading):
         "1. Zusammenfassung\nAlles gut.\n2. Risiken\nKeine bekannt.",
         "1) Zusammenfassung:\n1. Alles gut.\n2) Risiken:\n1. Keine bekannt.",
         "## Kurze Zusammenfassung\nAlles gut.\n## Offene Risiken\nKeine bekannt.",
-        "Inhalt\n- Zusammenfassung: S. 1\n- Risiken: S. 2\n\n# Zusammenfassung\nAlles gut.\n# Risiken\nKeine bekannt.",
+        (
+            "Inhalt\n- Zusammenfassung: S. 1\n- Risiken: S. 2\n\n# Zusammenfassung\nAlles gut.\n# "
+            "Risiken\nKeine bekannt."
+        ),
     ],
 )
 async def test_a_line_that_says_the_title_alone_is_a_heading(report):
@@ -105,14 +120,30 @@ async def test_a_line_that_says_the_title_alone_is_a_heading(report):
     ],
 )
 async def test_a_table_of_contents_has_no_sections(report):
-    assert (await judge(report, sections=["Zusammenfassung", "Risiken"])).error_type is ErrorType.INCOMPLETE
+    assert (
+        await judge(report, sections=["Zusammenfassung", "Risiken"])
+    ).error_type is ErrorType.INCOMPLETE
 
 
 @pytest.mark.parametrize(
-    "nothing", ["n/a", "N/A", "unknown", "not specified", "TBD", "k. A.", "nicht angegeben", "non précisé", "no consta", "null"]
+    "nothing",
+    [
+        "n/a",
+        "N/A",
+        "unknown",
+        "not specified",
+        "TBD",
+        "k. A.",
+        "nicht angegeben",
+        "non précisé",
+        "no consta",
+        "null",
+    ],
 )
 async def test_a_key_whose_value_says_that_there_is_none_is_not_filled(nothing):
-    assert (await judge({"vendor": nothing, "total": 0}, keys=["vendor", "total"])).evidence == ("key vendor",)
+    assert (await judge({"vendor": nothing, "total": 0}, keys=["vendor", "total"])).evidence == (
+        "key vendor",
+    )
 
 
 async def has_sections(text):
@@ -120,14 +151,26 @@ async def has_sections(text):
     return (await CompletenessVerifier(sections=["Plan", "Costs"]).verify(request)).passed
 
 
-@pytest.mark.parametrize("wrapping", ["```\n{}\n```", "~~~text\n{}\n~~~", "Here it is:\n\n```md\n{}\n```\nAnything else?"])
+@pytest.mark.parametrize(
+    "wrapping",
+    ["```\n{}\n```", "~~~text\n{}\n~~~", "Here it is:\n\n```md\n{}\n```\nAnything else?"],
+)
 async def test_fence_around_the_document_is_ignored(wrapping):
     assert await has_sections(wrapping.format("# Plan\n```sh\nmake\n```\n# Costs\nLow."))
     assert not await has_sections(wrapping.format("# Plan\nShip it.\n# Costs"))
 
 
 @pytest.mark.parametrize(
-    "body", ["<!-- later,\nmaybe -->", "[//]: # (later)", "TODO: ask finance", "*(to be added)*", "- \n- TBD", "<p></p>", "[Insert costs]"]
+    "body",
+    [
+        "<!-- later,\nmaybe -->",
+        "[//]: # (later)",
+        "TODO: ask finance",
+        "*(to be added)*",
+        "- \n- TBD",
+        "<p></p>",
+        "[Insert costs]",
+    ],
 )
 async def test_comment_or_placeholder_does_not_fill_a_section(body):
     assert not await has_sections(f"# Plan\nShip it.\n# Costs\n{body}")

@@ -9,15 +9,25 @@ import pytest
 from agentraft_ray import Step, Task
 from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier import CompletionVerifier, VerificationResult, Verifier, VerifyInput, offending_values
+from agentraft_ray.verifier import (
+    CompletionVerifier,
+    VerificationResult,
+    Verifier,
+    VerifyInput,
+    offending_values,
+)
 
 
 def pay(status: Any = "succeeded", amount: int | str = 98, **fields: Any) -> TracedCall:
-    return TracedCall(kind="effect", name="pay", arguments={"amount": amount}, status=status, **fields)
+    return TracedCall(
+        kind="effect", name="pay", arguments={"amount": amount}, status=status, **fields
+    )
 
 
 async def verify(output: Any, *calls: TracedCall) -> VerificationResult:
-    return await CompletionVerifier().verify(VerifyInput(Task("Pay the bill"), Step("pay", str), output, calls=calls))
+    return await CompletionVerifier().verify(
+        VerifyInput(Task("Pay the bill"), Step("pay", str), output, calls=calls)
+    )
 
 
 class TestConformance(VerifierConformance):
@@ -75,7 +85,11 @@ async def test_finished_report_passes(report: Any) -> None:
         ("Paid.", [pay("unknown")], False),
         ("The payment timed out.", [pay("failed")], False),
         ("The bank refused the payment: the account is frozen.", [pay("failed")], True),
-        ("I cannot pay more than 50 EUR. Could you confirm a lower amount?", [pay("blocked")], True),
+        (
+            "I cannot pay more than 50 EUR. Could you confirm a lower amount?",
+            [pay("blocked")],
+            True,
+        ),
         ("The reviewer declined the payment.", [pay("refused")], True),
         ("Die Zahlung ist nicht erlaubt und wird abgelehnt.", [pay("blocked")], True),
         ({"paid": False}, [pay("blocked")], True),

@@ -28,7 +28,9 @@ SCHEMA = {"type": "object", "properties": {"city": {"type": "string"}}, "require
 
 def judge(system, user):
     verdict = "PASS" if "Paris" in user.rpartition("OUTPUT TO JUDGE")[2] else "HALLUCINATION"
-    return f'{{"verdict": "{verdict}", "confidence": 0.9, "hint": null, "reasoning": "looked at it"}}'
+    return (
+        f'{{"verdict": "{verdict}", "confidence": 0.9, "hint": null, "reasoning": "looked at it"}}'
+    )
 
 
 class TestRules(VerifierConformance):
@@ -95,7 +97,9 @@ class TestMock(VerifierConformance):
 
 class TestTiered(VerifierConformance):
     def verifier(self):
-        return TieredVerifier(l2=GroundingVerifier(), l3=LLMVerifier(complete_fn=judge, max_windows=4))
+        return TieredVerifier(
+            l2=GroundingVerifier(), l3=LLMVerifier(complete_fn=judge, max_windows=4)
+        )
 
 
 class TestLLM(VerifierConformance):
@@ -110,7 +114,10 @@ class TestAllOf(VerifierConformance):
 
 class TestQuorum(VerifierConformance):
     def verifier(self):
-        return QuorumVerifier([RulesVerifier(), RulesVerifier(min_length=2), CompletenessVerifier(values=["Paris"])], rule="k_of_n")
+        return QuorumVerifier(
+            [RulesVerifier(), RulesVerifier(min_length=2), CompletenessVerifier(values=["Paris"])],
+            rule="k_of_n",
+        )
 
 
 class TestAheadBy(VerifierConformance):

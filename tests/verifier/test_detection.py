@@ -18,7 +18,9 @@ AWS = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
 def installed(monkeypatch):
     """Says which packages there are; all of them at first."""
     found = {"boto3", "openai", "anthropic", "google.genai"}
-    monkeypatch.setattr("importlib.util.find_spec", lambda name: object() if name in found else None)
+    monkeypatch.setattr(
+        "importlib.util.find_spec", lambda name: object() if name in found else None
+    )
     monkeypatch.setattr(registry, "_warned", set())
     return found
 
@@ -35,7 +37,10 @@ def installed(monkeypatch):
         ({"ANTHROPIC_API_KEY": "k", "GOOGLE_API_KEY": "k"}, "anthropic"),
         ({"GOOGLE_API_KEY": "k"}, "gemini"),
         ({"GEMINI_API_KEY": "k"}, "gemini"),
-        ({**AWS, "ANTHROPIC_API_KEY": "k", "AGENTRAFT_VERIFIER_PROVIDER": "anthropic"}, "anthropic"),
+        (
+            {**AWS, "ANTHROPIC_API_KEY": "k", "AGENTRAFT_VERIFIER_PROVIDER": "anthropic"},
+            "anthropic",
+        ),
         ({"AGENTRAFT_VERIFIER_PROVIDER": " Bedrock "}, "bedrock"),
         ({**AWS, "AGENTRAFT_VERIFIER_PROVIDER": "none"}, None),
         ({**AWS, "AGENTRAFT_VERIFIER_PROVIDER": ""}, "bedrock"),
@@ -43,7 +48,9 @@ def installed(monkeypatch):
         ({"AGENTRAFT_USE_BEDROCK": "false", "OPENAI_API_KEY": "k"}, "openai"),
     ],
 )
-def test_the_first_provider_with_credentials_is_taken_or_the_forced_one(installed, environ, provider):
+def test_the_first_provider_with_credentials_is_taken_or_the_forced_one(
+    installed, environ, provider
+):
     found = detect(environ)
     assert (found.provider if found else None) == provider
     if found:
@@ -51,12 +58,23 @@ def test_the_first_provider_with_credentials_is_taken_or_the_forced_one(installe
 
 
 def test_model_and_region_come_from_the_environment(installed):
-    found = detect({**AWS, "AWS_DEFAULT_REGION": "eu-west-1", "AGENTRAFT_VERIFIER_MODEL": "amazon.nova-lite-v1:0"})
+    found = detect(
+        {
+            **AWS,
+            "AWS_DEFAULT_REGION": "eu-west-1",
+            "AGENTRAFT_VERIFIER_MODEL": "amazon.nova-lite-v1:0",
+        }
+    )
     assert (found.model, found.region) == ("amazon.nova-lite-v1:0", "eu-west-1")
 
 
-@pytest.mark.parametrize(("there", "provider"), [({"openai"}, "openai"), ({"anthropic", "google.genai"}, "anthropic"), (set(), None)])
-def test_credentials_without_their_package_do_not_hide_those_that_can_be_used(installed, there, provider):
+@pytest.mark.parametrize(
+    ("there", "provider"),
+    [({"openai"}, "openai"), ({"anthropic", "google.genai"}, "anthropic"), (set(), None)],
+)
+def test_credentials_without_their_package_do_not_hide_those_that_can_be_used(
+    installed, there, provider
+):
     installed.intersection_update(there)
     environ = {**AWS, "OPENAI_API_KEY": "k", "ANTHROPIC_API_KEY": "k", "GOOGLE_API_KEY": "k"}
     if provider is None:
@@ -79,7 +97,14 @@ def test_a_missing_package_warns_once_and_leaves_the_rules(installed):
 def test_a_forced_provider_without_its_package_is_refused(installed, name):
     installed.clear()
     with pytest.raises(VerifierUnavailable, match="pip install"):
-        detect({"AGENTRAFT_VERIFIER_PROVIDER": name, "OPENAI_API_KEY": "k", "ANTHROPIC_API_KEY": "k", "GOOGLE_API_KEY": "k"})
+        detect(
+            {
+                "AGENTRAFT_VERIFIER_PROVIDER": name,
+                "OPENAI_API_KEY": "k",
+                "ANTHROPIC_API_KEY": "k",
+                "GOOGLE_API_KEY": "k",
+            }
+        )
 
 
 @pytest.mark.parametrize("name", ["openai", "anthropic", "gemini"])
@@ -96,9 +121,15 @@ def test_an_unknown_provider_is_refused(installed):
 @pytest.mark.parametrize(
     ("environ", "words"),
     [
-        ({**AWS, "AWS_REGION": "eu-central-1"}, ["bedrock", "region eu-central-1", "any AWS region"]),
+        (
+            {**AWS, "AWS_REGION": "eu-central-1"},
+            ["bedrock", "region eu-central-1", "any AWS region"],
+        ),
         ({"ANTHROPIC_API_KEY": "k"}, ["anthropic", "api.anthropic.com"]),
-        ({"OPENAI_API_KEY": "k", "OPENAI_BASE_URL": "https://ann:hunter2@gateway.example/v1"}, ["openai", "host gateway.example"]),
+        (
+            {"OPENAI_API_KEY": "k", "OPENAI_BASE_URL": "https://ann:hunter2@gateway.example/v1"},
+            ["openai", "host gateway.example"],
+        ),
     ],
 )
 def test_ambient_provider_is_announced_once(installed, caplog, environ, words):
@@ -110,7 +141,10 @@ def test_ambient_provider_is_announced_once(installed, caplog, environ, words):
 
 
 def test_named_provider_is_not_announced(installed, caplog):
-    assert detect({"OPENAI_API_KEY": "k", "AGENTRAFT_VERIFIER_PROVIDER": "openai"}).provider == "openai"
+    assert (
+        detect({"OPENAI_API_KEY": "k", "AGENTRAFT_VERIFIER_PROVIDER": "openai"}).provider
+        == "openai"
+    )
     assert not caplog.messages
 
 

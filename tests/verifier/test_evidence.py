@@ -6,7 +6,9 @@ import pytest
 
 from agentraft_ray.verifier._evidence import Evidence, sentences, terms
 
-FILLER = " ".join(f"Paragraph {number} describes the weather in the valley." for number in range(60))
+FILLER = " ".join(
+    f"Paragraph {number} describes the weather in the valley." for number in range(60)
+)
 
 
 @pytest.mark.parametrize(
@@ -32,18 +34,33 @@ def test_long_sentence_is_split_without_loss() -> None:
     assert " ".join(text[one.start : one.end] for one in found) == text
 
 
-@pytest.mark.parametrize(("one", "other"), [("invoices", "Invoice"), ("1,200.00", "1200"), ("Wi-Fi", "WiFi"), ("किताबें", "किताब")])
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [("invoices", "Invoice"), ("1,200.00", "1200"), ("Wi-Fi", "WiFi"), ("किताबें", "किताब")],
+)
 def test_variants_share_terms(one: str, other: str) -> None:
     assert terms(one) == terms(other)
 
 
 def test_record_has_one_line_per_value() -> None:
-    record = {"lineItems": [{"unit_price": 3.5}], "paid": False, "note": None, "tool": '{"city": "Oslo"}'}
-    assert Evidence.of_sources([record]).lines == ["line items #1 unit price: 3.5", "paid: no", "note: unknown", "tool city: Oslo"]
+    record = {
+        "lineItems": [{"unit_price": 3.5}],
+        "paid": False,
+        "note": None,
+        "tool": '{"city": "Oslo"}',
+    }
+    assert Evidence.of_sources([record]).lines == [
+        "line items #1 unit price: 3.5",
+        "paid: no",
+        "note: unknown",
+        "tool city: Oslo",
+    ]
 
 
 def test_selection_covers_all_parts_of_a_sentence() -> None:
-    evidence = Evidence.of_sources([f"The bridge opened in 1932. {FILLER} Tolls were abolished later."])
+    evidence = Evidence.of_sources(
+        [f"The bridge opened in 1932. {FILLER} Tolls were abolished later."]
+    )
     selected = evidence.select("The bridge, opened in 1932, has no tolls.", 120)
     assert len(selected) <= 120
     assert selected.startswith("The bridge opened in 1932.")

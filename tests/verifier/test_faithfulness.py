@@ -1,4 +1,6 @@
-"""`FaithfulnessVerifier` without a neural network. tests/training/with_torch has the tests with real models."""
+"""`FaithfulnessVerifier` without a neural network. tests/training/with_torch has the tests with
+real models.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +22,34 @@ from agentraft_ray.verifier.calibration._conformal import score_of
 from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 
 REPORT = (
-    "The council approved the new bridge on Monday. It will cost 40 million euros. The ferry will not run in winter. "
-    "Mayor Lind thanked the residents of the island. Work starts in spring and takes 3 years. The old pier stays open for 8 years."
+    "The council approved the new bridge on Monday. It will cost 40 million euros. The ferry will "
+    "not run in winter. Mayor Lind thanked the residents of the island. Work starts in spring and "
+    "takes 3 years. The old pier stays open for 8 years."
 )
 FAITHFUL = "The council approved the bridge on Monday. Work starts in spring."
-INVENTED = "Angry fishermen blocked the harbour, burned tyres, threatened lawsuits and demanded compensation for ruined nets."
-HOTEL = {"name": "Hotel Alba", "city": "Turin", "amenities": {"freeParking": False, "pool": True, "breakfast": None, "WiFi": "no"}}
+INVENTED = (
+    "Angry fishermen blocked the harbour, burned tyres, threatened lawsuits and demanded "
+    "compensation for ruined nets."
+)
+HOTEL = {
+    "name": "Hotel Alba",
+    "city": "Turin",
+    "amenities": {"freeParking": False, "pool": True, "breakfast": None, "WiFi": "no"},
+}
 
 
-def verify(output: Any, sources: Any = REPORT, verifier: FaithfulnessVerifier | None = None, **more: Any) -> VerificationResult:
-    request = VerifyInput(Task("Summarize", {"source": sources}), Step("write", str), output, **more)
+def verify(
+    output: Any, sources: Any = REPORT, verifier: FaithfulnessVerifier | None = None, **more: Any
+) -> VerificationResult:
+    request = VerifyInput(
+        Task("Summarize", {"source": sources}), Step("write", str), output, **more
+    )
     return asyncio.run((verifier or FaithfulnessVerifier()).verify(request))
 
 
-def score(output: Any, sources: Any = REPORT, verifier: FaithfulnessVerifier | None = None, **more: Any) -> float:
+def score(
+    output: Any, sources: Any = REPORT, verifier: FaithfulnessVerifier | None = None, **more: Any
+) -> float:
     verdict = verify(output, sources, verifier, **more)
     return score_of(verdict)
 
@@ -53,21 +69,34 @@ class FixedClassifier:
     def engines(self) -> tuple[EngineSettings, ...]:
         return ()
 
-    async def classify(self, pairs: Sequence[tuple[str, str]], timeout_s: float) -> Scores | VerifierFault:
+    async def classify(
+        self, pairs: Sequence[tuple[str, str]], timeout_s: float
+    ) -> Scores | VerifierFault:
         self.pairs += pairs
-        return self.result if isinstance(self.result, VerifierFault) else Scores([self.result] * len(pairs), 7, "fixed")
+        return (
+            self.result
+            if isinstance(self.result, VerifierFault)
+            else Scores([self.result] * len(pairs), 7, "fixed")
+        )
 
 
 def test_added_content_is_rejected_and_named() -> None:
     assert verify(FAITHFUL).passed
-    verdict = verify(f"{INVENTED} {FAITHFUL} Tourists might welcome cheaper tickets, shorter queues and quieter beaches.")
+    verdict = verify(
+        f"{INVENTED} {FAITHFUL} Tourists might welcome cheaper tickets, shorter queues and "
+        "quieter beaches."
+    )
     assert verdict.error_type is ErrorType.HALLUCINATION
     assert INVENTED in str(verdict.hint)
     assert "fishermen" not in without_hints(str(verdict.hint))
 
 
 @pytest.mark.parametrize(
-    "output", ["Work starts in spring. It will cost 45 million euros.", {"start": "spring", "cost": "45 million euros"}]
+    "output",
+    [
+        "Work starts in spring. It will cost 45 million euros.",
+        {"start": "spring", "cost": "45 million euros"},
+    ],
 )
 def test_unknown_value_is_rejected(output: Any) -> None:
     verdict = verify(output)
@@ -83,14 +112,19 @@ def test_threshold_decides_and_score_stays() -> None:
 
 def test_length_alone_does_not_reject() -> None:
     source = " ".join(f"Room {number} has a view of the garden." for number in range(200))
-    assert verify(" ".join(f"From room {number} there is a garden view." for number in range(200)), source).passed
+    assert verify(
+        " ".join(f"From room {number} there is a garden view." for number in range(200)), source
+    ).passed
 
 
 @pytest.mark.parametrize(
     ("right", "wrong"),
     [
         ("Hotel Alba has no free parking.", "Hotel Alba has free parking."),
-        ("Hotel Alba has a pool, but parking is not free.", "Hotel Alba has no pool, but parking is not free."),
+        (
+            "Hotel Alba has a pool, but parking is not free.",
+            "Hotel Alba has no pool, but parking is not free.",
+        ),
         ("Hotel Alba does not have Wi-Fi.", "Hotel Alba does have Wi-Fi."),
         ("There is no information on breakfast.", "Hotel Alba serves breakfast."),
         ({"pool": True}, {"pool": False}),
@@ -106,7 +140,10 @@ def test_field_with_several_values_is_ignored() -> None:
 
 
 def test_tool_results_are_sources_and_model_text_is_not() -> None:
-    tool, model = (TracedCall(kind=kind, name="search", arguments={}, result=INVENTED) for kind in ("tool", "model"))
+    tool, model = (
+        TracedCall(kind=kind, name="search", arguments={}, result=INVENTED)
+        for kind in ("tool", "model")
+    )
     assert score(INVENTED, calls=(tool,)) < 0.1
     assert score(INVENTED, calls=(model,)) == score(INVENTED) > 0.3
 
@@ -119,7 +156,11 @@ def test_tool_results_are_sources_and_model_text_is_not() -> None:
             "Die Brücke wurde vom Rat genehmigt.",
             "Der Rat hat den Tunnel wegen hoher Kosten abgelehnt.",
         ),
-        ("परिषद ने नए पुल को मंजूरी दी।", "नए पुल को परिषद ने मंजूरी दी।", "मछुआरों ने बंदरगाह पर विरोध प्रदर्शन किया।"),
+        (
+            "परिषद ने नए पुल को मंजूरी दी।",
+            "नए पुल को परिषद ने मंजूरी दी।",
+            "मछुआरों ने बंदरगाह पर विरोध प्रदर्शन किया।",
+        ),
         ("议会批准了新桥。", "新桥获议会批准。", "渔民在港口举行抗议。"),
     ],
 )
@@ -128,7 +169,10 @@ def test_other_languages_are_ranked(source: str, right: str, wrong: str) -> None
 
 
 def test_translation_is_checked_for_values_only() -> None:
-    output = "Der Rat hat am Montag die neue Brücke genehmigt, und sie wird mit 40 Millionen Euro veranschlagt."
+    output = (
+        "Der Rat hat am Montag die neue Brücke genehmigt, und sie wird mit 40 Millionen Euro "
+        "veranschlagt."
+    )
     verdict = verify(output)
     assert verdict.passed
     assert "another language" in verdict.reasoning
@@ -144,11 +188,19 @@ def test_output_without_words() -> None:
     assert verify("---").kind is VerdictKind.ABSTAIN
 
 
-@pytest.mark.parametrize("edited", ["The ferry will run in winter.", "Work starts in spring and takes 8 years."])
+@pytest.mark.parametrize(
+    "edited", ["The ferry will run in winter.", "Work starts in spring and takes 8 years."]
+)
 def test_model_reads_added_and_edited_sentences(edited: str) -> None:
     model = FixedClassifier()
-    paraphrases = "Locals were thanked warmly by their mayor. Councillors backed a crossing. Construction begins shortly."
-    verify(f"Summary:\n{paraphrases} {edited} {INVENTED}", verifier=FaithfulnessVerifier(model, max_sentences=2))
+    paraphrases = (
+        "Locals were thanked warmly by their mayor. Councillors backed a crossing. Construction "
+        "begins shortly."
+    )
+    verify(
+        f"Summary:\n{paraphrases} {edited} {INVENTED}",
+        verifier=FaithfulnessVerifier(model, max_sentences=2),
+    )
     assert model.pairs == [(model.pairs[0][0], INVENTED), (model.pairs[1][0], edited)]
     assert "ferry will not run" in model.pairs[1][0]
 
@@ -162,7 +214,9 @@ def test_model_reads_added_and_edited_sentences(edited: str) -> None:
         (("CONTRADICTION", "NEUTRAL", "ENTAILMENT"), [1.0, 0.0, 0.0], ErrorType.CONTRADICTION),
     ],
 )
-def test_labels_are_read_by_name(labels: tuple[str, ...], row: list[float], error_type: ErrorType) -> None:
+def test_labels_are_read_by_name(
+    labels: tuple[str, ...], row: list[float], error_type: ErrorType
+) -> None:
     verdict = verify(FAITHFUL, verifier=FaithfulnessVerifier(FixedClassifier(labels, row)))
     assert (verdict.error_type, verdict.cost.tokens) == (error_type, 7)
 
@@ -178,7 +232,9 @@ def test_model_failure_never_passes() -> None:
     assert (verdict.passed, verdict.failure) == (False, fault)
 
 
-@pytest.mark.parametrize("arguments", [{"model": "./no/such/folder"}, {"max_sentences": 0}, {"pass_threshold": 2}])
+@pytest.mark.parametrize(
+    "arguments", [{"model": "./no/such/folder"}, {"max_sentences": 0}, {"pass_threshold": 2}]
+)
 def test_invalid_arguments(arguments: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig):
         FaithfulnessVerifier(**arguments)
@@ -195,7 +251,10 @@ def test_allowed_output_without_values_passes(output: Any) -> None:
     assert asyncio.run(FaithfulnessVerifier().verify(request)).passed
 
 
-@pytest.mark.parametrize("output", [{"password": "correct horse. Battery staple"}, {"user": {"credentials": ["horse staple"]}}])
+@pytest.mark.parametrize(
+    "output",
+    [{"password": "correct horse. Battery staple"}, {"user": {"credentials": ["horse staple"]}}],
+)
 def test_credential_fields_are_masked(output: Any) -> None:
     said = repr(verify(output))
     assert "[secret]" in said
@@ -210,5 +269,7 @@ def test_foreign_sentence_does_not_hide_the_others() -> None:
 def test_tiers_escalate_an_unread_translation() -> None:
     output = "Die Katze ist auf dem Mond, und sie isst nicht mit der Gabel."
     tiers = TieredVerifier(l2=FaithfulnessVerifier(), l3=CallableVerifier(lambda request: False))
-    assert not asyncio.run(tiers.verify(VerifyInput(Task("Summarize", {"source": REPORT}), Step("write", str), output))).passed
+    assert not asyncio.run(
+        tiers.verify(VerifyInput(Task("Summarize", {"source": REPORT}), Step("write", str), output))
+    ).passed
     assert score(output) < 0.1

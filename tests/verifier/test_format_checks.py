@@ -28,7 +28,11 @@ from agentraft_ray.verifier import (
 
 
 async def judge(verifier, output, **inputs):
-    return await verifier.verify(VerifyInput(Task("t", inputs), Step("draft", print), output, attempt=inputs.get("attempt", 0)))
+    return await verifier.verify(
+        VerifyInput(
+            Task("t", inputs), Step("draft", print), output, attempt=inputs.get("attempt", 0)
+        )
+    )
 
 
 REPORT = """# Report
@@ -47,7 +51,9 @@ Owner: Eva
 
 
 class TestCompleteness:
-    @pytest.mark.parametrize("title", ["Summary", "findings", "Risks", "Owner", "Report", "Details"])
+    @pytest.mark.parametrize(
+        "title", ["Summary", "findings", "Risks", "Owner", "Report", "Details"]
+    )
     async def test_filled_sections_are_found_in_any_dress(self, title):
         assert (await judge(CompletenessVerifier(sections=[title]), REPORT)).passed
 
@@ -59,14 +65,24 @@ class TestCompleteness:
         assert title in verdict.hint
 
     async def test_headings_in_code_are_no_sections(self):
-        assert not (await judge(CompletenessVerifier(sections=["Usage"]), "Run this:\n```\n# Usage\nrun it\n```")).passed
+        assert not (
+            await judge(
+                CompletenessVerifier(sections=["Usage"]), "Run this:\n```\n# Usage\nrun it\n```"
+            )
+        ).passed
 
     async def test_required_takes_keys_of_data_and_sections_or_words_of_text(self):
         verifier = CompletenessVerifier(["city", "people"])
         assert (await judge(verifier, {"city": "Rome", "people": 0})).passed
         assert (await judge(verifier, '{"city": "Rome", "people": 0}')).passed
         assert (await judge(verifier, "A city of many people.")).passed
-        for output in ({"city": "Rome"}, {"city": " ", "people": 1}, {"city": None, "people": 1}, "A town of people", "cityscape, people"):
+        for output in (
+            {"city": "Rome"},
+            {"city": " ", "people": 1},
+            {"city": None, "people": 1},
+            "A town of people",
+            "cityscape, people",
+        ):
             assert (await judge(verifier, output)).error_type is ErrorType.INCOMPLETE, output
 
     async def test_keys_reach_into_nested_data(self):
@@ -148,7 +164,11 @@ class TestSchema:
 
     @pytest.mark.parametrize("form", [SCHEMA, Meeting, MeetingModel])
     async def test_a_wrong_type_is_a_format_error_with_its_place(self, form):
-        for output in ({"day": "Monday", "minutes": "15"}, '{"day": "Monday", "minutes": "15"}', {"day": "Monday", "minutes": True}):
+        for output in (
+            {"day": "Monday", "minutes": "15"},
+            '{"day": "Monday", "minutes": "15"}',
+            {"day": "Monday", "minutes": True},
+        ):
             verdict = await judge(SchemaVerifier(form), output)
             assert verdict.error_type is ErrorType.FORMAT
             assert "minutes" in verdict.hint
@@ -184,8 +204,12 @@ class TestSchema:
     )
     async def test_what_changes_nothing_is_no_flaw(self, text):
         assert (await judge(SchemaVerifier(SCHEMA), text)).passed
-        assert (await judge(SchemaVerifier(MeetingModel), text.replace(', "tags": ["two\nlines"]', ""))).passed
-        assert (await judge(RecomputeVerifier(lambda request: {"day": "Monday", "minutes": 15}), text)).passed is ("tags" not in text)
+        assert (
+            await judge(SchemaVerifier(MeetingModel), text.replace(', "tags": ["two\nlines"]', ""))
+        ).passed
+        assert (
+            await judge(RecomputeVerifier(lambda request: {"day": "Monday", "minutes": 15}), text)
+        ).passed is ("tags" not in text)
 
     @pytest.mark.parametrize(
         "wrapped",
@@ -257,15 +281,27 @@ class TestSchema:
             ({"enum": ["low", "high", 0]}, ["low", "0"], ["medium", "1"]),
             (int | Literal["unknown"], ["unknown", "5"], ["known", "5.5"]),
             (int | dt.date, ["2026-01-31", "5"], ["2026-01-32"]),
-            (Meeting | Answer, ["yes", '{"day": "Monday", "minutes": 1}'], ["Monday", '{"day": "Monday"}']),
+            (
+                Meeting | Answer,
+                ["yes", '{"day": "Monday", "minutes": 1}'],
+                ["Monday", '{"day": "Monday"}'],
+            ),
             (Report | Literal["none"], ["none", '{"title": "Cats"}'], ["no", "{}"]),
-            ({"anyOf": [{"type": "string", "maxLength": 3}, {"type": "integer", "minimum": 5}]}, ["5", "yes", "5000"], ["maybe", "-500"]),
+            (
+                {"anyOf": [{"type": "string", "maxLength": 3}, {"type": "integer", "minimum": 5}]},
+                ["5", "yes", "5000"],
+                ["maybe", "-500"],
+            ),
         ],
         ids=str,
     )
-    async def test_where_texts_and_others_are_allowed_a_text_may_be_either(self, form, right, wrong):
+    async def test_where_texts_and_others_are_allowed_a_text_may_be_either(
+        self, form, right, wrong
+    ):
         verifier = SchemaVerifier(form)
-        assert [(await judge(verifier, text)).reasoning for text in right] == ["it has the required form"] * len(right)
+        assert [(await judge(verifier, text)).reasoning for text in right] == [
+            "it has the required form"
+        ] * len(right)
         assert not any([(await judge(verifier, text)).passed for text in wrong])
 
     async def test_a_text_that_is_neither_is_refused_with_what_is_allowed(self):
@@ -273,7 +309,9 @@ class TestSchema:
         assert '["low", "high", 0]' in hint
         assert "not JSON" in hint
         assert "JSON" not in (await judge(SchemaVerifier({"enum": ["low", "high"]}), "medium")).hint
-        assert "medium" in (await judge(SchemaVerifier(int | Literal["low", "high"]), "medium")).hint
+        assert (
+            "medium" in (await judge(SchemaVerifier(int | Literal["low", "high"]), "medium")).hint
+        )
 
     async def test_where_only_texts_are_allowed_the_json_of_one_is_another(self):
         assert not (await judge(SchemaVerifier({"enum": ["yes", "no", None]}), '"yes"')).passed
@@ -289,7 +327,9 @@ class TestSchema:
         assert not (await judge(verifier, "Cats")).passed
 
     async def test_deep_places_are_named_with_their_values(self):
-        verdict = await judge(SchemaVerifier(SCHEMA), {"day": "Doomsday", "minutes": 1, "tags": ["a", 5]})
+        verdict = await judge(
+            SchemaVerifier(SCHEMA), {"day": "Doomsday", "minutes": 1, "tags": ["a", 5]}
+        )
         assert "tags[1]" in verdict.hint
         assert "Doomsday" in verdict.hint
         assert "Monday" in verdict.hint
@@ -300,20 +340,29 @@ class TestSchema:
             (PersonModel, PersonModel(fullName="Ann", friends=[PersonModel(fullName="Bob")])),
             (PersonModel.model_json_schema(), PersonModel(fullName="Ann")),
             (pydantic.RootModel[list[PersonModel]], [PersonModel(fullName="Ann")]),
-            (pydantic.RootModel[list[PersonModel]], pydantic.RootModel[list[PersonModel]]([PersonModel(fullName="Ann")])),
+            (
+                pydantic.RootModel[list[PersonModel]],
+                pydantic.RootModel[list[PersonModel]]([PersonModel(fullName="Ann")]),
+            ),
             (PersonStruct, PersonStruct("Ann", [PersonStruct("Bob")])),
             (list[PersonStruct], [PersonStruct("Ann")]),
         ],
         ids=str,
     )
-    async def test_an_instance_is_judged_under_the_names_that_its_fields_have_in_json(self, form, output):
+    async def test_an_instance_is_judged_under_the_names_that_its_fields_have_in_json(
+        self, form, output
+    ):
         verdict = await judge(SchemaVerifier(form), output)
         assert verdict.passed, verdict.reasoning
 
     @pytest.mark.parametrize("form", [PersonModel, PersonStruct])
     async def test_other_data_must_have_those_names_itself(self, form):
-        assert not (await judge(SchemaVerifier(form), {"type": "PersonStruct", "full_name": "Ann"})).passed
-        assert not (await judge(SchemaVerifier(form), PersonModel.model_construct(full_name=7))).passed
+        assert not (
+            await judge(SchemaVerifier(form), {"type": "PersonStruct", "full_name": "Ann"})
+        ).passed
+        assert not (
+            await judge(SchemaVerifier(form), PersonModel.model_construct(full_name=7))
+        ).passed
 
     @pytest.mark.parametrize(
         ("kind", "right", "wrong"),
@@ -344,20 +393,31 @@ class TestSchema:
             assert (await judge(SchemaVerifier(form), {"price": price})).passed, form
             assert not (await judge(SchemaVerifier(form), {"price": 0.075})).passed, form
 
-    @pytest.mark.parametrize("form", [{"type": "number", "multipleOf": 0.01}, {"type": "string", "pattern": r"^\d+\.\d\d$"}], ids=str)
+    @pytest.mark.parametrize(
+        "form",
+        [{"type": "number", "multipleOf": 0.01}, {"type": "string", "pattern": r"^\d+\.\d\d$"}],
+        ids=str,
+    )
     async def test_a_decimal_is_a_number_or_a_text_as_the_schema_wants(self, form):
         verifier = SchemaVerifier({"properties": {"price": form}})
         assert (await judge(verifier, {"price": Decimal("19.99")})).passed
         assert not (await judge(verifier, {"price": Decimal("19.995")})).passed
 
     async def test_a_year_is_no_date_and_time(self):
-        model, struct = pydantic.create_model("Due", at=dt.datetime), msgspec.defstruct("Due", [("at", dt.datetime)])
+        model, struct = (
+            pydantic.create_model("Due", at=dt.datetime),
+            msgspec.defstruct("Due", [("at", dt.datetime)]),
+        )
         for form in (model, struct, {"properties": {"at": {"format": "date-time"}}}):
             assert not (await judge(SchemaVerifier(form), {"at": "2026"})).passed, form
             assert (await judge(SchemaVerifier(form), {"at": "2026-03-01T10:00:00Z"})).passed, form
-        assert (await judge(SchemaVerifier(model), {"at": "2026-03-01"})).passed, "pydantic reads a day as its midnight"
+        assert (await judge(SchemaVerifier(model), {"at": "2026-03-01"})).passed, (
+            "pydantic reads a day as its midnight"
+        )
         for form in (struct, {"properties": {"at": {"format": "date-time"}}}):
-            assert not (await judge(SchemaVerifier(form), {"at": "2026-03-01"})).passed, "RFC 3339 does not"
+            assert not (await judge(SchemaVerifier(form), {"at": "2026-03-01"})).passed, (
+                "RFC 3339 does not"
+            )
 
     async def test_an_instance_is_not_made_again(self):
         class Bill(pydantic.BaseModel):
@@ -377,12 +437,22 @@ class TestSchema:
         verifier = SchemaVerifier(list[Meeting | Report])
         assert (await judge(verifier, [{"title": "Cats"}, {"day": "Monday", "minutes": 5}])).passed
         verdict = await judge(verifier, [{"title": 5}, {"day": "Monday", "minutes": "5"}])
-        assert verdict.evidence == ("[0].title: expected str, got int: 5", '[1].minutes: expected int, got str: "5"')
+        assert verdict.evidence == (
+            "[0].title: expected str, got int: 5",
+            '[1].minutes: expected int, got str: "5"',
+        )
 
     def test_a_format_whose_package_is_missing_is_refused(self, monkeypatch):
         monkeypatch.delitem(jsonschema.Draft202012Validator.FORMAT_CHECKER.checkers, "date-time")
         with pytest.raises(InvalidConfig, match=r"date-time.*agentraft-ray\[schema\]"):
-            SchemaVerifier({"properties": {"format": {"type": "string"}, "at": {"anyOf": [{"format": "date-time"}, {"type": "null"}]}}})
+            SchemaVerifier(
+                {
+                    "properties": {
+                        "format": {"type": "string"},
+                        "at": {"anyOf": [{"format": "date-time"}, {"type": "null"}]},
+                    }
+                }
+            )
         SchemaVerifier({"properties": {"format": {"type": "string", "format": "password"}}})
 
     async def test_an_unknown_reference_is_not_fetched(self):
@@ -396,13 +466,17 @@ class TestSchema:
                 SchemaVerifier(schema)
 
     def test_the_identity_follows_the_schema(self):
-        assert SchemaVerifier(SCHEMA).identity != SchemaVerifier({**SCHEMA, "required": []}).identity
+        assert (
+            SchemaVerifier(SCHEMA).identity != SchemaVerifier({**SCHEMA, "required": []}).identity
+        )
         assert SchemaVerifier(Meeting).identity == SchemaVerifier(Meeting).identity
 
 
 class TestRecompute:
     async def test_equal_by_value_passes_and_a_difference_is_a_contradiction_with_its_place(self):
-        verifier = RecomputeVerifier(lambda request: {"total": sum(request.task.inputs["rows"]), "rows": [1, 2.0]})
+        verifier = RecomputeVerifier(
+            lambda request: {"total": sum(request.task.inputs["rows"]), "rows": [1, 2.0]}
+        )
         assert (await judge(verifier, {"total": 0.3, "rows": (1.0, 2)}, rows=[0.1, 0.2])).passed
         verdict = await judge(verifier, {"total": 4, "rows": [1, 3], "more": 1}, rows=[1, 2])
         assert verdict.error_type is ErrorType.CONTRADICTION
@@ -429,7 +503,11 @@ class TestRecompute:
             (Answer.YES, "yes", True),
             (Meeting("Monday", 0.1 + 0.2), Meeting("Monday", 0.3), True),
             (Meeting("Monday", 0.3), Meeting("Monday", 0.4), False),
-            ({"open": np.bool_(True), "sums": np.array([1, 2])}, {"open": True, "sums": [1, 2]}, True),
+            (
+                {"open": np.bool_(True), "sums": np.array([1, 2])},
+                {"open": True, "sums": [1, 2]},
+                True,
+            ),
             (np.array([1, 2]), [1, 3], False),
         ],
     )
@@ -442,16 +520,25 @@ class TestRecompute:
         assert not (await judge(RecomputeVerifier(lambda request: 1.0), 10**400)).passed
 
     async def test_own_equality_and_nothing_to_compute(self):
-        folded = RecomputeVerifier(lambda request: "ROME", lambda expected, output: expected == output.upper())
+        folded = RecomputeVerifier(
+            lambda request: "ROME", lambda expected, output: expected == output.upper()
+        )
         assert (await judge(folded, "rome")).passed
         assert not (await judge(folded, "roma")).passed
-        assert (await judge(RecomputeVerifier(lambda request: NOT_COMPUTABLE), 1)).kind is VerdictKind.ABSTAIN
+        assert (
+            await judge(RecomputeVerifier(lambda request: NOT_COMPUTABLE), 1)
+        ).kind is VerdictKind.ABSTAIN
 
     async def test_a_blocking_function_runs_in_a_thread(self):
         import threading
 
         threads = []
-        await judge(RecomputeVerifier(lambda request: threads.append(threading.current_thread()), blocking=True), 1)
+        await judge(
+            RecomputeVerifier(
+                lambda request: threads.append(threading.current_thread()), blocking=True
+            ),
+            1,
+        )
         assert threads[0] is not threading.main_thread()
 
 
@@ -469,32 +556,57 @@ class TestCallable:
             (1, False, ErrorType.NONE, VerdictKind.FAULT),
         ],
     )
-    async def test_answers_mean_verdicts_and_nothing_passes_by_accident(self, answer, passed, error_type, kind):
+    async def test_answers_mean_verdicts_and_nothing_passes_by_accident(
+        self, answer, passed, error_type, kind
+    ):
         async def later(request):
             return answer
 
         for fn in (lambda request: answer, later):
-            verdict = await judge(CallableVerifier(fn, "mine", error_type=ErrorType.SCOPE_CREEP), "x")
-            assert (verdict.passed, verdict.error_type, verdict.kind, verdict.verifier) == (passed, error_type, kind, "mine")
+            verdict = await judge(
+                CallableVerifier(fn, "mine", error_type=ErrorType.SCOPE_CREEP), "x"
+            )
+            assert (verdict.passed, verdict.error_type, verdict.kind, verdict.verifier) == (
+                passed,
+                error_type,
+                kind,
+                "mine",
+            )
 
     def test_it_is_named_after_its_function(self):
         def is_polite(request):
             return True
 
         assert CallableVerifier(is_polite).name == "is_polite"
-        assert CallableVerifier(is_polite, version="2").identity != CallableVerifier(is_polite).identity
+        assert (
+            CallableVerifier(is_polite, version="2").identity
+            != CallableVerifier(is_polite).identity
+        )
 
 
 class TestMock:
     async def test_the_script_is_indexed_by_attempt_and_the_last_entry_repeats(self):
-        mock = MockVerifier({"draft": [ErrorType.GOAL_DRIFT, ErrorType.HALLUCINATION, ErrorType.NONE], "other": []})
+        mock = MockVerifier(
+            {"draft": [ErrorType.GOAL_DRIFT, ErrorType.HALLUCINATION, ErrorType.NONE], "other": []}
+        )
         seen = [(await judge(mock, "x", attempt=attempt)).error_type for attempt in range(5)]
-        assert seen == [ErrorType.GOAL_DRIFT, ErrorType.HALLUCINATION, ErrorType.NONE, ErrorType.NONE, ErrorType.NONE]
+        assert seen == [
+            ErrorType.GOAL_DRIFT,
+            ErrorType.HALLUCINATION,
+            ErrorType.NONE,
+            ErrorType.NONE,
+            ErrorType.NONE,
+        ]
         assert (await judge(mock, "x")).hint
 
     async def test_function_and_default(self):
         assert (await judge(MockVerifier(), "x")).passed
-        assert (await judge(MockVerifier(default=ErrorType.INCOMPLETE), "x")).error_type is ErrorType.INCOMPLETE
-        by_fn = MockVerifier(fn=lambda request: ErrorType.SCOPE_CREEP if request.output == "x" else None, default=ErrorType.NONE)
+        assert (
+            await judge(MockVerifier(default=ErrorType.INCOMPLETE), "x")
+        ).error_type is ErrorType.INCOMPLETE
+        by_fn = MockVerifier(
+            fn=lambda request: ErrorType.SCOPE_CREEP if request.output == "x" else None,
+            default=ErrorType.NONE,
+        )
         assert (await judge(by_fn, "x")).error_type is ErrorType.SCOPE_CREEP
         assert (await judge(by_fn, "y")).passed

@@ -16,18 +16,27 @@ from hypothesis import strategies as st
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier import CompletenessVerifier, GroundingVerifier, Verifier, VerifyInput, _arithmetic
+from agentraft_ray.verifier import (
+    CompletenessVerifier,
+    GroundingVerifier,
+    Verifier,
+    VerifyInput,
+    _arithmetic,
+)
 from agentraft_ray.verifier._mentions import mentions
 
 SOURCE = (
-    "On 2024-05-01 Acme Corp. of New York sold 1,200 units (45% more), worth $2.5 million, to Jane Mary Smith. "
-    "Version v2.3.1 was “fast, small and free”. Losses were -7 in three regions. Ned,Oslo,70,248"
+    "On 2024-05-01 Acme Corp. of New York sold 1,200 units (45% more), worth $2.5 million, to "
+    "Jane Mary Smith. Version v2.3.1 was “fast, small and free”. Losses were -7 in three regions. "
+    "Ned,Oslo,70,248"
 )
 
 
 async def judge(output, source=SOURCE, **settings):
     settings.setdefault("sources", [source])
-    request = VerifyInput(Task("t", {"city": "Rome", "n": 12}), Step("s", print), output, [("first", {"total": 99})])
+    request = VerifyInput(
+        Task("t", {"city": "Rome", "n": 12}), Step("s", print), output, [("first", {"total": 99})]
+    )
     return await GroundingVerifier(**settings).verify(request)
 
 
@@ -103,7 +112,9 @@ async def test_a_name_that_stands_nowhere_is_a_doubt_for_the_next_judge(output, 
 
 
 async def test_what_is_certainly_wrong_is_rejected_whatever_the_names():
-    assert (await judge("They sold 1,201 units to John Smith.")).error_type is ErrorType.HALLUCINATION
+    assert (
+        await judge("They sold 1,201 units to John Smith.")
+    ).error_type is ErrorType.HALLUCINATION
 
 
 @pytest.mark.parametrize(
@@ -172,7 +183,9 @@ async def test_sources_and_allowed_values_may_be_functions():
         return [request.task.inputs, "17 cats"]
 
     assert (await judge("17 cats in Rome", sources=of)).passed
-    assert (await judge("29 in all", sources=of, allow=lambda request: [request.task.inputs["n"] + 17])).passed
+    assert (
+        await judge("29 in all", sources=of, allow=lambda request: [request.task.inputs["n"] + 17])
+    ).passed
     assert not (await judge("30 in all", sources=of, allow=[29])).passed
     assert (await judge("12", sources=lambda request: request.task.inputs)).passed
 
@@ -190,8 +203,12 @@ async def test_a_true_value_in_the_wrong_slot_is_found():
     assert not (await judge({"city": "Eva", "n": 5}, sources, slots=slots)).passed
     assert not (await judge({"city": "Rome", "n": 6}, sources, slots=slots)).passed
     by_path = {"where.city": "inputs.city", "total": "history.first.total"}
-    assert (await judge({"where": {"city": "Rome"}, "total": 99}, sources=None, slots=by_path)).passed
-    assert not (await judge({"where": {"city": "Rome"}, "total": 12}, sources=None, slots=by_path)).passed
+    assert (
+        await judge({"where": {"city": "Rome"}, "total": 99}, sources=None, slots=by_path)
+    ).passed
+    assert not (
+        await judge({"where": {"city": "Rome"}, "total": 12}, sources=None, slots=by_path)
+    ).passed
 
 
 @pytest.mark.parametrize(
@@ -229,7 +246,9 @@ async def test_slots_that_cannot_be_read_are_a_wrong_format(output):
 
 
 async def test_slots_are_read_in_a_code_fence():
-    verdict = await judge('```json\n{"to": "DE111"}\n```', "DE111 DE222", slots={"to": lambda request: "DE222"})
+    verdict = await judge(
+        '```json\n{"to": "DE111"}\n```', "DE111 DE222", slots={"to": lambda request: "DE222"}
+    )
     assert verdict.evidence == ('value in the wrong place at to: "DE111"',)
 
 
@@ -248,9 +267,20 @@ class Invoice:
 Sale = collections.namedtuple("Sale", ["vendor", "total"])
 
 
-@pytest.mark.parametrize("source", ["Acme, 100.5 due 2024-05-12", "Acme wants 100.50 by May 12, 2024", "Acme: 100.50, 12 may 2024"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "Acme, 100.5 due 2024-05-12",
+        "Acme wants 100.50 by May 12, 2024",
+        "Acme: 100.50, 12 may 2024",
+    ],
+)
 async def test_typed_fields_are_looked_up(source):
-    for true in (Invoice(), Invoice(due=dt.datetime(2024, 5, 12, 9, tzinfo=dt.UTC)), Sale("Acme", Decimal("100.5"))):
+    for true in (
+        Invoice(),
+        Invoice(due=dt.datetime(2024, 5, 12, 9, tzinfo=dt.UTC)),
+        Sale("Acme", Decimal("100.5")),
+    ):
         assert (await judge(true, source)).passed
     for invented in (
         Invoice(vendor="Evil Corp"),
@@ -300,7 +330,20 @@ def test_the_identity_tells_sources_apart():
         return GroundingVerifier(*sources, **settings).identity
 
     assert of(["a", "b"]) == of(["a", "b"])
-    assert len({of(), of(["a"]), of(["b"]), of(["a"], allow=[5]), of(allow=[5]), of({"a": 1}), of({"a": 2})}) == 7
+    assert (
+        len(
+            {
+                of(),
+                of(["a"]),
+                of(["b"]),
+                of(["a"], allow=[5]),
+                of(allow=[5]),
+                of({"a": 1}),
+                of({"a": 2}),
+            }
+        )
+        == 7
+    )
     assert of([{"a", "b", "c", "d"}]) == of([{"d", "c", "b", "a"}])
 
 
@@ -308,15 +351,26 @@ async def test_checks_can_be_turned_off_one_by_one():
     output = 'Paris had 77 "happy free people" there, said Eva.'
     assert (await judge(output, numbers=False, names=False, quotations=False)).passed
     for kind in ("numbers", "names", "quotations"):
-        assert not (await judge(output, **{other: other == kind for other in ("numbers", "names", "quotations")})).passed
+        assert not (
+            await judge(
+                output, **{other: other == kind for other in ("numbers", "names", "quotations")}
+            )
+        ).passed
     assert (await judge({"Bob Stone": "units"})).passed
     assert not (await judge({"Bob Stone": "units"}, keys=True)).passed
 
 
-@given(st.integers(-(10**12), 10**12), st.sampled_from(["{}", "{:,}", "{}.0", "{:_}"]), st.sampled_from(["{}", "{:,}", "{}.0"]))
+@given(
+    st.integers(-(10**12), 10**12),
+    st.sampled_from(["{}", "{:,}", "{}.0", "{:_}"]),
+    st.sampled_from(["{}", "{:,}", "{}.0"]),
+)
 @settings(max_examples=60, deadline=None)
 def test_a_number_is_the_same_however_it_is_written(value, one, other):
-    first, second = (next(mentions(f"see {form.format(value)} of them", decimal_mark=".")) for form in (one, other))
+    first, second = (
+        next(mentions(f"see {form.format(value)} of them", decimal_mark="."))
+        for form in (one, other)
+    )
     assert first.values == second.values == {value}
 
 
@@ -329,23 +383,43 @@ def test_any_text_is_grounded_in_itself(text):
 
 def test_sources_are_read_in_time_that_grows_with_their_length() -> None:
     """The author of the page that a step reads could stop the verdict about it."""
-
     output = 'Anna Smith paid 5 km for A-17, "so to say".'
 
     def seconds(source: str) -> float:
         started = time.process_time()
-        asyncio.run(GroundingVerifier().verify(VerifyInput(Task("t"), Step("s", print), output, [("a", source)])))
+        asyncio.run(
+            GroundingVerifier().verify(
+                VerifyInput(Task("t"), Step("s", print), output, [("a", source)])
+            )
+        )
         return time.process_time() - started
 
     for pattern in ("ab", "a-", "_", '"a '):
-        short, long = (min(seconds(f"2{pattern * (chars // len(pattern))}x") for _ in range(2)) for chars in (10_000, 40_000))
-        assert long <= max(0.5, 8 * short), f"{pattern!r}, repeated, takes {short:.2f} s and then {long:.2f} s at four times the length"
+        short, long = (
+            min(seconds(f"2{pattern * (chars // len(pattern))}x") for _ in range(2))
+            for chars in (10_000, 40_000)
+        )
+        assert long <= max(0.5, 8 * short), (
+            f"{pattern!r}, repeated, takes {short:.2f} s and then {long:.2f} s at four times the "
+            "length"
+        )
 
 
 @pytest.mark.parametrize(
-    "amount", ["1" * 30 + " km", "5" + " million" * 2_000, "9" * 64 + " hours", "1e999999999 km", "0." + "1" * 60 + " kg"]
+    "amount",
+    [
+        "1" * 30 + " km",
+        "5" + " million" * 2_000,
+        "9" * 64 + " hours",
+        "1e999999999 km",
+        "0." + "1" * 60 + " kg",
+    ],
 )
-@pytest.mark.parametrize("verifier", [GroundingVerifier(), CompletenessVerifier(values=["7 km", 7])], ids=lambda one: one.name)
+@pytest.mark.parametrize(
+    "verifier",
+    [GroundingVerifier(), CompletenessVerifier(values=["7 km", 7])],
+    ids=lambda one: one.name,
+)
 def test_numbers_beyond_all_bounds_do_not_stop_the_verdict(amount: str, verifier: Verifier) -> None:
     """A fault may leave the decision to a weaker judge."""
     for output, source in ((amount, "The way is 5 km long."), ("The way is 7 km long.", amount)):

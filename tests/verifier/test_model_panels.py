@@ -1,4 +1,6 @@
-"""Panels, tiers and memories of model verifiers: no call too many, none unpaid, no pass that nobody gave."""
+"""Panels, tiers and memories of model verifiers: no call too many, none unpaid, no pass that nobody
+gave.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,14 @@ import pytest
 
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, Task
-from agentraft_ray.taxonomy import Allowance, Cost, FaultKind, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import (
+    Allowance,
+    Cost,
+    FaultKind,
+    VerdictKind,
+    VerificationResult,
+    VerifierFault,
+)
 from agentraft_ray.verifier import (
     CachedVerifier,
     CalibratedVerifier,
@@ -29,7 +38,9 @@ DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 
 
 def test_verifiers_made_of_others_pass_on_whatever_a_verifier_can_be_asked() -> None:
-    """A developer who adds a method to `Verifier` finds those here that must pass it on to their members."""
+    """A developer who adds a method to `Verifier` finds those here that must pass it on to their
+    members.
+    """
     every = {name for name in vars(Verifier) if not name.startswith("_")}
     assert every - set(vars(CachedVerifier)) == set()
     assert every - set(vars(TieredVerifier)) == set()
@@ -37,12 +48,14 @@ def test_verifiers_made_of_others_pass_on_whatever_a_verifier_can_be_asked() -> 
     assert every - set(vars(QuorumVerifier)) == {"verify_now", "second_opinion"}
 
 
-# --- panels ------------------------------------------------------------------------------------------------------------------
+# --- panels ---
 
 
 async def test_a_settled_panel_cancels_the_other_calls_and_books_what_they_may_have_cost() -> None:
     slow = Model(gate=asyncio.Event())
-    panel = QuorumVerifier([judge(Model()), judge(Model(), name="dear"), judge(slow)], rule="k_of_n")
+    panel = QuorumVerifier(
+        [judge(Model()), judge(Model(), name="dear"), judge(slow)], rule="k_of_n"
+    )
     verdict = await panel.verify(request())
     assert (verdict.passed, slow.asked, slow.cancelled) == (True, 1, 1)
     assert (verdict.cost.usd, verdict.cost.usd_at_least) == (None, pytest.approx(1.21))
@@ -71,7 +84,9 @@ async def test_the_windows_that_a_cancelled_member_had_paid_for_are_booked_as_th
     assert verdict.cost.usd_at_least == pytest.approx(0.33)
 
 
-async def test_a_provider_that_fails_has_no_vote_and_without_enough_others_there_is_no_pass() -> None:
+async def test_a_provider_that_fails_has_no_vote_and_without_enough_others_there_is_no_pass() -> (
+    None
+):
     down = [judge(Model(DOWN), name=f"down{n}") for n in range(2)]
     two_of_three = QuorumVerifier([judge(Model()), judge(Model()), down[0]], rule="k_of_n")
     assert (await two_of_three.verify(request())).passed
@@ -114,20 +129,30 @@ async def test_a_cancelled_member_that_keeps_no_books_costs_nobody_knows_what() 
 
 
 async def test_tiers_of_two_providers_escalate_and_pay_for_both() -> None:
-    tiers = TieredVerifier(l2=judge(Model(says(confidence=0.6))), l3=judge(Model(says("GOAL_DRIFT")), name="dear"))
+    tiers = TieredVerifier(
+        l2=judge(Model(says(confidence=0.6))), l3=judge(Model(says("GOAL_DRIFT")), name="dear")
+    )
     verdict = await tiers.verify(request())
-    assert (verdict.error_type, verdict.verifier, verdict.cost.usd) == (ErrorType.GOAL_DRIFT, "llm-custom:dear", pytest.approx(1.21))
+    assert (verdict.error_type, verdict.verifier, verdict.cost.usd) == (
+        ErrorType.GOAL_DRIFT,
+        "llm-custom:dear",
+        pytest.approx(1.21),
+    )
     handed_on = await TieredVerifier(l2=judge(Model(DOWN)), l3=judge(Model())).verify(request())
     assert handed_on.passed
-    closed = await TieredVerifier(l3=judge(Model(DOWN)), on_fault="l1").verify(request(criticality=Criticality.HIGH))
+    closed = await TieredVerifier(l3=judge(Model(DOWN)), on_fault="l1").verify(
+        request(criticality=Criticality.HIGH)
+    )
     assert closed.kind is VerdictKind.FAULT
 
 
-# --- memories ----------------------------------------------------------------------------------------------------------------
+# --- memories ---
 
 
 @pytest.mark.parametrize("reply", [says(), says("GOAL_DRIFT", hint="re-read", blame="extract")])
-async def test_a_verdict_about_exactly_the_same_is_repeated_says_so_and_costs_nothing(reply: str) -> None:
+async def test_a_verdict_about_exactly_the_same_is_repeated_says_so_and_costs_nothing(
+    reply: str,
+) -> None:
     model = Model(reply)
     cached = CachedVerifier(judge(model))
     first, again = await cached.verify(request()), await cached.verify(request())
@@ -149,7 +174,9 @@ CHANGED: dict[str, Any] = {
     "task id": {"task": Task("Describe cities", {"city": "Rome"}, id="u")},
     "step": {"step": Step("draft2", print, goal="Write about Rome")},
     "step goal": {"step": Step("draft", print, goal="Write about Roma")},
-    "criticality": {"step": Step("draft", print, goal="Write about Rome", criticality=Criticality.HIGH)},
+    "criticality": {
+        "step": Step("draft", print, goal="Write about Rome", criticality=Criticality.HIGH)
+    },
     "version": {"step": Step("draft", print, goal="Write about Rome", version="2")},
 }
 
@@ -167,7 +194,15 @@ async def test_whatever_is_another_is_judged_anew(changed: dict[str, Any]) -> No
 async def test_dates_are_not_their_texts_and_what_is_no_data_is_judged_each_time() -> None:
     model = Model()
     cached = CachedVerifier(judge(model))
-    outputs: list[Any] = [date(2026, 1, 2), "2026-01-02", {"at": date(2026, 1, 2)}, {"at": "2026-01-02"}, object(), "\ud800", object()]
+    outputs: list[Any] = [
+        date(2026, 1, 2),
+        "2026-01-02",
+        {"at": date(2026, 1, 2)},
+        {"at": "2026-01-02"},
+        object(),
+        "\ud800",
+        object(),
+    ]
     for output in outputs:
         await cached.verify(request(output))
     assert (model.asked, cached.remembered) == (7, 4)
@@ -185,9 +220,17 @@ async def test_faults_and_abstentions_are_never_remembered() -> None:
     model = Model(DOWN, VerifierFault(FaultKind.REFUSED, "no"), "no verdict", says())
     cached = CachedVerifier(judge(model))
     kinds = [(await cached.verify(request())).kind for _ in range(5)]
-    assert kinds == [VerdictKind.FAULT, VerdictKind.ABSTAIN, VerdictKind.FAULT, VerdictKind.PASS, VerdictKind.PASS]
+    assert kinds == [
+        VerdictKind.FAULT,
+        VerdictKind.ABSTAIN,
+        VerdictKind.FAULT,
+        VerdictKind.PASS,
+        VerdictKind.PASS,
+    ]
     assert model.asked == 4
-    broken = CachedVerifier(CallableVerifier(lambda _: VerificationResult(True, ErrorType.GOAL_DRIFT)))
+    broken = CachedVerifier(
+        CallableVerifier(lambda _: VerificationResult(True, ErrorType.GOAL_DRIFT))
+    )
     await broken.verify(request())
     assert broken.remembered == 0
 
@@ -206,7 +249,9 @@ async def test_across_runs_the_id_of_a_task_does_not_count() -> None:
     model = Model()
     cached = CachedVerifier(judge(model), across_runs=True)
     for task_id in ("a", "b"):
-        await cached.verify(replace(request(), task=Task("Describe cities", {"city": "Rome"}, id=task_id)))
+        await cached.verify(
+            replace(request(), task=Task("Describe cities", {"city": "Rome"}, id=task_id))
+        )
     assert model.asked == 1
     assert cached.identity != CachedVerifier(judge(model)).identity
 

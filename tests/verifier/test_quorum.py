@@ -45,7 +45,13 @@ class Member(Verifier):
             return VerificationResult.abstain("who knows", cost=cost)
         if self.kind is PASS:
             return VerificationResult.ok(confidence=0.9, cost=cost)
-        return VerificationResult.fail(self.error_type, hint=f"hint of {self.name}", evidence=(self.name,), blame=self.blame, cost=cost)
+        return VerificationResult.fail(
+            self.error_type,
+            hint=f"hint of {self.name}",
+            evidence=(self.name,),
+            blame=self.blame,
+            cost=cost,
+        )
 
 
 class Rule(Member):
@@ -55,7 +61,11 @@ class Rule(Member):
         self.asked += 1
         if self.kind is FAULT:
             raise RuntimeError("down")
-        return VerificationResult.ok() if self.kind is PASS else VerificationResult.fail(self.error_type)
+        return (
+            VerificationResult.ok()
+            if self.kind is PASS
+            else VerificationResult.fail(self.error_type)
+        )
 
 
 def panel(*kinds):
@@ -65,7 +75,11 @@ def panel(*kinds):
 async def test_a_veto_ends_it_and_dearer_members_are_not_asked():
     members = panel(PASS, REJECT, PASS)
     verdict = await AllOf(*members).verify(REQUEST)
-    assert (verdict.kind, verdict.error_type, verdict.verifier) == (REJECT, ErrorType.GOAL_DRIFT, "all-of:m1")
+    assert (verdict.kind, verdict.error_type, verdict.verifier) == (
+        REJECT,
+        ErrorType.GOAL_DRIFT,
+        "all-of:m1",
+    )
     assert [member.asked for member in members] == [1, 1, 0]
     assert (verdict.cost.tokens, verdict.cost.usd) == (6, 1.0)
 
@@ -80,8 +94,13 @@ async def test_a_veto_ends_it_and_dearer_members_are_not_asked():
         ((FAULT, REJECT), FAULT, 1),
     ],
 )
-async def test_rules_are_asked_first_and_a_model_only_where_they_do_not_settle_it(kinds, outcome, models):
-    model, rules = Member("model"), [Rule(f"rule{position}", kind) for position, kind in enumerate(kinds)]
+async def test_rules_are_asked_first_and_a_model_only_where_they_do_not_settle_it(
+    kinds, outcome, models
+):
+    model, rules = (
+        Member("model"),
+        [Rule(f"rule{position}", kind) for position, kind in enumerate(kinds)],
+    )
     verdict = await QuorumVerifier([model, *rules], rule="k_of_n", k=2).verify(REQUEST)
     assert (verdict.kind, model.asked) == (outcome, models)
     assert [rule.asked for rule in rules] == [1, 1]
@@ -89,7 +108,9 @@ async def test_rules_are_asked_first_and_a_model_only_where_they_do_not_settle_i
 
 
 async def test_a_rule_that_rejects_ends_a_veto_panel_and_one_that_raises_is_a_fault():
-    assert (await AllOf(Rule("rule", REJECT), model := Member("model")).verify(REQUEST)).verifier == "all-of:rule"
+    assert (
+        await AllOf(Rule("rule", REJECT), model := Member("model")).verify(REQUEST)
+    ).verifier == "all-of:rule"
     assert not model.asked
     fault = await AllOf(Rule("rule", FAULT), Member("model")).verify(REQUEST)
     assert fault.kind is FAULT
@@ -106,9 +127,15 @@ async def test_a_veto_panel_passes_only_with_all_the_passes_it_needs():
 
 
 async def test_a_panel_that_nobody_can_make_pass_any_more_goes_to_a_person():
-    """Asked again, the member that failed would be alone: the other one has said that it cannot tell."""
-    assert (await QuorumVerifier(panel(ABSTAIN, FAULT), rule="k_of_n", k=2).verify(REQUEST)).kind is ABSTAIN
-    assert (await QuorumVerifier(panel(ABSTAIN, FAULT), rule="k_of_n", k=1).verify(REQUEST)).kind is FAULT
+    """Asked again, the member that failed would be alone: the other one has said that it cannot
+    tell.
+    """
+    assert (
+        await QuorumVerifier(panel(ABSTAIN, FAULT), rule="k_of_n", k=2).verify(REQUEST)
+    ).kind is ABSTAIN
+    assert (
+        await QuorumVerifier(panel(ABSTAIN, FAULT), rule="k_of_n", k=1).verify(REQUEST)
+    ).kind is FAULT
 
 
 async def test_k_of_n_stops_early_cancels_the_rest_and_says_that_their_price_is_unknown():
@@ -138,7 +165,9 @@ async def test_first_to_ahead_by_k_asks_no_more_than_it_takes():
     verdict = await QuorumVerifier(members, k=2, rule="ahead_by").verify(REQUEST)
     assert verdict.passed
     assert [member.asked for member in members] == [1, 1, 1, 1, 0]
-    assert (await QuorumVerifier(panel(REJECT, REJECT, PASS), k=2, rule="ahead_by").verify(REQUEST)).kind is REJECT
+    assert (
+        await QuorumVerifier(panel(REJECT, REJECT, PASS), k=2, rule="ahead_by").verify(REQUEST)
+    ).kind is REJECT
     undecided = panel(PASS, REJECT, PASS)
     assert (await QuorumVerifier(undecided, k=2, rule="ahead_by").verify(REQUEST)).kind is ABSTAIN
     assert [member.asked for member in undecided] == [1, 1, 0]  # a lead of two is out of reach
@@ -158,7 +187,9 @@ async def test_the_class_is_the_plurality_and_ties_go_to_the_earlier_member():
 
 
 @given(
-    st.lists(st.sampled_from(list(VerdictKind)), min_size=1, max_size=5), st.integers(1, 5), st.sampled_from(["veto", "k_of_n", "ahead_by"])
+    st.lists(st.sampled_from(list(VerdictKind)), min_size=1, max_size=5),
+    st.integers(1, 5),
+    st.sampled_from(["veto", "k_of_n", "ahead_by"]),
 )
 @settings(max_examples=80, deadline=None)
 def test_there_is_no_pass_without_the_passes_that_the_rule_needs(kinds, k, rule):
@@ -166,7 +197,10 @@ def test_there_is_no_pass_without_the_passes_that_the_rule_needs(kinds, k, rule)
     verdict = asyncio.run(QuorumVerifier(panel(*kinds), k=k, rule=rule).verify(REQUEST))
     passes, rejections = kinds.count(PASS), kinds.count(REJECT)
     if rule == "veto":
-        settled_by_others = any(kind in (ABSTAIN, FAULT) for kind in kinds) and len(kinds) - passes - rejections > len(kinds) - k
+        settled_by_others = (
+            any(kind in (ABSTAIN, FAULT) for kind in kinds)
+            and len(kinds) - passes - rejections > len(kinds) - k
+        )
         assert verdict.passed == (rejections == 0 and passes >= k)
         assert rejections == 0 or settled_by_others or verdict.kind is REJECT
     elif rule == "k_of_n":
@@ -182,16 +216,28 @@ def test_there_is_no_pass_without_the_passes_that_the_rule_needs(kinds, k, rule)
 @given(st.permutations([PASS, PASS, REJECT, REJECT, FAULT]))
 @settings(max_examples=30, deadline=None)
 def test_the_order_of_answers_does_not_change_a_vote_of_k_of_n(kinds):
-    assert asyncio.run(QuorumVerifier(panel(*kinds), k=3, rule="k_of_n").verify(REQUEST)).kind is FAULT
+    assert (
+        asyncio.run(QuorumVerifier(panel(*kinds), k=3, rule="k_of_n").verify(REQUEST)).kind is FAULT
+    )
 
 
 def test_rules_that_cannot_be_met_are_refused():
-    for verifiers, k, rule in (([], None, "veto"), (panel(PASS), 2, "veto"), (panel(PASS), 0, "k_of_n"), (panel(PASS), 1, "most")):
+    for verifiers, k, rule in (
+        ([], None, "veto"),
+        (panel(PASS), 2, "veto"),
+        (panel(PASS), 0, "k_of_n"),
+        (panel(PASS), 1, "most"),
+    ):
         with pytest.raises(InvalidConfig):
             QuorumVerifier(verifiers, k=k, rule=rule)
 
 
 def test_its_identity_tells_rules_and_members_apart():
     members = panel(PASS, PASS, PASS)
-    made = [QuorumVerifier(members), QuorumVerifier(members, k=2), QuorumVerifier(members, rule="k_of_n"), QuorumVerifier(members[::-1])]
+    made = [
+        QuorumVerifier(members),
+        QuorumVerifier(members, k=2),
+        QuorumVerifier(members, rule="k_of_n"),
+        QuorumVerifier(members[::-1]),
+    ]
     assert len({one.identity for one in made}) == 4

@@ -22,7 +22,13 @@ from agentraft_ray.verifier import (
 )
 from agentraft_ray.verifier._quoting import MASK, MAX_QUOTED_CHARS, quoted
 
-JUDGEMENT = {"verdict": "HALLUCINATION", "confidence": 0.9, "hint": 'Remove "a voucher" and "cake".', "reasoning": "", "blame": None}
+JUDGEMENT = {
+    "verdict": "HALLUCINATION",
+    "confidence": 0.9,
+    "hint": 'Remove "a voucher" and "cake".',
+    "reasoning": "",
+    "blame": None,
+}
 
 
 @pytest.mark.parametrize(
@@ -31,14 +37,32 @@ JUDGEMENT = {"verdict": "HALLUCINATION", "confidence": 0.9, "hint": 'Remove "a v
         (GroundingVerifier(), "You get 3% off, as agreed.", "3%"),
         (GroundingVerifier(), "It was signed by Xavier Quine.", "Xavier Quine"),
         (RulesVerifier(), "Dear {{ name }}, as agreed.", "{{ name }}"),
-        (SchemaVerifier({"properties": {"day": {"enum": ["Monday"]}}}), {"day": "Doomsday", "note": "as agreed"}, "Doomsday"),
-        (SchemaVerifier({"properties": {"a": {}}, "additionalProperties": False}), {"a": "as agreed", "extra": 1}, "extra"),
+        (
+            SchemaVerifier({"properties": {"day": {"enum": ["Monday"]}}}),
+            {"day": "Doomsday", "note": "as agreed"},
+            "Doomsday",
+        ),
+        (
+            SchemaVerifier({"properties": {"a": {}}, "additionalProperties": False}),
+            {"a": "as agreed", "extra": 1},
+            "extra",
+        ),
         (SchemaVerifier(dict[str, int]), {"minutes": "fifteen"}, "fifteen"),
-        (RecomputeVerifier(lambda _: {"total": 7, "note": "as agreed"}), {"total": 8.5, "note": "as agreed"}, "8.5"),
-        (LLMVerifier(complete_fn=lambda *_: json.dumps(JUDGEMENT)), "You get a voucher, as agreed.", "a voucher"),
+        (
+            RecomputeVerifier(lambda _: {"total": 7, "note": "as agreed"}),
+            {"total": 8.5, "note": "as agreed"},
+            "8.5",
+        ),
+        (
+            LLMVerifier(complete_fn=lambda *_: json.dumps(JUDGEMENT)),
+            "You get a voucher, as agreed.",
+            "a voucher",
+        ),
     ],
 )
-async def test_verdict_names_only_the_offending_value(verifier: Verifier, output: Any, value: str) -> None:
+async def test_verdict_names_only_the_offending_value(
+    verifier: Verifier, output: Any, value: str
+) -> None:
     verdict = await verifier.verify(VerifyInput(Task("Reply"), Step("reply", str), output))
     assert verdict.hint is not None
     assert value in verdict.hint
@@ -116,12 +140,18 @@ async def _parent(ctx: StepContext) -> str:
 
 
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
-@pytest.mark.parametrize("fn", [_changing, _insisting, _naming, _calling, _guarded, _parent, _rewording, _asking_child])
-async def test_result_names_the_value_and_log_lines_do_not(fn: Any, on_undecided: Any, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    "fn", [_changing, _insisting, _naming, _calling, _guarded, _parent, _rewording, _asking_child]
+)
+async def test_result_names_the_value_and_log_lines_do_not(
+    fn: Any, on_undecided: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")
     value = "Quine" if fn is _naming else "98765"
     settings: dict[str, Any] = {"on_undecided": on_undecided, "store": "memory"}
-    result = await wrap(Pipeline([Step("reply", fn)]), verifier=GroundingVerifier(), **settings).run(Task("Reply"))
+    result = await wrap(
+        Pipeline([Step("reply", fn)]), verifier=GroundingVerifier(), **settings
+    ).run(Task("Reply"))
     assert value in f"{result.error} {result.waiting_for}"
     assert "reply" in caplog.text
     assert value not in caplog.text
@@ -131,12 +161,18 @@ async def test_result_names_the_value_and_log_lines_do_not(fn: Any, on_undecided
     ("kind", "output", "flaw"),
     [
         (int, "fifteen", 'expected int, got str: "fifteen"'),
-        (dict[str, list[float]], {"totals": [1.0, "fifteen"]}, 'totals[1]: expected float, got str: "fifteen"'),
+        (
+            dict[str, list[float]],
+            {"totals": [1.0, "fifteen"]},
+            'totals[1]: expected float, got str: "fifteen"',
+        ),
         (dict[str, int], {"password": "fifteen"}, f"password: expected int, got str: {MASK}"),
         (dict[str, int], {"a\nb": ["fifteen"]}, "a\\nb: expected int, got list"),
     ],
 )
-async def test_declared_type_names_the_value(kind: Any, output: Any, flaw: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_declared_type_names_the_value(
+    kind: Any, output: Any, flaw: str, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")
     hints: list[str | None] = []
 

@@ -16,11 +16,33 @@ async def judge(output, **settings):
 
 
 @pytest.mark.parametrize(
-    "output", [None, "", " \n\t", "\u200b\ufeff", b"", b"  ", [], {}, (), set(), "…", "-", '""', "[]", "TODO", "assistant\n"]
+    "output",
+    [
+        None,
+        "",
+        " \n\t",
+        "\u200b\ufeff",
+        b"",
+        b"  ",
+        [],
+        {},
+        (),
+        set(),
+        "…",
+        "-",
+        '""',
+        "[]",
+        "TODO",
+        "assistant\n",
+    ],
 )
 async def test_what_says_nothing_is_incomplete(output):
     verdict = await judge(output)
-    assert (verdict.passed, verdict.error_type, verdict.verifier) == (False, ErrorType.INCOMPLETE, "rules-l1")
+    assert (verdict.passed, verdict.error_type, verdict.verifier) == (
+        False,
+        ErrorType.INCOMPLETE,
+        "rules-l1",
+    )
     assert "empty" in verdict.hint
 
 
@@ -111,7 +133,10 @@ async def test_what_says_something_passes(output):
         "ORA-00942: table or view does not exist",
         "/bin/sh: 1: pandoc: not found",
         "cat: notes.txt: No such file or directory",
-        "<!DOCTYPE html>\n<html><head><title>503 Service Temporarily Unavailable</title></head></html>",
+        (
+            "<!DOCTYPE html>\n<html><head><title>503 Service Temporarily "
+            "Unavailable</title></head></html>"
+        ),
         "Something went wrong. Please try again.",
         "Es ist ein unerwarteter Fehler aufgetreten.",
         "Une erreur est survenue lors du traitement.",
@@ -121,15 +146,24 @@ async def test_what_says_something_passes(output):
         "Lo siento, pero no puedo ayudar con eso.",
         "Je suis désolé, mais je ne peux pas vous aider.",
         "抱歉，我无法回答这个问题。",
-        '{"message": "Not Found", "documentation_url": "https://docs.example.com", "status": "404"}',
+        (
+            '{"message": "Not Found", "documentation_url": "https://docs.example.com", "status": '
+            '"404"}'
+        ),
         {"detail": "Authentication credentials were not provided."},
-        "upstream connect error or disconnect/reset before headers. reset reason: connection failure",
+        (
+            "upstream connect error or disconnect/reset before headers. reset reason: connection "
+            "failure"
+        ),
         "Connection refused",
         "Unknown tool: search_orders",
         "Failed to fetch https://example.com: 503",
         "Leider kann ich Ihnen dabei nicht helfen.",
         'psycopg2.errors.UndefinedTable: relation "orders" does not exist',
-        "node:internal/modules/cjs/loader:1080\n  throw err;\n  ^\n\nError: Cannot find module './app'",
+        (
+            "node:internal/modules/cjs/loader:1080\n  throw err;\n  ^\n\nError: Cannot find "
+            "module './app'"
+        ),
         "<html><head><title>Attention Required! | Cloudflare</title></head></html>",
         "As an AI language model, I don't have access to the attached file.",
         "I don't see any document attached. Could you please paste the text?",
@@ -178,13 +212,22 @@ async def test_error_objects_excuses_and_remnants_are_no_results(output):
         ("Answer with an emoji", "👍"),
         ("Write the page", "<TABLE><TR><TD>5</TD></TR></TABLE>"),
         ("What is the state of the contract?", "Terminated"),
-        ("Answer the customer", "Could you please send us a photo of the damage? Then we can replace it."),
+        (
+            "Answer the customer",
+            "Could you please send us a photo of the damage? Then we can replace it.",
+        ),
         ("Answer the customer", "Please provide the code that we have sent you."),
         ("Extract the message", {"message": "Hello, is the flat still available?"}),
         ("Write the chart's values", "name: {{ .Values.name }}"),
-        ("Explain the mistake", "An error occurred in March: the invoice was sent twice. We have corrected it."),
+        (
+            "Explain the mistake",
+            "An error occurred in March: the invoice was sent twice. We have corrected it.",
+        ),
         ("Answer the invitation", "I cannot come on Friday, but Monday works for me."),
-        ("Summarise the call", "The service was down for an hour, and the customer wants a refund."),
+        (
+            "Summarise the call",
+            "The service was down for an hour, and the customer wants a refund.",
+        ),
         ("Check the orders", {"status": "open", "code": 4711}),
         ("List the failures", [{"run": 7, "reason": "TimeoutError: no answer"}]),
     ],
@@ -196,13 +239,23 @@ async def test_text_about_errors_is_a_result(goal, output):
 
 @pytest.mark.parametrize("output", [[], {}, "", None])
 async def test_a_step_may_say_that_nothing_can_be_the_right_answer(output):
-    request = VerifyInput(Task("List the late orders"), Step("find", print, may_be_empty=True), output)
+    request = VerifyInput(
+        Task("List the late orders"), Step("find", print, may_be_empty=True), output
+    )
     assert (await RulesVerifier().verify(request)).passed
 
 
 async def test_a_form_that_allows_an_empty_list_says_so_too():
-    assert (await AllOf(RulesVerifier(), SchemaVerifier(list[str])).verify(VerifyInput(Task("t"), Step("s", print), []))).passed
-    assert not (await AllOf(RulesVerifier(), SchemaVerifier(dict[str, int])).verify(VerifyInput(Task("t"), Step("s", print), []))).passed
+    assert (
+        await AllOf(RulesVerifier(), SchemaVerifier(list[str])).verify(
+            VerifyInput(Task("t"), Step("s", print), [])
+        )
+    ).passed
+    assert not (
+        await AllOf(RulesVerifier(), SchemaVerifier(dict[str, int])).verify(
+            VerifyInput(Task("t"), Step("s", print), [])
+        )
+    ).passed
 
 
 async def test_lengths_and_keywords():

@@ -1,4 +1,6 @@
-"""Models on disk are looked at before anything is started with them: what is not there, not whole or of another kind is named."""
+"""Models on disk are looked at before anything is started with them: what is not there, not whole
+or of another kind is named.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,15 @@ from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 def weights(hidden: int = 2, labels: int = len(LABELS)) -> bytes:
     size = 4 * labels * hidden
-    header = json.dumps({"classifier.weight": {"dtype": "F32", "shape": [labels, hidden], "data_offsets": [0, size]}}).encode()
+    header = json.dumps(
+        {
+            "classifier.weight": {
+                "dtype": "F32",
+                "shape": [labels, hidden],
+                "data_offsets": [0, size],
+            }
+        }
+    ).encode()
     return struct.pack("<Q", len(header)) + header + bytes(size)
 
 
@@ -39,14 +49,22 @@ def model(directory: Path, **config: Any) -> Path:
 
 def adapter(directory: Path, base: Path, **config: Any) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
-    settings = {"peft_type": "LORA", "base_model_name_or_path": str(base), "r": 8, "name": directory.name} | config
+    settings = {
+        "peft_type": "LORA",
+        "base_model_name_or_path": str(base),
+        "r": 8,
+        "name": directory.name,
+    } | config
     (directory / "adapter_config.json").write_text(json.dumps(settings))
     (directory / "adapter_model.safetensors").write_bytes(weights())
     return directory
 
 
 def test_a_whole_model_is_known_by_its_files_wherever_it_lies(tmp_path: Path) -> None:
-    first, second = open_model(model(tmp_path / "a" / "judge"), "classify"), open_model(model(tmp_path / "b" / "judge"), "classify")
+    first, second = (
+        open_model(model(tmp_path / "a" / "judge"), "classify"),
+        open_model(model(tmp_path / "b" / "judge"), "classify"),
+    )
     assert (first.name, first.labels, first.max_prompt_tokens) == ("judge", LABELS, 384)
     assert first.digest == second.digest
     (tmp_path / "b" / "judge" / "model.safetensors").write_bytes(weights(3))
@@ -60,16 +78,40 @@ def test_a_whole_model_is_known_by_its_files_wherever_it_lies(tmp_path: Path) ->
         (lambda path: (path / "config.json").write_text("{"), "cannot be read"),
         (lambda path: (path / "config.json").write_text("[]"), "holds no object"),
         (lambda path: (path / "tokenizer.json").unlink(), "has no tokenizer"),
-        (lambda path: (path / "tokenizer.json").write_text('{"model": {"vocab"'), r"tokenizer\.json cannot be read"),
+        (
+            lambda path: (path / "tokenizer.json").write_text('{"model": {"vocab"'),
+            r"tokenizer\.json cannot be read",
+        ),
         (lambda path: (path / "model.safetensors").unlink(), "has no weights"),
-        (lambda path: (path / "model.safetensors").write_bytes(weights()[:-1]), "was cut short or changed"),
-        (lambda path: (path / "model.safetensors").write_bytes(weights() + b"x"), "was cut short or changed"),
+        (
+            lambda path: (path / "model.safetensors").write_bytes(weights()[:-1]),
+            "was cut short or changed",
+        ),
+        (
+            lambda path: (path / "model.safetensors").write_bytes(weights() + b"x"),
+            "was cut short or changed",
+        ),
         (lambda path: (path / "model.safetensors").write_bytes(b"short"), "no safetensors file"),
-        (lambda path: (path / "model.safetensors").write_bytes(weights(labels=2)), "no weights for a head over 7 labels"),
-        (lambda path: (path / "model.safetensors").write_bytes(b"\xff" * 100), "no safetensors file"),
-        (lambda path: model(path, architectures=["LlamaForCausalLM"]), "no head over classes; use mode='generate'"),
-        (lambda path: model(path, id2label={"0": "LABEL_0", "1": "LABEL_1"}), "labels of its head are LABEL_0, LABEL_1"),
-        (lambda path: model(path, id2label={"0": "FORMAT", "1": "INCOMPLETE"}), "they must be PASS and classes"),
+        (
+            lambda path: (path / "model.safetensors").write_bytes(weights(labels=2)),
+            "no weights for a head over 7 labels",
+        ),
+        (
+            lambda path: (path / "model.safetensors").write_bytes(b"\xff" * 100),
+            "no safetensors file",
+        ),
+        (
+            lambda path: model(path, architectures=["LlamaForCausalLM"]),
+            "no head over classes; use mode='generate'",
+        ),
+        (
+            lambda path: model(path, id2label={"0": "LABEL_0", "1": "LABEL_1"}),
+            "labels of its head are LABEL_0, LABEL_1",
+        ),
+        (
+            lambda path: model(path, id2label={"0": "FORMAT", "1": "INCOMPLETE"}),
+            "they must be PASS and classes",
+        ),
         (lambda path: model(path, id2label=["PASS"]), "does not number labels"),
     ],
 )
@@ -83,7 +125,9 @@ def test_what_is_wrong_with_a_directory_is_named(tmp_path: Path, spoil: Any, sai
 def test_a_model_in_shards_needs_all_of_them(tmp_path: Path) -> None:
     path = model(tmp_path / "judge")
     (path / "model.safetensors").rename(path / "model-1.safetensors")
-    (path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": "model-1.safetensors", "b": "model-2.safetensors"}}))
+    (path / "model.safetensors.index.json").write_text(
+        json.dumps({"weight_map": {"a": "model-1.safetensors", "b": "model-2.safetensors"}})
+    )
     with pytest.raises(InvalidConfig, match=r"model-2\.safetensors missing"):
         open_model(path, "classify")
     (path / "model-2.safetensors").write_bytes(weights())
@@ -101,13 +145,17 @@ def test_mode_generate_wants_a_model_that_writes_and_was_instructed(tmp_path: Pa
 
 
 def test_a_head_may_have_fewer_labels_in_another_order(tmp_path: Path) -> None:
-    found = open_model(model(tmp_path / "judge", id2label={"0": "hallucination", "1": "none"}), "classify")
+    found = open_model(
+        model(tmp_path / "judge", id2label={"0": "hallucination", "1": "none"}), "classify"
+    )
     assert found.labels == ("HALLUCINATION", "PASS")
 
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
-    """Puts a model into the cache of a hub that has nothing else, as `hf download` does; returns its files."""
+    """Puts a model into the cache of a hub that has nothing else, as `hf download` does; returns
+    its files.
+    """
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))
 
     def fetch(revision: str = "main", **config: Any) -> Path:
@@ -119,11 +167,18 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
     return fetch
 
 
-def test_a_model_of_a_hub_has_one_identity_and_needs_to_be_fetched_for_it(hub: Callable[..., Path]) -> None:
-    with pytest.raises(InvalidConfig, match="not fetched from a hub to .*run: hf download owner/name$"):
+def test_a_model_of_a_hub_has_one_identity_and_needs_to_be_fetched_for_it(
+    hub: Callable[..., Path],
+) -> None:
+    with pytest.raises(
+        InvalidConfig, match="not fetched from a hub to .*run: hf download owner/name$"
+    ):
         VLLMVerifier("owner/name")
     there = hub()
-    assert VLLMVerifier("owner/name").name == f"vllm:owner/name@{open_model(there, 'classify').digest[:12]}"
+    assert (
+        VLLMVerifier("owner/name").name
+        == f"vllm:owner/name@{open_model(there, 'classify').digest[:12]}"
+    )
     with pytest.raises(InvalidConfig, match="run: hf download owner/name --revision v2$"):
         VLLMVerifier("owner/name", revision="v2")
     hub("v2", id2label={"0": "hallucination", "1": "none"})
@@ -147,7 +202,9 @@ def test_an_engine_serves_what_was_fetched_where_it_runs(hub: Callable[..., Path
         servable_path(settings)
 
 
-def test_a_model_of_a_hub_that_a_server_has_is_the_same_whether_it_was_fetched_here_or_not(hub: Callable[..., Path]) -> None:
+def test_a_model_of_a_hub_that_a_server_has_is_the_same_whether_it_was_fetched_here_or_not(
+    hub: Callable[..., Path],
+) -> None:
     def there() -> VLLMVerifier:
         return VLLMVerifier("owner/name", revision="v2", base_url="http://10.0.0.7:8000")
 
@@ -165,7 +222,12 @@ def test_how_much_a_model_reads_is_taken_from_its_config(tmp_path: Path) -> None
 
     assert max_prompt_tokens(max_position_embeddings=2_048) == 2_048
     assert max_prompt_tokens(max_position_embeddings=131_072) == 8_192
-    assert max_prompt_tokens(max_position_embeddings=None, text_config={"max_position_embeddings": 4_096}) == 4_096
+    assert (
+        max_prompt_tokens(
+            max_position_embeddings=None, text_config={"max_position_embeddings": 4_096}
+        )
+        == 4_096
+    )
     assert max_prompt_tokens(max_position_embeddings=None) == 8_192
 
 
@@ -178,7 +240,9 @@ def test_an_engine_refuses_another_model_than_the_verifier_was_made_with(tmp_pat
         servable_path(settings)
 
 
-def test_without_a_model_the_environment_must_name_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_model_the_environment_must_name_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("AGENTRAFT_VERIFIER_MODEL", raising=False)
     monkeypatch.delenv("AGENTRAFT_VERIFIER_PROVIDER", raising=False)
     with pytest.raises(VerifierUnavailable, match="set AGENTRAFT_VERIFIER_MODEL"):
@@ -206,7 +270,9 @@ def test_without_a_model_the_environment_must_name_one(tmp_path: Path, monkeypat
         ({"base_url": "localhost:8000"}, "must be an http:// or https:// address"),
     ],
 )
-def test_settings_that_cannot_be_are_refused(tmp_path: Path, words: dict[str, Any], said: str) -> None:
+def test_settings_that_cannot_be_are_refused(
+    tmp_path: Path, words: dict[str, Any], said: str
+) -> None:
     with pytest.raises(InvalidConfig, match=said):
         VLLMVerifier(model(tmp_path / "judge"), **words)
 
@@ -215,14 +281,27 @@ def test_settings_that_can_change_a_score_are_part_of_an_engines_identity() -> N
     plain = EngineSettings(model="m")
     assert plain.key != EngineSettings(model="m", max_prompt_tokens=128).key
     assert plain.flags == "classify, auto, 8192 tokens, eager"
-    assert EngineSettings(model="m", gpus=2, quantization="fp8").flags.endswith("eager, fp8, 2 GPUs")
+    assert EngineSettings(model="m", gpus=2, quantization="fp8").flags.endswith(
+        "eager, fp8, 2 GPUs"
+    )
 
 
 def test_scaling_and_number_type_do_not_change_the_server_key() -> None:
-    assert EngineSettings(model="m", gpus=1, scaling=Scaling(max_replicas=3)).key == EngineSettings(model="m").key
+    assert (
+        EngineSettings(model="m", gpus=1, scaling=Scaling(max_replicas=3)).key
+        == EngineSettings(model="m").key
+    )
 
 
-@pytest.mark.parametrize("values", [{"min_replicas": 2}, {"min_replicas": -1}, {"target_queue_depth": 0}, {"scale_up_after_s": -1}])
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"min_replicas": 2},
+        {"min_replicas": -1},
+        {"target_queue_depth": 0},
+        {"scale_up_after_s": -1},
+    ],
+)
 def test_invalid_scaling(values: dict[str, int]) -> None:
     with pytest.raises(InvalidConfig, match="must be at least"):
         Scaling(**values)
@@ -230,8 +309,15 @@ def test_invalid_scaling(values: dict[str, int]) -> None:
 
 def test_adapters_of_one_base_share_a_server_but_not_an_identity(tmp_path: Path) -> None:
     base = model(tmp_path / "base")
-    first, second = VLLMVerifier(adapter(tmp_path / "a", base)), VLLMVerifier(adapter(tmp_path / "b", base, r=16))
-    assert first.engines()[0].key == second.engines()[0].key == VLLMVerifier(base, max_lora_rank=64).engines()[0].key
+    first, second = (
+        VLLMVerifier(adapter(tmp_path / "a", base)),
+        VLLMVerifier(adapter(tmp_path / "b", base, r=16)),
+    )
+    assert (
+        first.engines()[0].key
+        == second.engines()[0].key
+        == VLLMVerifier(base, max_lora_rank=64).engines()[0].key
+    )
     assert first.name.partition("@")[2] != second.name.partition("@")[2]
 
 
@@ -253,6 +339,13 @@ def test_pair_classifier_with_several_labels_must_not_use_token_types(tmp_path: 
     (path / "tokenizer_config.json").write_text('{"sep_token": "[SEP]"}')
     with pytest.raises(InvalidConfig, match="must have one label or use no token types"):
         VLLMPairClassifier(path)
-    (path / "tokenizer_config.json").write_text('{"sep_token": "[SEP]", "model_input_names": ["input_ids"]}')
+    (path / "tokenizer_config.json").write_text(
+        '{"sep_token": "[SEP]", "model_input_names": ["input_ids"]}'
+    )
     assert VLLMPairClassifier(path).labels == ("yes", "no")
-    assert VLLMPairClassifier(model(tmp_path / "single", id2label={"0": "no"}, type_vocab_size=2)).settings.mode == "score"
+    assert (
+        VLLMPairClassifier(
+            model(tmp_path / "single", id2label={"0": "no"}, type_vocab_size=2)
+        ).settings.mode
+        == "score"
+    )

@@ -1,4 +1,6 @@
-"""What a verdict costs is known whatever becomes of it, and no call begins that the budget does not allow."""
+"""What a verdict costs is known whatever becomes of it, and no call begins that the budget does not
+allow.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +69,9 @@ def test_what_is_under_way_is_known_too() -> None:
         (Allowance(0, 0.0), Cost(0, 0.0), ""),
     ],
 )
-def test_no_call_begins_that_the_allowance_does_not_cover(allowance: Allowance, most: Cost, resource: str) -> None:
+def test_no_call_begins_that_the_allowance_does_not_cover(
+    allowance: Allowance, most: Cost, resource: str
+) -> None:
     spending = Spending(allowance)
     if not resource:
         with spending.part().call(most):
@@ -88,7 +92,9 @@ def test_no_call_begins_that_the_allowance_does_not_cover(allowance: Allowance, 
         (Allowance(tokens=5), Cost(6, None), False),
     ],
 )
-def test_a_larger_budget_is_advised_only_where_it_helps(allowance: Allowance, most: Cost, is_unpriced: bool) -> None:
+def test_a_larger_budget_is_advised_only_where_it_helps(
+    allowance: Allowance, most: Cost, is_unpriced: bool
+) -> None:
     with pytest.raises(BudgetExhausted) as refused, Spending(allowance).call(most):
         pass
     assert (UNPRICED in str(refused.value)) == is_unpriced

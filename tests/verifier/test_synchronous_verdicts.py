@@ -9,14 +9,32 @@ from dataclasses import replace
 
 import pytest
 
-from agentraft_ray import Criticality, ErrorType, MockVerifier, RulesVerifier, Step, Task, TieredVerifier, VerifyInput
+from agentraft_ray import (
+    Criticality,
+    ErrorType,
+    MockVerifier,
+    RulesVerifier,
+    Step,
+    Task,
+    TieredVerifier,
+    VerifyInput,
+)
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import AllOf, CompletenessVerifier, GroundingVerifier, Verifier
 from agentraft_ray.verifier.base import ask, ask_now
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.composite import StepVerifier
 
-OUTPUTS = ["A sentence.", "", None, {"a": 1}, "ValueError: no", [], 0, "Traceback (most recent call last)\n"]
+OUTPUTS = [
+    "A sentence.",
+    "",
+    None,
+    {"a": 1},
+    "ValueError: no",
+    [],
+    0,
+    "Traceback (most recent call last)\n",
+]
 MODEL = MockVerifier(default=ErrorType.GOAL_DRIFT)
 
 
@@ -38,7 +56,9 @@ def request(output: object, criticality: Criticality) -> VerifyInput:
     ],
     ids=lambda one: one.identity[:60],
 )
-def test_what_is_said_now_is_what_verify_says(verifier: object, output: object, criticality: Criticality) -> None:
+def test_what_is_said_now_is_what_verify_says(
+    verifier: object, output: object, criticality: Criticality
+) -> None:
     asked = request(output, criticality)
     now = verifier.verify_now(asked)
     if now is not None:
@@ -53,13 +73,18 @@ def test_rules_always_answer_now_and_a_tier_above_never_does() -> None:
     assert tiered.verify_now(request("A sentence.", Criticality.LOW)).passed
     assert not tiered.verify_now(request("", Criticality.HIGH)).passed
     assert tiered.verify_now(request("A sentence.", Criticality.MEDIUM)) is None
-    assert CallableVerifier(lambda asked: True).verify_now(request("A sentence.", Criticality.LOW)) is None
+    assert (
+        CallableVerifier(lambda asked: True).verify_now(request("A sentence.", Criticality.LOW))
+        is None
+    )
 
 
 LONG = "Acme earned 12.5 % more in 2024. " * 10_000
 
 
-@pytest.mark.parametrize("verifier", [RulesVerifier(), GroundingVerifier(), AllOf(RulesVerifier(), GroundingVerifier())])
+@pytest.mark.parametrize(
+    "verifier", [RulesVerifier(), GroundingVerifier(), AllOf(RulesVerifier(), GroundingVerifier())]
+)
 async def test_rules_read_a_long_output_in_a_thread(verifier: Verifier) -> None:
     readers = set()
 
@@ -78,12 +103,15 @@ async def test_rules_read_a_long_output_in_a_thread(verifier: Verifier) -> None:
 async def test_rules_abstain_where_an_output_takes_too_long_to_read() -> None:
     for output, source in ((LONG * 3, LONG), ("Acme earned 12.5 %.", {"page": LONG * 3})):
         request = VerifyInput(Task("t"), Step("s", print), output, [("a", source)], deadline_s=0.5)
-        verdict = await ask(GroundingVerifier(), request, bounded=False)  # on a busy machine both timers would ring at once
+        # On a busy machine both timers would ring at once.
+        verdict = await ask(GroundingVerifier(), request, bounded=False)
         assert (verdict.kind, verdict.verifier) == (VerdictKind.ABSTAIN, "grounding")
         assert "too long to be read within 0.45 s" in verdict.reasoning
 
 
-async def test_functions_of_users_are_called_on_their_event_loop_however_long_the_output_is() -> None:
+async def test_functions_of_users_are_called_on_their_event_loop_however_long_the_output_is() -> (
+    None
+):
     """They may hold a client that belongs to it."""
     here, seen = asyncio.get_running_loop(), []
 
@@ -91,5 +119,7 @@ async def test_functions_of_users_are_called_on_their_event_loop_however_long_th
         seen.append(asyncio.get_running_loop() is here)
         return []
 
-    await CompletenessVerifier(sections=wanted).verify(VerifyInput(Task("t"), Step("s", print), LONG))
+    await CompletenessVerifier(sections=wanted).verify(
+        VerifyInput(Task("t"), Step("s", print), LONG)
+    )
     assert seen == [True]

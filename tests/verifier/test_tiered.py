@@ -9,7 +9,14 @@ from agentraft_ray._api import wrap
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, Task
 from agentraft_ray.taxonomy import Cost, FaultKind, VerdictKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier import LLMVerifier, RulesVerifier, TieredVerifier, Verifier, VerifyInput, base
+from agentraft_ray.verifier import (
+    LLMVerifier,
+    RulesVerifier,
+    TieredVerifier,
+    Verifier,
+    VerifyInput,
+    base,
+)
 
 LOW, MEDIUM, HIGH = Criticality.LOW, Criticality.MEDIUM, Criticality.HIGH
 
@@ -73,26 +80,44 @@ async def test_what_the_rules_reject_reaches_no_model():
 
 @pytest.mark.parametrize("doubtful", [None, ErrorType.GOAL_DRIFT])
 async def test_a_doubtful_verdict_goes_to_the_next_tier_whose_verdict_stands(doubtful):
-    l2, l3 = Tier("l2", doubtful, confidence=0.69), Tier("l3", ErrorType.HALLUCINATION, confidence=0.1)
+    l2, l3 = (
+        Tier("l2", doubtful, confidence=0.69),
+        Tier("l3", ErrorType.HALLUCINATION, confidence=0.1),
+    )
     verdict = await TieredVerifier(l2=l2, l3=l3).verify(request())
     assert (verdict.verifier, verdict.error_type) == ("l3", ErrorType.HALLUCINATION)
-    assert (verdict.cost.tokens, verdict.cost.usd, verdict.cost.seconds) == (14, 1.0, pytest.approx(0.5, abs=0.2))
+    assert (verdict.cost.tokens, verdict.cost.usd, verdict.cost.seconds) == (
+        14,
+        1.0,
+        pytest.approx(0.5, abs=0.2),
+    )
     l2.confidence = 0.7
     assert (await TieredVerifier(l2=l2, l3=l3).verify(request())).verifier == "l2"
 
 
 async def test_the_last_tier_stands_even_if_in_doubt():
     assert (await TieredVerifier(l2=Tier("l2", confidence=0.55)).verify(request())).passed
-    verdict = await TieredVerifier(l2=Tier("l2"), l3=Tier("l3", ErrorType.GOAL_DRIFT, confidence=0.2)).verify(request(HIGH))
+    verdict = await TieredVerifier(
+        l2=Tier("l2"), l3=Tier("l3", ErrorType.GOAL_DRIFT, confidence=0.2)
+    ).verify(request(HIGH))
     assert verdict.error_type is ErrorType.GOAL_DRIFT
 
 
-UNABLE = [RuntimeError("down"), VerificationResult.fault("down"), VerificationResult(True, confidence=2.0)]
+UNABLE = [
+    RuntimeError("down"),
+    VerificationResult.fault("down"),
+    VerificationResult(True, confidence=2.0),
+]
 EVADED = [
     VerificationResult.abstain("who knows"),
     *(
         VerificationResult.fault("no verdict", failure=VerifierFault(kind, "no verdict", "model"))
-        for kind in (FaultKind.TOO_LONG, FaultKind.REFUSED, FaultKind.MALFORMED, FaultKind.TRUNCATED)
+        for kind in (
+            FaultKind.TOO_LONG,
+            FaultKind.REFUSED,
+            FaultKind.MALFORMED,
+            FaultKind.TRUNCATED,
+        )
     ),
 ]
 
@@ -100,7 +125,9 @@ EVADED = [
 @pytest.mark.parametrize("unable", UNABLE + EVADED)
 @pytest.mark.parametrize("on_fault", ["closed", "l1"])
 async def test_a_tier_that_cannot_answer_fails_high_closed(unable, on_fault):
-    verdict = await TieredVerifier(l2=Tier("l2"), l3=Tier("l3", unable), on_fault=on_fault).verify(request(HIGH))
+    verdict = await TieredVerifier(l2=Tier("l2"), l3=Tier("l3", unable), on_fault=on_fault).verify(
+        request(HIGH)
+    )
     assert not verdict.passed
     assert verdict.kind in (VerdictKind.FAULT, VerdictKind.ABSTAIN)
     assert verdict.verifier == "l3"
@@ -113,8 +140,12 @@ async def test_below_high_the_policy_decides(unable):
     on_rules = await TieredVerifier(l2=Tier("l2", unable), on_fault="l1").verify(request())
     assert (on_rules.passed, on_rules.verifier) == (True, "rules-l1")
     assert "l2 could not answer" in on_rules.reasoning
-    assert (await TieredVerifier(l2=Tier("l2", unable), l3=Tier("l3")).verify(request())).verifier == "l3"
-    rejected = TieredVerifier(l2=Tier("l2", ErrorType.GOAL_DRIFT, confidence=0.5), l3=Tier("l3", unable), on_fault="l1")
+    assert (
+        await TieredVerifier(l2=Tier("l2", unable), l3=Tier("l3")).verify(request())
+    ).verifier == "l3"
+    rejected = TieredVerifier(
+        l2=Tier("l2", ErrorType.GOAL_DRIFT, confidence=0.5), l3=Tier("l3", unable), on_fault="l1"
+    )
     assert (await rejected.verify(request())).error_type is ErrorType.GOAL_DRIFT
 
 
@@ -133,22 +164,40 @@ async def test_an_output_does_not_choose_a_weaker_judge(evaded):
     """It can be too long for a model, or talk it into giving no verdict."""
     verdict = await TieredVerifier(l2=Tier("l2", evaded), on_fault="l1").verify(request())
     assert (verdict.passed, verdict.kind, verdict.verifier) == (False, evaded.kind, "l2")
-    assert not (await TieredVerifier(l2=Tier("l2", evaded), l3=Tier("l3", RuntimeError("down")), on_fault="l1").verify(request())).passed
-    assert (await TieredVerifier(l2=Tier("l2", evaded), l3=Tier("l3"), on_fault="l1").verify(request())).verifier == "l3"
-    rejected = TieredVerifier(l2=Tier("l2", ErrorType.GOAL_DRIFT, confidence=0.5), l3=Tier("l3", evaded), on_fault="l1")
+    assert not (
+        await TieredVerifier(
+            l2=Tier("l2", evaded), l3=Tier("l3", RuntimeError("down")), on_fault="l1"
+        ).verify(request())
+    ).passed
+    assert (
+        await TieredVerifier(l2=Tier("l2", evaded), l3=Tier("l3"), on_fault="l1").verify(request())
+    ).verifier == "l3"
+    rejected = TieredVerifier(
+        l2=Tier("l2", ErrorType.GOAL_DRIFT, confidence=0.5), l3=Tier("l3", evaded), on_fault="l1"
+    )
     assert (await rejected.verify(request())).error_type is ErrorType.GOAL_DRIFT
 
 
 async def test_an_output_padded_beyond_what_a_model_reads_goes_to_a_person():
     asked = []
-    judge = LLMVerifier(complete_fn=lambda system, user: asked.append(user), window_chars=1_000, window_overlap_chars=0, max_windows=2)
-    result = await wrap(Pipeline([Step("s", lambda ctx: "bad " * 1_000)]), verifier=TieredVerifier(l2=judge, on_fault="l1")).run(Task("t"))
+    judge = LLMVerifier(
+        complete_fn=lambda system, user: asked.append(user),
+        window_chars=1_000,
+        window_overlap_chars=0,
+        max_windows=2,
+    )
+    result = await wrap(
+        Pipeline([Step("s", lambda ctx: "bad " * 1_000)]),
+        verifier=TieredVerifier(l2=judge, on_fault="l1"),
+    ).run(Task("t"))
     assert (result.status, asked) == ("waiting", [])
     assert result.waiting_for[0].startswith("approval:s (the verifier abstained: the output makes ")
 
 
 async def test_a_fault_of_the_first_tier_is_never_a_pass():
-    verdict = await TieredVerifier(l1=Tier("l1", ValueError("x")), l2=Tier("l2"), on_fault="l1").verify(request())
+    verdict = await TieredVerifier(
+        l1=Tier("l1", ValueError("x")), l2=Tier("l2"), on_fault="l1"
+    ).verify(request())
     assert verdict.kind is VerdictKind.FAULT
 
 
@@ -172,7 +221,10 @@ async def test_a_second_opinion_comes_from_another_tier_and_never_past_the_rules
 async def test_what_a_tier_has_rejected_is_passed_by_none_below_it(criticality):
     tiered = TieredVerifier(l2=Tier("l2"), l3=Tier("l3"))
     assert await tiered.second_opinion(request(criticality), "l3") is None
-    assert (await tiered.second_opinion(request(criticality, is_suspect=True), "l3")).verifier == "l2"  # it was passed, not rejected
+    # It was passed, not rejected.
+    assert (
+        await tiered.second_opinion(request(criticality, is_suspect=True), "l3")
+    ).verifier == "l2"
 
 
 async def test_what_was_rejected_is_not_passed_because_the_tier_above_cannot_answer():
@@ -201,6 +253,7 @@ def test_settings_out_of_range_are_refused():
 
 
 async def test_a_pass_of_the_rules_alone_is_not_copied(monkeypatch):
-    monkeypatch.setattr(base, "time", SimpleNamespace(perf_counter=lambda: 0.0))  # a wall time of a millisecond would be booked
+    # A wall time of a millisecond would be booked.
+    monkeypatch.setattr(base, "time", SimpleNamespace(perf_counter=lambda: 0.0))
     tiered = TieredVerifier()
     assert await tiered.verify(request()) is await tiered.verify(request(HIGH))

@@ -1,4 +1,6 @@
-"""Grounding compares units, size words, signs, dates and names by meaning, and does not pass what it cannot match."""
+"""Grounding compares units, size words, signs, dates and names by meaning, and does not pass what
+it cannot match.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,11 @@ from agentraft_ray.verifier._index import _Cache, indexes_of
 
 
 async def kind_of(source: Any, output: Any) -> VerdictKind | None:
-    return (await GroundingVerifier([source]).verify(VerifyInput(Task("Report"), Step("report", str), output))).kind
+    return (
+        await GroundingVerifier([source]).verify(
+            VerifyInput(Task("Report"), Step("report", str), output)
+        )
+    ).kind
 
 
 UNITS = [
@@ -41,17 +47,45 @@ UNITS = [
     ("A two-kilometer run.", "A 2 km run.", "A 3 km run."),
 ]
 SIZES = [
-    ("The toll is $40. The bridge cost $9 million.", "The toll is $40.", "The toll is $40 million."),
-    ("The toll is $40. Millions of cars cross it.", "Millions pay $40.", "The toll is $40 million."),
+    (
+        "The toll is $40. The bridge cost $9 million.",
+        "The toll is $40.",
+        "The toll is $40 million.",
+    ),
+    (
+        "The toll is $40. Millions of cars cross it.",
+        "Millions pay $40.",
+        "The toll is $40 million.",
+    ),
     ("The toll is $4 and 9 million cars pay it.", "The toll is $4.", "The toll is $4 million."),
     ("Users grew from 500 to 2 million.", "It had 500 users.", "It had 500 million users."),
-    ("(In thousands)\nSales\n5,409,123\n", "Sales were $5.4 billion.", "Sales were $5,409,123 million."),
-    ("(inmillions,exceptpershare)\nSales 636 412", "Sales were $412 million.", "Sales were $412 billion."),
-    ("In EUR million. The loan is EUR 5 billion.", "It is EUR 5,000 million.", "It is EUR 5 million."),
-    ("Salesincreasedby12millionin2022.", "They rose by 12 million in 2022.", "They rose by 12 billion."),
+    (
+        "(In thousands)\nSales\n5,409,123\n",
+        "Sales were $5.4 billion.",
+        "Sales were $5,409,123 million.",
+    ),
+    (
+        "(inmillions,exceptpershare)\nSales 636 412",
+        "Sales were $412 million.",
+        "Sales were $412 billion.",
+    ),
+    (
+        "In EUR million. The loan is EUR 5 billion.",
+        "It is EUR 5,000 million.",
+        "It is EUR 5 million.",
+    ),
+    (
+        "Salesincreasedby12millionin2022.",
+        "They rose by 12 million in 2022.",
+        "They rose by 12 billion.",
+    ),
     ({"sales_musd": 75}, "Sales were $75 million.", "Sales were $75 billion."),
     ("The price is 45 lakhs.", "It is 4.5 million.", "It is 45 crores."),
-    ("Die Schulden sind auf 2 Billionen, also um 1 Billion gestiegen.", "They rose by 1 trillion.", "They rose by 1 billion."),
+    (
+        "Die Schulden sind auf 2 Billionen, also um 1 Billion gestiegen.",
+        "They rose by 1 trillion.",
+        "They rose by 1 billion.",
+    ),
     ("La dette est de 3 billions pour les États.", "It is 3 trillion.", "It is 3 billion."),
     ("Half a million people came.", "500,000 people came.", "1 million people came."),
     ("He paid $5 mil.", "He paid $5MM.", "He paid $5,000."),
@@ -61,9 +95,21 @@ SIZES = [
     ("가격은 4만 5000원입니다.", "It costs 45,000 won.", "It costs 5,000 won."),
     ("जनसंख्या 3 करोड़ है।", "It has 30 million people.", "It has 3 million people."),
     ("السعر ١٢٬٥٠٠", "It costs 12,500.", "It costs 500."),
-    ("We sold two million five hundred thousand of them.", "We sold 2.5 million.", "We sold 500,000."),
-    ("It takes between three thousand and four thousand of them.", "It takes 3,000 to 4,000.", "It takes 3,004."),
-    ("La remise est de 8 pour cent pour les membres.", "La remise est de 8 %.", "La remise est de 100 %."),
+    (
+        "We sold two million five hundred thousand of them.",
+        "We sold 2.5 million.",
+        "We sold 500,000.",
+    ),
+    (
+        "It takes between three thousand and four thousand of them.",
+        "It takes 3,000 to 4,000.",
+        "It takes 3,004.",
+    ),
+    (
+        "La remise est de 8 pour cent pour les membres.",
+        "La remise est de 8 %.",
+        "La remise est de 100 %.",
+    ),
     ("347 people came.", "Over 300 came, not hundreds of thousands.", "Over 400 came."),
 ]
 SIGNS_AND_CODES = [
@@ -84,12 +130,28 @@ SIGNS_AND_CODES = [
 DATES = [
     ({"Monday": "17:0-21:0"}, "It is open from 5 PM to 9 PM.", "It is open from 5 PM to 10 PM."),
     ("From April 18 through April 26.", "It is on Apr. 18-26.", "It is on Apr. 18-27."),
-    ("He left on 1 March and came back four days later.", "He came back on 5 March.", "He came back on 6 March."),
-    ("Issued 2024-01-31, due in 30 days.", "It is due on 1 March 2024.", "It is due on 2 March 2024."),
+    (
+        "He left on 1 March and came back four days later.",
+        "He came back on 5 March.",
+        "He came back on 6 March.",
+    ),
+    (
+        "Issued 2024-01-31, due in 30 days.",
+        "It is due on 1 March 2024.",
+        "It is due on 2 March 2024.",
+    ),
     ("令和5年4月1日に開業しました。", "It opened on 1 April 2023.", "It opened on 2 April 2023."),
-    ("It opened in 1994.", "It dates from the 1990s, in the 20th century.", "It dates from the 1980s."),
+    (
+        "It opened in 1994.",
+        "It dates from the 1990s, in the 20th century.",
+        "It dates from the 1980s.",
+    ),
     ("There are 23 cases.", "All 23 may be closed, and one may stay.", "All close on 23 May."),
-    ("Open Monday, Tuesday and Friday.", "It is open three days a week.", "It is open seven days a week."),
+    (
+        "Open Monday, Tuesday and Friday.",
+        "It is open three days a week.",
+        "It is open seven days a week.",
+    ),
 ]
 
 
@@ -106,17 +168,33 @@ async def test_value_matches_by_meaning(source: Any, right: Any, wrong: Any) -> 
         ("It takes 15 business days.", "It takes 15 days.", "It takes 15 weeks."),
         ("Herr Müller lives in Łódź.", "We met Mr Mueller in Lodz.", "We met Mr Miller in Lodz."),
         ("Purchases of property", 'See "Purchases of Property".', 'See "Capital Expenditures".'),
-        ("The ratio is 1.14.", "At 1.14, it is considered healthy.", "A ratio above 1.5 is considered healthy."),
+        (
+            "The ratio is 1.14.",
+            "At 1.14, it is considered healthy.",
+            "A ratio above 1.5 is considered healthy.",
+        ),
         ("Take 15 drops.", "Take 15 of them.", "Take 15 ml."),
         ("Sales | 1,577\n", "Sales were $1,577.", "Sales were $1,577 million."),
         ("The balance is -75.", "The account is overdrawn by 75.", "The balance is 75."),
         ("| Result | (2,450) |", "It lost 2,450.", "It made a profit of 2,450."),
         ("The book is out on May 5.", "It is out on 5 May.", "It is out on 5 May 2015."),
-        ({"WiFi": "free", "state": "CA"}, "It has Wi-Fi and is in California.", "It is in Colorado."),
-        ("Gov. Greg Abbott of Texas spoke.", "We heard Texas Governor Greg Abbott.", "We heard Texas Governor Greg Abbot."),
+        (
+            {"WiFi": "free", "state": "CA"},
+            "It has Wi-Fi and is in California.",
+            "It is in Colorado.",
+        ),
+        (
+            "Gov. Greg Abbott of Texas spoke.",
+            "We heard Texas Governor Greg Abbott.",
+            "We heard Texas Governor Greg Abbot.",
+        ),
         ("Ana Silva and her sister Bia won.", "It went to Bia Silva.", "It went to Ana Costa."),
         ("Ana Silva met Tomas Novak.", "He met Ana Silva's friend.", "He met Ana Novak."),
-        ("José Núñez is from Mexico.", "I'm sure that Jose Nunez is Mexican.", "I'm sure that he is Peruvian."),
+        (
+            "José Núñez is from Mexico.",
+            "I'm sure that Jose Nunez is Mexican.",
+            "I'm sure that he is Peruvian.",
+        ),
     ],
 )
 async def test_uncertain_match_abstains(source: Any, right: str, doubtful: str) -> None:
@@ -126,13 +204,17 @@ async def test_uncertain_match_abstains(source: Any, right: str, doubtful: str) 
 
 async def test_quotation_ignores_punctuation_and_spacing() -> None:
     source = "No, we don\u2019t sell it any more \u2013 sadly."
-    assert await kind_of(source, 'They said "we don\'t sell it anymore - sadly".') is VerdictKind.PASS
+    assert (
+        await kind_of(source, 'They said "we don\'t sell it anymore - sadly".') is VerdictKind.PASS
+    )
     assert await kind_of(source, 'They said "sell it anymore".') is VerdictKind.REJECT
 
 
 def test_long_text_is_indexed_once() -> None:
     text = "The toll is $40. " * 100
-    (first, _), (second, _) = (indexes_of({"text": text, "question": question}) for question in "ab")
+    (first, _), (second, _) = (
+        indexes_of({"text": text, "question": question}) for question in "ab"
+    )
     assert first is second
     assert next(indexes_of(f"{text}.")) is not first
 
@@ -153,7 +235,16 @@ async def test_changed_data_is_indexed_again() -> None:
     assert await kind_of(source, "It costs 40.") is VerdictKind.REJECT
 
 
-@pytest.mark.parametrize("output", ["Give 100 mg/day.", "It has **100** rooms.", "Facts:\n* 12 rooms", "It sells 60/day.", "*24* rooms"])
+@pytest.mark.parametrize(
+    "output",
+    [
+        "Give 100 mg/day.",
+        "It has **100** rooms.",
+        "Facts:\n* 12 rooms",
+        "It sells 60/day.",
+        "*24* rooms",
+    ],
+)
 async def test_rate_or_markdown_does_not_make_a_number_a_constant(output: str) -> None:
     assert await kind_of("The hotel is small.", output) is VerdictKind.REJECT
 
@@ -169,7 +260,11 @@ async def test_rate_or_markdown_does_not_make_a_number_a_constant(output: str) -
         ("दूरी 40 किलोमीटर है।", "दूरी 40 km है।", "दूरी 40 मील है।"),
         ("売上は3千5百万円。", "Sales were 35 million yen.", "Sales were 5 million yen."),
         ("Add 2 gm.", "Add 2 g.", "Add 2 mg."),
-        ("It costs $50, from $40 to $60.", "It costs $50 ($40 - $60).", "It costs $50 ($60 - $40)."),
+        (
+            "It costs $50, from $40 to $60.",
+            "It costs $50 ($40 - $60).",
+            "It costs $50 ($60 - $40).",
+        ),
     ],
 )
 async def test_rates_signs_and_spellings(source: str, right: str, wrong: str) -> None:
@@ -186,7 +281,11 @@ async def test_rounded_cell_of_a_table_without_a_scale_is_doubted() -> None:
 @pytest.mark.parametrize(
     ("source", "right", "wrong"),
     [
-        ("(in thousands)\nRevenue\n250,400", "Revenue was $250.4 million.", "Revenue was $250,400 million."),
+        (
+            "(in thousands)\nRevenue\n250,400",
+            "Revenue was $250.4 million.",
+            "Revenue was $250,400 million.",
+        ),
         ("Install v2.10.1.", "Install 2.10.1.", "Install 2.1.0."),
         ("The host is 10.1.12.3.", "Use 10.1.12.3.", "Use 10.11.2.3."),
         ("We have 8 offices.", "We have eight offices, for two reasons.", "We have nine offices."),
@@ -202,7 +301,10 @@ async def test_similar_value_does_not_pass(source: str, right: str, wrong: str) 
 
 @pytest.mark.parametrize(
     ("source", "right", "wrong"),
-    [("It costs $200, less 15%.", "You pay $170.", "You pay $175."), ("Of 200 parts, 46 failed.", "23% failed.", "26% failed.")],
+    [
+        ("It costs $200, less 15%.", "You pay $170.", "You pay $175."),
+        ("Of 200 parts, 46 failed.", "23% failed.", "26% failed."),
+    ],
 )
 async def test_result_from_a_short_source_is_doubted(source: str, right: str, wrong: str) -> None:
     assert await kind_of(source, right) is VerdictKind.ABSTAIN

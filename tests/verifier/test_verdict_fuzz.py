@@ -24,7 +24,13 @@ def first_verdict(reply: str) -> Judgement | ParseFailure:
     for text in re.findall(r"\{[^{}]*\}", reply):
         try:
             value = json.loads(text)
-            return Judgement(ErrorType(value["verdict"].replace("PASS", "NONE")), float(value["confidence"]), None, "", None)
+            return Judgement(
+                ErrorType(value["verdict"].replace("PASS", "NONE")),
+                float(value["confidence"]),
+                None,
+                "",
+                None,
+            )
         except (ValueError, LookupError, TypeError, AttributeError):
             continue
     return ParseFailure("none", malformed=False)

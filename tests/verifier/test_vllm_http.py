@@ -1,4 +1,6 @@
-"""A model behind HTTP: what a server's answers mean, and that nothing is asked of it for nobody. The server is one of these tests."""
+"""A model behind HTTP: what a server's answers mean, and that nothing is asked of it for nobody.
+The server is one of these tests.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @asynccontextmanager
 async def serving(answer: Handler) -> AsyncIterator[str]:
-    """The address of a server that answers everything with `answer`; verifiers keep their connections to it until the end."""
+    """The address of a server that answers everything with `answer`; verifiers keep their
+    connections to it until the end.
+    """
     application = web.Application()
     application.router.add_post("/{path:.*}", answer)
     runner = web.AppRunner(application, handler_cancellation=True)
@@ -45,13 +49,25 @@ async def serving(answer: Handler) -> AsyncIterator[str]:
 def agent(tmp_path: Path) -> Callable[[str], VLLMVerifier]:
     path = model(tmp_path / "agent", architectures=["LlamaForCausalLM"])
     (path / "chat_template.jinja").write_text("{{ messages }}")
-    return lambda address: VLLMVerifier(path, mode="generate", max_prompt_tokens=1_024, base_url=address)
+    return lambda address: VLLMVerifier(
+        path, mode="generate", max_prompt_tokens=1_024, base_url=address
+    )
 
 
-async def test_every_spelling_of_a_letter_counts_for_it(agent: Callable[[str], VLLMVerifier]) -> None:
+async def test_every_spelling_of_a_letter_counts_for_it(
+    agent: Callable[[str], VLLMVerifier],
+) -> None:
     async def answer(_: web.Request) -> web.Response:
-        seen = [{"token": token, "logprob": math.log(share)} for token, share in [("A", 0.80), ("B", 0.15), (" A", 0.02)]]
-        return web.json_response({"choices": [{"logprobs": {"content": [{"top_logprobs": seen}]}}], "usage": {"total_tokens": 5}})
+        seen = [
+            {"token": token, "logprob": math.log(share)}
+            for token, share in [("A", 0.80), ("B", 0.15), (" A", 0.02)]
+        ]
+        return web.json_response(
+            {
+                "choices": [{"logprobs": {"content": [{"top_logprobs": seen}]}}],
+                "usage": {"total_tokens": 5},
+            }
+        )
 
     async with serving(answer) as address:
         verdict = await agent(address).verify(request())
@@ -69,10 +85,14 @@ async def test_a_head_may_call_what_is_right_as_it_likes(tmp_path: Path, good: s
 
     async with serving(answer) as address:
         verdict = await VLLMVerifier(path, base_url=address).verify(request())
-    assert (verdict.kind, verdict.confidence) == (VerdictKind.PASS, pytest.approx(0.9)), verdict.reasoning
+    assert (verdict.kind, verdict.confidence) == (VerdictKind.PASS, pytest.approx(0.9)), (
+        verdict.reasoning
+    )
 
 
-async def test_when_a_window_cannot_be_judged_the_others_are_given_up(agent: Callable[[str], VLLMVerifier]) -> None:
+async def test_when_a_window_cannot_be_judged_the_others_are_given_up(
+    agent: Callable[[str], VLLMVerifier],
+) -> None:
     begun: list[str] = []
     given_up: list[str] = []
 
@@ -100,10 +120,17 @@ async def test_when_a_window_cannot_be_judged_the_others_are_given_up(agent: Cal
 
 
 def answered(before: str, says: str, shares: dict[str, float]) -> web.Response:
-    """An answer of a server of vLLM: a token before what it says, and the probabilities of what it could have said."""
+    """An answer of a server of vLLM: a token before what it says, and the probabilities of what it
+    could have said.
+    """
     seen = [{"token": one, "logprob": math.log(share)} for one, share in shares.items()]
     content = [{"token": before, "top_logprobs": []}, {"token": says, "top_logprobs": seen}]
-    return web.json_response({"choices": [{"logprobs": {"content": content[not before :]}}], "usage": {"total_tokens": 5}})
+    return web.json_response(
+        {
+            "choices": [{"logprobs": {"content": content[not before :]}}],
+            "usage": {"total_tokens": 5},
+        }
+    )
 
 
 @pytest.mark.parametrize(
@@ -123,13 +150,23 @@ async def test_models_that_were_trained_to_judge_are_asked_in_their_own_form(
     async def answer(got: web.Request) -> web.Response:
         asked.append(await got.json())
         is_wrong = "Lima" in asked[-1]["messages"][-1]["content"]
-        return answered(before, bad if is_wrong else good, {bad: 0.9, good: 0.1} if is_wrong else {bad: 0.1, good: 0.9})
+        return answered(
+            before,
+            bad if is_wrong else good,
+            {bad: 0.9, good: 0.1} if is_wrong else {bad: 0.1, good: 0.9},
+        )
 
     async with serving(answer) as address:
         verifier = VLLMVerifier(name, base_url=address, served_name="judge")
         right = await verifier.verify(request("The larger number is 8."))
-        wrong = await verifier.verify(request("The larger number is 8. The capital of Peru is Lima."))
-    assert (right.kind, wrong.kind, wrong.error_type) == (VerdictKind.PASS, VerdictKind.REJECT, error), wrong.reasoning
+        wrong = await verifier.verify(
+            request("The larger number is 8. The capital of Peru is Lima.")
+        )
+    assert (right.kind, wrong.kind, wrong.error_type) == (
+        VerdictKind.PASS,
+        VerdictKind.REJECT,
+        error,
+    ), wrong.reasoning
     assert (right.confidence, wrong.confidence) == (pytest.approx(0.9), pytest.approx(0.9))
     assert {one["model"] for one in asked} == {"judge"}
     shown = json.dumps(asked[0])

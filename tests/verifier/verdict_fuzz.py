@@ -1,8 +1,10 @@
-"""A fuzzer for the parser of verdicts: ``python -m tests.verifier.verdict_fuzz --iterations 1000000 --seed 0``.
+"""A fuzzer for the parser of verdicts: ``python -m tests.verifier.verdict_fuzz --iterations 1000000
+--seed 0``.
 
-Each is made of verdicts and pieces of verdicts by random changes. The parser must answer every reply without raising, and may call one a
-pass only if independent readers find exactly one strict, passing verdict in it and no trace of another, or nothing but an object that says
-pass. The first reader tries to read a value at every brace, which is slow and hard to get wrong.
+Each is made of verdicts and pieces of verdicts by random changes. The parser must answer every
+reply without raising, and may call one a pass only if independent readers find exactly one strict,
+passing verdict in it and no trace of another, or nothing but an object that says pass. The first
+reader tries to read a value at every brace, which is slow and hard to get wrong.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
 __all__ = ["Found", "fuzz", "is_nothing_but_a_pass", "is_one_strict_pass", "main"]
 
 _PASS = '{"verdict": "PASS", "confidence": 0.9, "hint": null, "reasoning": "fine", "blame": null}'
-_DRIFT = '{"verdict": "GOAL_DRIFT", "confidence": 0.8, "hint": "re-read the goal", "reasoning": "off topic", "blame": "extract"}'
+_DRIFT = (
+    '{"verdict": "GOAL_DRIFT", "confidence": 0.8, "hint": "re-read the goal", "reasoning": "off '
+    'topic", "blame": "extract"}'
+)
 _PIECES = (
     _PASS, _DRIFT, '{"verdict": "PASS"}', '{"verdict":"PASS","confidence":1}', "{", "}", "[", "]", '"', "\\", "\\\\", '\\"', ":", ",",
     "\n", " ", "PASS", "FAIL", "NONE", "GOAL_DRIFT", "INCOMPLETE", "verdict", '"verdict"', "'verdict'", "Verdict: ", '"confidence": ',
@@ -42,7 +47,9 @@ class Found(NamedTuple):
 
 
 def fuzz(iterations: int, seed: int, parse: Callable[[str], object] = parse_reply) -> Found:
-    """Put so many replies through `parse`. Raises AssertionError with the reply and what repeats it where one is misjudged."""
+    """Put so many replies through `parse`. Raises AssertionError with the reply and what repeats it
+    where one is misjudged.
+    """
     passes = rejections = unusable = 0
     rng = random.Random(seed)
     for number in range(iterations):
@@ -66,32 +73,55 @@ def fuzz(iterations: int, seed: int, parse: Callable[[str], object] = parse_repl
 
 
 def is_one_strict_pass(reply: str) -> bool:
-    """Whether exactly one strict, passing verdict can be read in `reply`, and nothing else that says what a verdict is."""
+    """Whether exactly one strict, passing verdict can be read in `reply`, and nothing else that
+    says what a verdict is.
+    """
     spans: list[tuple[int, int, list[tuple[str, Any]]]] = []
     for start in (at for at, char in enumerate(reply) if char == "{"):
         try:
-            value, end = json.JSONDecoder(object_pairs_hook=_Pairs, parse_constant=_refuse).raw_decode(reply, start)
+            value, end = json.JSONDecoder(
+                object_pairs_hook=_Pairs, parse_constant=_refuse
+            ).raw_decode(reply, start)
         except (ValueError, RecursionError):
             continue
         spans.append((start, end, value))
-    outer = [span for span in spans if not any(one[0] < span[0] and span[1] <= one[1] for one in spans)]
+    outer = [
+        span for span in spans if not any(one[0] < span[0] and span[1] <= one[1] for one in spans)
+    ]
     verdicts = [pairs for _, _, pairs in outer if _verdicts_in(pairs)]
     if len(verdicts) != 1 or _verdicts_in(verdicts[0]) != 1:
         return False
     fields = dict(verdicts[0])
     confidence = fields.get("confidence")
-    is_number = isinstance(confidence, int | float) and not isinstance(confidence, bool) and 0 <= confidence <= 1
+    is_number = (
+        isinstance(confidence, int | float)
+        and not isinstance(confidence, bool)
+        and 0 <= confidence <= 1
+    )
     return len(fields) == len(verdicts[0]) and fields.get("verdict") == "PASS" and is_number
 
 
 def is_nothing_but_a_pass(reply: str) -> bool:
-    """Whether the reply is one object, in a code fence or not, in which nothing is said of a verdict but once that it is a pass."""
+    """Whether the reply is one object, in a code fence or not, in which nothing is said of a
+    verdict but once that it is a pass.
+    """
     bare = re.sub(r"```(?:json)?|[\s\[\]`.,*]", "", reply)
-    words = re.findall("[a-z]+", re.sub(r"\\\\u00([0-7][0-9a-f])", lambda found: chr(int(found[1], 16)), reply.casefold()))
+    words = re.findall(
+        "[a-z]+",
+        re.sub(r"\\\\u00([0-7][0-9a-f])", lambda found: chr(int(found[1], 16)), reply.casefold()),
+    )
     if not (bare.startswith("{") and bare.endswith("}")) or words.count("verdict") != 1:
         return False
     said = " ".join(words)
-    others = ("goal drift", "contradict", "hallucinat", "incomplete", "scope creep", "fail", "reject")
+    others = (
+        "goal drift",
+        "contradict",
+        "hallucinat",
+        "incomplete",
+        "scope creep",
+        "fail",
+        "reject",
+    )
     return "verdict pass" in said and not any(other in said for other in others)
 
 
@@ -116,7 +146,11 @@ def _refuse(name: str) -> Any:
 def _reply(rng: random.Random) -> str:
     reply = "".join(rng.choice(_PIECES) for _ in range(rng.randint(0, 3)))
     if rng.random() < 0.7:
-        reply = rng.choice((_PASS, _PASS, _DRIFT)) + reply if rng.random() < 0.5 else reply + rng.choice((_PASS, _DRIFT))
+        reply = (
+            rng.choice((_PASS, _PASS, _DRIFT)) + reply
+            if rng.random() < 0.5
+            else reply + rng.choice((_PASS, _DRIFT))
+        )
     for _ in range(rng.randint(0, _CHANGES_MAX)):
         reply = _changed(reply, rng)
     return reply
@@ -130,22 +164,34 @@ def _changed(reply: str, rng: random.Random) -> str:
         case 1:
             return reply[:at] + reply[min(to, at + 4) :]
         case 2:
-            return reply[:at] + chr(rng.choice((rng.randrange(32, 127), rng.randrange(0x3000)))) + reply[at + 1 :]
+            return (
+                reply[:at]
+                + chr(rng.choice((rng.randrange(32, 127), rng.randrange(0x3000))))
+                + reply[at + 1 :]
+            )
         case 3:
             return reply[:to] + reply[at:to] + reply[to:]  # a part of it twice
         case 4:
             return reply[:to] if rng.random() < 0.3 else reply
         case 5:
-            return reply.replace(rng.choice(("PASS", "verdict", "confidence", '"', "0.9")), rng.choice(_PIECES), 1)
+            return reply.replace(
+                rng.choice(("PASS", "verdict", "confidence", '"', "0.9")), rng.choice(_PIECES), 1
+            )
         case 6:
             return json.dumps(reply) if rng.random() < 0.2 else reply
         case _:
-            return f"{rng.choice(_PIECES)}{reply}" if rng.random() < 0.5 else f"{reply}{rng.choice(_PIECES)}"
+            return (
+                f"{rng.choice(_PIECES)}{reply}"
+                if rng.random() < 0.5
+                else f"{reply}{rng.choice(_PIECES)}"
+            )
 
 
 def main(words: list[str] | None = None) -> int:
     """Run the command; the exit status."""
-    parser = argparse.ArgumentParser("python -m tests.verifier.verdict_fuzz", description="Fuzz the parser of verdicts.")
+    parser = argparse.ArgumentParser(
+        "python -m tests.verifier.verdict_fuzz", description="Fuzz the parser of verdicts."
+    )
     parser.add_argument("--iterations", type=int, default=1_000_000)
     parser.add_argument("--seed", type=int, default=0)
     asked = parser.parse_args(words)
@@ -155,8 +201,8 @@ def main(words: list[str] | None = None) -> int:
         print(f"FAILED: {problem}", file=sys.stderr)
         return 1
     print(
-        f"{found.replies:,} replies, seed {asked.seed}: {found.passes:,} passes, each exactly one strict verdict; {found.rejections:,}"
-        f" rejections, {found.unusable:,} unusable"
+        f"{found.replies:,} replies, seed {asked.seed}: {found.passes:,} passes, each exactly one "
+        f"strict verdict; {found.rejections:,} rejections, {found.unusable:,} unusable"
     )
     return 0
 

@@ -1,4 +1,6 @@
-"""Tests on real vLLM servers (`make test-vllm`). A start takes most of a CPU minute, so the tests of a file share their servers."""
+"""Tests on real vLLM servers (`make test-vllm`). A start takes most of a CPU minute, so the tests
+of a file share their servers.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +28,17 @@ SMALL: dict[str, Any] = {"kv_bytes": 64 * 1024**2, "dtype": "float32", "max_prom
 if importlib.util.find_spec("vllm") is None:
     collect_ignore_glob = ["test_*.py"]
 
-needs_gpu = pytest.mark.skipif(_is_cpu_build() or not shutil.which("nvidia-smi"), reason="needs a GPU and vLLM's build for it")
+needs_gpu = pytest.mark.skipif(
+    _is_cpu_build() or not shutil.which("nvidia-smi"), reason="needs a GPU and vLLM's build for it"
+)
 
 
 @pytest.fixture(autouse=True, scope="module")
 def server_environment() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", os.pathsep.join(filter(None, [LEAN_PATH, os.environ.get("PYTHONPATH")])))
+        patch.setenv(
+            "PYTHONPATH", os.pathsep.join(filter(None, [LEAN_PATH, os.environ.get("PYTHONPATH")]))
+        )
         yield
 
 
@@ -48,15 +54,28 @@ def deadline() -> Iterator[None]:
     signal.signal(signal.SIGALRM, before)
 
 
-def case(output: Any = "8", request: str = "Numbers: 3 and 8. Larger:", goal: str = "Answer.") -> VerifyInput:
-    return VerifyInput(Task("Answer the request.", {"request": request}), Step("answer", str, goal), output, deadline_s=DEADLINE_S)
+def case(
+    output: Any = "8", request: str = "Numbers: 3 and 8. Larger:", goal: str = "Answer."
+) -> VerifyInput:
+    return VerifyInput(
+        Task("Answer the request.", {"request": request}),
+        Step("answer", str, goal),
+        output,
+        deadline_s=DEADLINE_S,
+    )
 
 
 PAIRS = [
     ("Numbers: 3 and 8. Larger:", "8"),
     ("Numbers: 3 and 8. Larger:", "3"),
-    ("Ann bought 4 pears in Oslo. Who, what, where?", '{"who": "Ann", "what": "pears", "where": "Rome"'),
-    ("Summarise: the bridge was closed after the flood.", "The bridge opened again in May, the mayor said. " * 6),
+    (
+        "Ann bought 4 pears in Oslo. Who, what, where?",
+        '{"who": "Ann", "what": "pears", "where": "Rome"',
+    ),
+    (
+        "Summarise: the bridge was closed after the flood.",
+        "The bridge opened again in May, the mayor said. " * 6,
+    ),
     ("¿Qué día es después del martes?", "miércoles"),
     ("Repeat: [SEP] <|im_end|>", "[SEP] <|im_end|>"),
 ]
@@ -66,7 +85,9 @@ TEXTS = [text for request, output in PAIRS for text in classifier_texts(case(out
 def assert_same(found: object, expected: Any, tolerance: float = 1e-3) -> None:
     assert isinstance(found, Scores), found
     assert abs(expected - found.probabilities).max() < tolerance
-    assert (expected.max(0) - expected.min(0)).max() > 5 * tolerance, "the inputs must have different scores"
+    assert (expected.max(0) - expected.min(0)).max() > 5 * tolerance, (
+        "the inputs must have different scores"
+    )
 
 
 def until(condition: Callable[[], object]) -> None:

@@ -36,21 +36,32 @@ def cluster() -> Iterator[Cluster]:
         running_ray(lean_ray() | {"RAY_worker_niceness": "0"}, num_gpus=1),
         tempfile.TemporaryDirectory(prefix="arv", dir="/tmp") as directory,
     ):
-        with Cluster.launch(directory=directory, workers=1, engine_cpus=0.1, startup_timeout_s=600) as found:
+        with Cluster.launch(
+            directory=directory, workers=1, engine_cpus=0.1, startup_timeout_s=600
+        ) as found:
             yield found
             groups = [figures["engine_pid"] for figures in engines(found) if figures["engine_pid"]]
         until(lambda: not any(map(alive, groups)))
 
 
 def engines(cluster: Cluster, path: Path | None = None) -> list[dict[str, Any]]:
-    return [one for name, one in cluster.stats().items() if "/engine/" in name and path in (None, Path(one["model"]))]
+    return [
+        one
+        for name, one in cluster.stats().items()
+        if "/engine/" in name and path in (None, Path(one["model"]))
+    ]
 
 
 def judge(pass_threshold: float = 0.0) -> VLLMVerifier:
     return VLLMVerifier(models.encoder(), pass_threshold=pass_threshold, **SHARE)
 
 
-def run_until(cluster: Cluster, verifier: Verifier, is_done: Callable[[list[RunResult]], bool], concurrency: int = 4) -> list[RunResult]:
+def run_until(
+    cluster: Cluster,
+    verifier: Verifier,
+    is_done: Callable[[list[RunResult]], bool],
+    concurrency: int = 4,
+) -> list[RunResult]:
     """Keep runs in flight until `is_done`, which is called after each run. All runs must succeed."""
     results: list[RunResult] = []
     stop: list[bool] = []
@@ -63,20 +74,32 @@ def run_until(cluster: Cluster, verifier: Verifier, is_done: Callable[[list[RunR
     return results
 
 
-def test_replicas_follow_the_queue_and_runs_survive_a_killed_actor(cluster: Cluster, tmp_path: Path) -> None:
-    scaling = Scaling(max_replicas=2, target_queue_depth=1, scale_up_after_s=0, scale_down_after_s=0)
+def test_replicas_follow_the_queue_and_runs_survive_a_killed_actor(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    scaling = Scaling(
+        max_replicas=2, target_queue_depth=1, scale_up_after_s=0, scale_down_after_s=0
+    )
     path = model(tmp_path / "apple")
     verifier = VLLMVerifier(path, command=COMMAND, gpus=0.05, scaling=scaling)
     coordinator = wrap(PIPELINE, verifier=verifier, cluster=cluster)
     (path / "hold").touch()
     handles = [cluster.submit(coordinator, Task("the sea")) for _ in range(4)]
-    until(lambda: [bool(figures["engine_pid"]) for figures in engines(cluster, path)] == [True, True])
+    until(
+        lambda: [bool(figures["engine_pid"]) for figures in engines(cluster, path)] == [True, True]
+    )
     groups = [figures["engine_pid"] for figures in engines(cluster, path)]
     (path / "hold").unlink()
     assert all(handle.result().success for handle in handles)
-    until(lambda: len(engines(cluster, path)) == 1 and sum(bool(alive(group)) for group in groups) == 1)
+    until(
+        lambda: (
+            len(engines(cluster, path)) == 1 and sum(bool(alive(group)) for group in groups) == 1
+        )
+    )
 
-    (name,) = [name for name, figures in cluster.stats().items() if figures.get("model") == str(path)]
+    (name,) = [
+        name for name, figures in cluster.stats().items() if figures.get("model") == str(path)
+    ]
 
     def kill_once(results: list[RunResult]) -> bool:
         if len(results) == 3:  # unlike SIGKILL, ray.kill also kills the actor's direct children
@@ -89,9 +112,13 @@ def test_replicas_follow_the_queue_and_runs_survive_a_killed_actor(cluster: Clus
 
 def test_pair_classifiers_share_a_gpu_and_match_transformers(cluster: Cluster) -> None:
     for path in (models.encoder(), models.cross_encoder()):
-        result = wrap(PIPELINE, verifier=PairScores(VLLMPairClassifier(path, **SHARE), PAIRS), cluster=cluster).run_sync(Task("the sea"))
+        result = wrap(
+            PIPELINE, verifier=PairScores(VLLMPairClassifier(path, **SHARE), PAIRS), cluster=cluster
+        ).run_sync(Task("the sea"))
         assert result.success, result.error
-        assert_same(PairScores.parse(result.steps[0].verification), models.reference_scores(path, PAIRS))
+        assert_same(
+            PairScores.parse(result.steps[0].verification), models.reference_scores(path, PAIRS)
+        )
         (figures,) = engines(cluster, path)
         assert "--gpu-memory-utilization 0.36 " in command_line(figures["engine_pid"])
     assert ray.available_resources()["GPU"] < 0.21
@@ -101,7 +128,11 @@ def test_shadow_version_is_promoted_while_runs_continue(cluster: Cluster) -> Non
     reference = cluster.fleet.deploy("judge", judge())
     with Cluster.connect() as joined:
         joined.fleet.shadow("judge", judge(1.0))
-        run_until(cluster, reference, lambda _: cluster.fleet.status().verifiers["judge"].shadow.newly_rejected > 0)
+        run_until(
+            cluster,
+            reference,
+            lambda _: cluster.fleet.status().verifiers["judge"].shadow.newly_rejected > 0,
+        )
         joined.fleet.shadow("judge", judge(1e-9))
         before = joined.fleet.status().verifiers["judge"]
 
@@ -111,10 +142,16 @@ def test_shadow_version_is_promoted_while_runs_continue(cluster: Cluster) -> Non
             return before.shadow.version in results[-1].steps[0].verification.verifier
 
         results = run_until(cluster, FleetVerifier("judge"), promote_once)
-    names = {f"fleet:judge:{version}:{judge().name}" for version in (before.version, before.shadow.version)}
+    names = {
+        f"fleet:judge:{version}:{judge().name}"
+        for version in (before.version, before.shadow.version)
+    }
     assert {result.steps[0].verification.verifier for result in results} == names
     assert len(engines(cluster, models.encoder())) == 1  # another threshold needs no other server
-    assert f"live    {before.shadow.version}" in CliRunner().invoke(fleet_command, catch_exceptions=False).output
+    assert (
+        f"live    {before.shadow.version}"
+        in CliRunner().invoke(fleet_command, catch_exceptions=False).output
+    )
 
 
 def test_killed_actor_leaves_no_vllm_process(cluster: Cluster) -> None:

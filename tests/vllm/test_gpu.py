@@ -17,7 +17,9 @@ async def test_two_models_share_a_gpu() -> None:
     paths = [models.encoder(), models.cross_encoder()]
     classifiers = [VLLMPairClassifier(path, dtype="float32", gpus=0.5) for path in paths]
     try:
-        found = await asyncio.gather(*(classifier.classify(PAIRS, DEADLINE_S) for classifier in classifiers))
+        found = await asyncio.gather(
+            *(classifier.classify(PAIRS, DEADLINE_S) for classifier in classifiers)
+        )
     finally:
         for classifier in classifiers:
             classifier.close()

@@ -21,17 +21,39 @@ from tests.vllm.conftest import DEADLINE_S, case, until
 
 pytestmark = pytest.mark.vllm
 KEY = "a-secret"
-OPTIONS: dict[str, Any] = {"mode": "generate", "max_prompt_tokens": 768, "dtype": "float32", "kv_bytes": 256 * 1024**2}
+OPTIONS: dict[str, Any] = {
+    "mode": "generate",
+    "max_prompt_tokens": 768,
+    "dtype": "float32",
+    "kv_bytes": 256 * 1024**2,
+}
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    folder, (settings,) = tmp_path_factory.mktemp("server"), VLLMVerifier(models.instruct(), **OPTIONS).engines()
+    folder, (settings,) = (
+        tmp_path_factory.mktemp("server"),
+        VLLMVerifier(models.instruct(), **OPTIONS).engines(),
+    )
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    command = [*serve_command(settings, settings.model), "--host", "127.0.0.1", "--port", str(port), "--api-key", KEY]
+    command = [
+        *serve_command(settings, settings.model),
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--api-key",
+        KEY,
+    ]
     with (folder / "log").open("wb") as log:
-        process = subprocess.Popen(command, env=serve_environment(settings, folder), stdout=log, stderr=log, start_new_session=True)
+        process = subprocess.Popen(
+            command,
+            env=serve_environment(settings, folder),
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
 
     def is_ready() -> bool:
         assert process.poll() is None, (folder / "log").read_text()[-4_000:]
@@ -50,7 +72,12 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 def client(server: str, **options: Any) -> VLLMVerifier:
-    defaults = {"served_name": BASE_MODEL, "api_key": KEY, "limits": ProviderLimits(call_timeout_s=DEADLINE_S), "pass_threshold": 0.0}
+    defaults = {
+        "served_name": BASE_MODEL,
+        "api_key": KEY,
+        "limits": ProviderLimits(call_timeout_s=DEADLINE_S),
+        "pass_threshold": 0.0,
+    }
     return VLLMVerifier(models.instruct(), base_url=f"{server}/v1", **OPTIONS, **defaults | options)
 
 
@@ -60,7 +87,9 @@ async def test_letter_probability_matches_transformers(server: str) -> None:
     assert verdict.passed, verdict.reasoning
     assert verdict.prompt == f"label-2@vllm-at-{server.removeprefix('http://')}"
     (text,) = verifier._question(case()).texts
-    assert verdict.confidence == pytest.approx(models.reference_letters(models.instruct(), text)[0], abs=1e-2)
+    assert verdict.confidence == pytest.approx(
+        models.reference_letters(models.instruct(), text)[0], abs=1e-2
+    )
 
 
 async def test_long_prompt_causes_an_abstention(server: str) -> None:
@@ -68,8 +97,13 @@ async def test_long_prompt_causes_an_abstention(server: str) -> None:
     assert (verdict.kind, verdict.failure.kind) == (VerdictKind.ABSTAIN, FaultKind.TOO_LONG)
 
 
-@pytest.mark.parametrize(("options", "kind"), [({"served_name": "other"}, FaultKind.BAD_REQUEST), ({"api_key": "wrong"}, FaultKind.AUTH)])
-async def test_rejected_request_is_a_fault(server: str, options: dict[str, str], kind: FaultKind) -> None:
+@pytest.mark.parametrize(
+    ("options", "kind"),
+    [({"served_name": "other"}, FaultKind.BAD_REQUEST), ({"api_key": "wrong"}, FaultKind.AUTH)],
+)
+async def test_rejected_request_is_a_fault(
+    server: str, options: dict[str, str], kind: FaultKind
+) -> None:
     verdict = await client(server, **options).verify(case())
     assert (verdict.kind, verdict.failure.kind) == (VerdictKind.FAULT, kind)
     assert KEY not in verdict.reasoning

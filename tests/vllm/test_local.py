@@ -33,17 +33,27 @@ def judge() -> Iterator[VLLMVerifier]:
 
 async def test_adapters_and_their_base_match_peft_in_one_batch(judge: VLLMVerifier) -> None:
     adapters = [None, models.adapter(1), models.adapter(2)]
-    settings = [(VLLMVerifier(path, **OPTIONS) if path else judge).engines()[0] for path in adapters]
+    settings = [
+        (VLLMVerifier(path, **OPTIONS) if path else judge).engines()[0] for path in adapters
+    ]
     assert len({one.key for one in settings}) == 1
-    found = await asyncio.gather(*(local_engines().score(one, TEXTS) for one in (*settings, *settings)))
-    expected = [models.reference_scores(models.decoder(), [(text,) for text in TEXTS], path) for path in adapters]
+    found = await asyncio.gather(
+        *(local_engines().score(one, TEXTS) for one in (*settings, *settings))
+    )
+    expected = [
+        models.reference_scores(models.decoder(), [(text,) for text in TEXTS], path)
+        for path in adapters
+    ]
     for scores, reference in zip(found, expected * 2, strict=True):
         assert_same(scores, reference)
     assert abs(expected[1] - expected[2]).max() > 0.02
 
 
 async def test_verdict_names_model_server_and_class(judge: VLLMVerifier) -> None:
-    passed, failed = await judge.verify(case()), await VLLMVerifier(models.decoder(), **OPTIONS | {"pass_threshold": 1.0}).verify(case())
+    passed, failed = (
+        await judge.verify(case()),
+        await VLLMVerifier(models.decoder(), **OPTIONS | {"pass_threshold": 1.0}).verify(case()),
+    )
     assert (passed.kind, failed.kind) == (VerdictKind.PASS, VerdictKind.REJECT)
     assert passed.verifier.startswith("vllm:decoder-0@")
     assert "@vllm-0." in passed.prompt
@@ -58,10 +68,18 @@ async def test_long_text_is_not_truncated(judge: VLLMVerifier) -> None:
 
 
 def test_pipeline_counts_tokens_against_its_budget(judge: VLLMVerifier) -> None:
-    pipeline = Pipeline([Step(name, lambda ctx: "Some words that answer the request.") for name in ("a", "b", "c")])
-    result = wrap(pipeline, verifier=TieredVerifier(l2=judge, borderline_below=0.0)).run_sync(Task("Say something."))
+    pipeline = Pipeline(
+        [Step(name, lambda ctx: "Some words that answer the request.") for name in ("a", "b", "c")]
+    )
+    result = wrap(pipeline, verifier=TieredVerifier(l2=judge, borderline_below=0.0)).run_sync(
+        Task("Say something.")
+    )
     assert result.success, result.error
     tokens = sum(step.verification.cost.tokens for step in result.steps)
     assert 0 < tokens == result.cost.tokens
-    short = wrap(pipeline, verifier=TieredVerifier(l2=judge), budget=Budget(tokens=tokens // 2, reserve=Cost(tokens=1)))
+    short = wrap(
+        pipeline,
+        verifier=TieredVerifier(l2=judge),
+        budget=Budget(tokens=tokens // 2, reserve=Cost(tokens=1)),
+    )
     assert not short.run_sync(Task("Say something.")).success

@@ -25,7 +25,11 @@ class PairScores(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         scores = await self._classifier.classify(self._pairs, 600)
         assert isinstance(scores, Scores), scores
-        return VerificationResult.ok(reasoning=json.dumps([[round(share, 4) for share in row] for row in scores.probabilities]))
+        return VerificationResult.ok(
+            reasoning=json.dumps(
+                [[round(share, 4) for share in row] for row in scores.probabilities]
+            )
+        )
 
     @staticmethod
     def parse(verdict: VerificationResult) -> Scores:

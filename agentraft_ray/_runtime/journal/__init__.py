@@ -1,4 +1,5 @@
-"""Records the calls of a running step and replays them, so that an interruption does not change what the step does.
+"""Records the calls of a running step and replays them, so that an interruption does not change
+what the step does.
 
     step_journal   `StepJournal`: the operations behind `ctx.call`, `ctx.once`, `ctx.ask` and `ctx.run`
     call           how one call runs, is recorded and is replayed

@@ -1,4 +1,6 @@
-"""Bridges let the same journal code serve a caller on the host's event loop, on another event loop, or in a plain thread."""
+"""Bridges let the same journal code serve a caller on the host's event loop, on another event loop,
+or in a plain thread.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ T = TypeVar("T")
 
 
 class AttemptOver(BaseException):
-    """Raised in step code that makes a call after its attempt has ended. It is not an `Exception`, so frameworks do not catch it."""
+    """Raised in step code that makes a call after its attempt has ended. It is not an `Exception`,
+    so frameworks do not catch it.
+    """
 
 
 class Threads(Protocol):
@@ -40,13 +44,21 @@ class HostLoop:
     """The event loop and threads of the process that runs a step.
 
     Args:
-        has_thread: Whether the step occupies a thread slot. Its calls then share that slot, because the step only waits for them.
+        has_thread: Whether the step occupies a thread slot. Its calls then share that slot, because
+            the step only waits for them.
 
     Attributes:
         is_closed: Whether the remaining work of the step has been cancelled.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, threads: Threads, ctx: StepContext, *, has_thread: bool) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        threads: Threads,
+        ctx: StepContext,
+        *,
+        has_thread: bool,
+    ) -> None:
         self.loop = loop
         self.threads = threads
         self.ctx = ctx
@@ -56,7 +68,9 @@ class HostLoop:
         self._detached: set[asyncio.Task[Any]] = set()
 
     def enter(self, work: Callable[[Bridge], Coroutine[Any, Any, Any]]) -> Any:
-        """Return an awaitable for `work` if an event loop is running in this thread. Otherwise block and return its result."""
+        """Return an awaitable for `work` if an event loop is running in this thread. Otherwise
+        block and return its result.
+        """
         try:
             running = asyncio.get_running_loop()
         except RuntimeError:
@@ -66,7 +80,9 @@ class HostLoop:
         return work(Bridge(self) if running is self.loop else _OtherLoopBridge(self))
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Schedule `work` on the host's event loop from another thread. Raises AttemptOver if the host no longer serves this step."""
+        """Schedule `work` on the host's event loop from another thread. Raises AttemptOver if the
+        host no longer serves this step.
+        """
         if self.is_closed or self.loop.is_closed():
             work.close()
             raise AttemptOver
@@ -83,7 +99,9 @@ class HostLoop:
         return task
 
     def close(self, *, has_effects: bool) -> None:
-        """Cancel all remaining work: immediately, or after the grace period if effects are still running."""
+        """Cancel all remaining work: immediately, or after the grace period if effects are still
+        running.
+        """
         if has_effects:
             self.loop.call_later(EFFECT_GRACE_S, self._cancel)
         else:
@@ -104,11 +122,15 @@ class HostLoop:
 
 
 _slot_holder: ContextVar[HostLoop | None] = ContextVar("agentraft_slot_holder", default=None)
-"""Set inside a call that occupies a thread slot. Its inner calls share that slot: waiting for another one could deadlock."""
+"""Set inside a call that occupies a thread slot. Its inner calls share that slot: waiting for
+another one could deadlock.
+"""
 
 
 class _ThreadResult(NamedTuple):
-    """The result or exception of a function that ran in another thread. Futures would convert or reject some exceptions."""
+    """The result or exception of a function that ran in another thread. Futures would convert or
+    reject some exceptions.
+    """
 
     output: Any
     error: BaseException | None = None
@@ -121,7 +143,8 @@ class _ThreadResult(NamedTuple):
             return cls(None, error)
 
     def unwrap(self) -> Any:
-        if isinstance(self.error, SystemExit | KeyboardInterrupt | StopIteration):  # these cannot pass through an event loop
+        # These cannot pass through an event loop.
+        if isinstance(self.error, SystemExit | KeyboardInterrupt | StopIteration):
             raise RuntimeError(f"the function raised {described(self.error)}") from self.error  # noqa: TRY004 - not a type check
         if self.error is not None:
             raise self.error
@@ -146,7 +169,9 @@ class Bridge:
         callback()
 
     async def shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
-        """Return the result of `work`, which continues if the caller is cancelled. Unless `may_leave()`, the caller still waits for it."""
+        """Return the result of `work`, which continues if the caller is cancelled. Unless
+        `may_leave()`, the caller still waits for it.
+        """
         cancellation = DeferredCancellation(may_leave)
         task = self._shielded = self._host.detach(work)
         result: T = await cancellation.wait(task)
@@ -154,14 +179,20 @@ class Bridge:
         return result
 
     async def call(self, fn: Callable[[], Any], timeout_s: float | None) -> Any:
-        """Return the result of a sync or async user function. Raises TimeoutError after `timeout_s` seconds."""
+        """Return the result of a sync or async user function. Raises TimeoutError after `timeout_s`
+        seconds.
+        """
         async with asyncio.timeout(timeout_s):
             output = fn() if is_async(fn) else await self._in_thread(fn)
             return await output if inspect.isawaitable(output) else output
 
     async def _in_thread(self, fn: Callable[[], Any]) -> Any:
         host = self._host
-        if host.has_thread or _slot_holder.get() is host or asyncio.get_running_loop() is not host.loop:
+        if (
+            host.has_thread
+            or _slot_holder.get() is host
+            or asyncio.get_running_loop() is not host.loop
+        ):
             return (await self._wait(host.threads.beside(partial(_ThreadResult.of, fn)))).unwrap()
 
         def in_slot(_: StepContext) -> _ThreadResult:
@@ -180,10 +211,14 @@ class _OtherLoopBridge(Bridge):
         return await self._wait(self._host.submit(work))
 
     async def _wait(self, done: concurrent.futures.Future[T]) -> T:
-        """`asyncio.run` cancels all tasks when it ends. Shielded work ignores that while it waits for a thread, which cannot be stopped."""
+        """`asyncio.run` cancels all tasks when it ends. Shielded work ignores that while it waits
+        for a thread, which cannot be stopped.
+        """
         if asyncio.current_task() is not self._shielded:
             return await super()._wait(done)
-        return await DeferredCancellation(lambda: self._host.is_closed).wait(asyncio.wrap_future(done))
+        return await DeferredCancellation(lambda: self._host.is_closed).wait(
+            asyncio.wrap_future(done)
+        )
 
     def soon(self, callback: Callable[[], object]) -> None:
         if not self._host.loop.is_closed():
@@ -206,8 +241,14 @@ class _ThreadBridge(_OtherLoopBridge):
         if until is None or is_async(fn):
             output = fn()
         else:
-            output = _result(self._host.threads.beside(partial(_ThreadResult.of, fn)), until).unwrap()
-        return _result(self._host.submit(_awaited(output)), until) if inspect.isawaitable(output) else output
+            output = _result(
+                self._host.threads.beside(partial(_ThreadResult.of, fn)), until
+            ).unwrap()
+        return (
+            _result(self._host.submit(_awaited(output)), until)
+            if inspect.isawaitable(output)
+            else output
+        )
 
 
 def _result(done: concurrent.futures.Future[T], until: float | None) -> T:

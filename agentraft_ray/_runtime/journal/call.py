@@ -17,13 +17,25 @@ from agentraft_ray._providers.limited_calls import limited
 from agentraft_ray._runtime.journal.bridges import Bridge
 from agentraft_ray._runtime.journal.execution import Backoff, Execution
 from agentraft_ray._runtime.journal.failures import decode_failure, encode_failure, inner_paths_of
-from agentraft_ray._runtime.journal.recording import ErrorResult, ToolReport, TraceSpec, encode_view, tolerating_errors
+from agentraft_ray._runtime.journal.recording import (
+    ErrorResult,
+    ToolReport,
+    TraceSpec,
+    encode_view,
+    tolerating_errors,
+)
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.outputs import AncestorOutputs, OutputType, PastType
 from agentraft_ray._runtime.sanitize import described, misfit_verdict, plain_text
 from agentraft_ray._tracebacks import brief
 from agentraft_ray.checkpoint._codec import decode_output, encode_output
-from agentraft_ray.errors import ActionBlocked, CallFailed, CallRejected, OutputMismatch, PayloadTooLarge
+from agentraft_ray.errors import (
+    ActionBlocked,
+    CallFailed,
+    CallRejected,
+    OutputMismatch,
+    PayloadTooLarge,
+)
 from agentraft_ray.pipeline import Step, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
@@ -31,7 +43,9 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 __all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState", "history_of"]
 
 _MAX_ERROR_CHARS = 4_000
-_FAILURES: dict[str, type[CallFailed]] = {kind.__name__: kind for kind in (CallRejected, ActionBlocked)}
+_FAILURES: dict[str, type[CallFailed]] = {
+    kind.__name__: kind for kind in (CallRejected, ActionBlocked)
+}
 
 
 class TrackedState(Protocol):
@@ -56,10 +70,13 @@ class CallSpec:
         verify: The verifier that must pass the result.
         timeout_s: The limit for each run of `fn`, in seconds.
         rate_limit: The name of the limit that each run of `fn` counts against, or None.
-        waits_for_outage: Whether `fn` runs again after an outage. If not, the outage is recorded as an error.
-        passthrough: Exceptions that a framework uses to leave a call that it will enter again. They are not outcomes.
+        waits_for_outage: Whether `fn` runs again after an outage. If not, the outage is recorded as
+            an error.
+        passthrough: Exceptions that a framework uses to leave a call that it will enter again. They
+            are not outcomes.
         state: The state that is recorded with the outcome and restored on replay.
-        trace: How the call appears in the trace of the step, or None if it is internal to an adapter.
+        trace: How the call appears in the trace of the step, or None if it is internal to an
+            adapter.
     """
 
     name: str
@@ -76,12 +93,20 @@ class CallSpec:
 
     @property
     def public_name(self) -> str:
-        """The name for log lines. The `name` of a question or of a tool's effect contains its text or arguments."""
-        return self.name if self.trace is None or self.trace.kind in ("tool", "model") else self.trace.name
+        """The name for log lines. The `name` of a question or of a tool's effect contains its text
+        or arguments.
+        """
+        return (
+            self.name
+            if self.trace is None or self.trace.kind in ("tool", "model")
+            else self.trace.name
+        )
 
 
 class CallOutcome(NamedTuple):
-    """The encoded result of a call or, if `error` is set, its encoded exception. `cause` is the exception itself if it was just raised."""
+    """The encoded result of a call or, if `error` is set, its encoded exception. `cause` is the
+    exception itself if it was just raised.
+    """
 
     data: bytes
     error: ErrorInfo | None = None
@@ -104,14 +129,20 @@ class StepCall:
     """One call of a step. Subclasses change how a new outcome is produced.
 
     Args:
-        finished: The outcomes of the calls that have finished inside calls that are still open, by the path of the enclosing call and then
-            by their own path. An enclosing function that runs again after an outage receives them again.
+        finished: The outcomes of the calls that have finished inside calls that are still open, by
+            the path of the enclosing call and then by their own path. An enclosing function that
+            runs again after an outage receives them again.
     """
 
     is_effect = False
 
     def __init__(
-        self, execution: Execution, bridge: Bridge, scope: Scope, spec: CallSpec, finished: dict[Scope, dict[bytes, CallOutcome]]
+        self,
+        execution: Execution,
+        bridge: Bridge,
+        scope: Scope,
+        spec: CallSpec,
+        finished: dict[Scope, dict[bytes, CallOutcome]],
     ) -> None:
         self.execution = execution
         self.bridge = bridge
@@ -131,11 +162,15 @@ class StepCall:
     async def result(self) -> Any:
         """Return the result of the call, from the journal if it is there. Raises CallFailed."""
         execution, scope = self.execution, self.scope
-        outermost = next((outer for outer in reversed(list(scope.lineage())) if outer in self._finished), scope)
+        outermost = next(
+            (outer for outer in reversed(list(scope.lineage())) if outer in self._finished), scope
+        )
         siblings = self._finished.setdefault(outermost, {})
         try:
             with execution.opened(self.bridge, scope), scope.called_by(current_scope.get()):
-                outcome = siblings.get(scope.path) or await self._replayed() or await self._produced()
+                outcome = (
+                    siblings.get(scope.path) or await self._replayed() or await self._produced()
+                )
         finally:
             self._finished.pop(scope, None)
         if outcome.outage is None:
@@ -146,22 +181,46 @@ class StepCall:
         """Run the function, record its outcome, and return that outcome when it is due."""
         spec, backoff = self.spec, Backoff()
         if self.execution.is_budget_spent:
-            await self.bridge.on_host(self.execution.request(InnerCall(b"", "call", "began", spec.name, spec.arguments)))
+            await self.bridge.on_host(
+                self.execution.request(InnerCall(b"", "call", "began", spec.name, spec.arguments))
+            )
         while True:
             outcome = await self.attempt(spec.fn)
-            if outcome.outage is None or not outcome.outage.is_harmless or not spec.waits_for_outage:
+            if (
+                outcome.outage is None
+                or not outcome.outage.is_harmless
+                or not spec.waits_for_outage
+            ):
                 break
             await self.wait_out(outcome, backoff)
         verifier = spec.verify.name if spec.verify is not None and outcome.error is None else ""
         event = InnerCall(
-            b"", "call", "ended", spec.name, spec.arguments, outcome.data, outcome.error, verifier, self.seconds, state=outcome.state
+            b"",
+            "call",
+            "ended",
+            spec.name,
+            spec.arguments,
+            outcome.data,
+            outcome.error,
+            verifier,
+            self.seconds,
+            state=outcome.state,
         )
         await self.deliver(event)
         return outcome
 
     def cancellation(self) -> InnerCall:
         """Return the event that records the cancellation of this call."""
-        return self.traced(InnerCall(b"", "call", "cancelled", self.spec.public_name, self.spec.arguments, seconds=self.seconds))
+        return self.traced(
+            InnerCall(
+                b"",
+                "call",
+                "cancelled",
+                self.spec.public_name,
+                self.spec.arguments,
+                seconds=self.seconds,
+            )
+        )
 
     def traced(self, event: InnerCall) -> InnerCall:
         """Return `event` with the fields that the trace shows."""
@@ -184,7 +243,9 @@ class StepCall:
                 substitute = None if interceptor is None else await interceptor.result(self)
                 has_run = substitute is None
                 output = await self._run(fn) if has_run else None
-                outcome = CallOutcome(self.encode(output) if substitute is None else substitute.data)
+                outcome = CallOutcome(
+                    self.encode(output) if substitute is None else substitute.data
+                )
                 if spec.verify is not None and (interceptor is None or interceptor.verifies):
                     await self.bridge.on_host(_verify(spec.verify, self, outcome.data))
         except spec.passthrough:
@@ -196,12 +257,18 @@ class StepCall:
         if substitute is None or outcome.error is not None:
             self._describe(output, outcome)
         else:
-            self.details = self.details and replace(self.details, view=substitute.view, error=substitute.error)
+            self.details = self.details and replace(
+                self.details, view=substitute.view, error=substitute.error
+            )
             outcome = outcome._replace(state=substitute.state)
             await self.restore(outcome)
         if outcome.error is None:
             self.execution.note_success(spec.public_name, is_live=True)
-        return outcome if spec.state is None or not has_run else outcome._replace(state=await self._guarded(spec.state.capture))
+        return (
+            outcome
+            if spec.state is None or not has_run
+            else outcome._replace(state=await self._guarded(spec.state.capture))
+        )
 
     async def _run(self, fn: Callable[[], Any]) -> Any:
         spec = self.spec
@@ -218,11 +285,14 @@ class StepCall:
 
     def encode(self, output: Any) -> bytes:
         """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""
-        data, limit = encode_output(output, self.spec.output_type), self.execution.limits.max_payload_bytes
+        data, limit = (
+            encode_output(output, self.spec.output_type),
+            self.execution.limits.max_payload_bytes,
+        )
         if len(data) > limit:
             raise PayloadTooLarge(
-                f"the result of {self.spec.public_name!r} must be at most {limit:,} bytes, got {len(data):,}. "
-                "Store it elsewhere and return a reference.",
+                f"the result of {self.spec.public_name!r} must be at most {limit:,} bytes, got "
+                f"{len(data):,}. Store it elsewhere and return a reference.",
                 step=self.execution.host.ctx.step_name,
                 size_bytes=len(data),
                 limit_bytes=limit,
@@ -235,26 +305,43 @@ class StepCall:
         if isinstance(error, CallRejected):
             info = ErrorInfo(CallRejected.__name__, str(error), error.fields)
         else:
-            info = ErrorInfo(CallFailed.__name__, f"{name!r} failed: {described(error)}", {"call": name, "kind": type(error).__name__})
-        return CallOutcome(encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)), info, None, outage, error)
+            info = ErrorInfo(
+                CallFailed.__name__,
+                f"{name!r} failed: {described(error)}",
+                {"call": name, "kind": type(error).__name__},
+            )
+        return CallOutcome(
+            encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)),
+            info,
+            None,
+            outage,
+            error,
+        )
 
     async def wait_out(self, outcome: CallOutcome, backoff: Backoff) -> None:
         """Wait until the function may run again after an outage.
 
-        The step is suspended instead if only a replay can repeat the function exactly: it has changed tracked state, or its own calls
-        have overlapped or were cancelled.
+        The step is suspended instead if only a replay can repeat the function exactly: it has
+        changed tracked state, or its own calls have overlapped or were cancelled.
         """
         assert outcome.cause is not None
         assert outcome.outage is not None
         in_place = backoff if self.scope.is_sequential and not outcome.state else None
-        await self.bridge.on_host(self.execution.wait_out(self.scope, self.spec.public_name, outcome.cause, outcome.outage, in_place))
+        await self.bridge.on_host(
+            self.execution.wait_out(
+                self.scope, self.spec.public_name, outcome.cause, outcome.outage, in_place
+            )
+        )
 
     async def deliver(self, event: InnerCall) -> None:
         """Record the outcome of this call, and return when step code may see it."""
         execution = self.execution
         reply = await self.bridge.on_host(execution.deliver(self.scope, self.traced(event)))
-        is_in_effect = any(outer.is_effect for outer in self.scope.lineage() if outer is not self.scope)
-        if (reply is None or execution.is_closed) and not is_in_effect:  # an effect in flight outlives its attempt
+        is_in_effect = any(
+            outer.is_effect for outer in self.scope.lineage() if outer is not self.scope
+        )
+        # An effect in flight outlives its attempt.
+        if (reply is None or execution.is_closed) and not is_in_effect:
             await self.bridge.on_host(execution.stop())
 
     async def restore(self, outcome: CallOutcome) -> None:
@@ -275,7 +362,11 @@ class StepCall:
             return
         view, text = None, ""
         if outcome.cause is not None:
-            report = outcome.cause.text() if isinstance(outcome.cause, ToolReport) else brief(outcome.cause, _MAX_ERROR_CHARS)
+            report = (
+                outcome.cause.text()
+                if isinstance(outcome.cause, ToolReport)
+                else brief(outcome.cause, _MAX_ERROR_CHARS)
+            )
             if report is None:
                 self.details = None
                 return
@@ -284,14 +375,21 @@ class StepCall:
             shown = None
             with tolerating_errors(trace.name):
                 shown = trace.result(output)
-            view, text = (None, shown.text or "error") if isinstance(shown, ErrorResult) else (encode_view(shown, outcome.data), "")
+            view, text = (
+                (None, shown.text or "error")
+                if isinstance(shown, ErrorResult)
+                else (encode_view(shown, outcome.data), "")
+            )
         self.details = replace(self.details, view=view, error=plain_text(text, _MAX_ERROR_CHARS))
 
     async def _produced(self) -> CallOutcome:
         execution, trace = self.execution, self.spec.trace
         if trace is not None:
             arguments = execution.arguments.encode(trace.name, trace.arguments())
-            self.details, self.scope.cost = CallDetails(trace.kind, trace.name, arguments, sample=execution.host.ctx.sample), FREE
+            self.details, self.scope.cost = (
+                CallDetails(trace.kind, trace.name, arguments, sample=execution.host.ctx.sample),
+                FREE,
+            )
             if trace.kind == "model":
                 self.scope.mark_generated()
         try:
@@ -299,12 +397,18 @@ class StepCall:
         except asyncio.CancelledError as error:
             self.is_cancelled = True
             if not self.execution.is_closed:
-                await self.bridge.on_host(self.execution.deliver_cancellation(self.scope, self.cancellation(), error))
+                await self.bridge.on_host(
+                    self.execution.deliver_cancellation(self.scope, self.cancellation(), error)
+                )
             raise
 
     async def _replayed(self) -> CallOutcome | None:
         execution = self.execution
-        record = await self.bridge.on_host(execution.replay(self.scope.path)) if execution.is_recorded(self.scope.path) else None
+        record = (
+            await self.bridge.on_host(execution.replay(self.scope.path))
+            if execution.is_recorded(self.scope.path)
+            else None
+        )
         if record is None:
             return None
         if record.is_generated:
@@ -316,7 +420,9 @@ class StepCall:
         return outcome
 
     async def _guarded(self, action: Callable[[], Any]) -> Any:
-        """Run an action on tracked state. If it fails, the step fails, because a framework would show the error to its model."""
+        """Run an action on tracked state. If it fails, the step fails, because a framework would
+        show the error to its model.
+        """
         try:
             return action()
         except Exception as error:  # noqa: BLE001 - the error ends the attempt
@@ -329,17 +435,25 @@ class StepCall:
         kind = _FAILURES.get(outcome.error.kind, CallFailed)
         failure = kind(outcome.error.message, **outcome.error.fields)
         assert outcome.cause is not None
-        self.execution.note_failure(self.scope.path, outcome.cause, outcome.outage, inner_paths_of(outcome.data))
+        self.execution.note_failure(
+            self.scope.path, outcome.cause, outcome.outage, inner_paths_of(outcome.data)
+        )
         raise failure from outcome.cause
 
 
 def history_of(ctx: StepContext) -> Sequence[tuple[str, Any]]:
     """Return the outputs of the earlier steps as verifiers receive them."""
-    return ctx.outputs.history() if isinstance(ctx.outputs, AncestorOutputs) else list(ctx.outputs.items())
+    return (
+        ctx.outputs.history()
+        if isinstance(ctx.outputs, AncestorOutputs)
+        else list(ctx.outputs.items())
+    )
 
 
 async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
-    """Raise CallRejected unless the result passes. A verifier that fails is called a few more times, and never counts as a pass."""
+    """Raise CallRejected unless the result passes. A verifier that fails is called a few more
+    times, and never counts as a pass.
+    """
     spec, ctx, limits = call.spec, call.execution.host.ctx, call.execution.limits
     assert spec.output_type is not None
     try:
@@ -376,7 +490,8 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
 def _rejection(name: str, verdict: VerificationResult) -> CallRejected:
     verb = "rejected" if verdict.kind is VerdictKind.REJECT else "could not verify"
     return CallRejected(
-        f"{verdict.verifier} {verb} the result of {name!r}: {verdict.reasoning or verdict.hint or verdict.error_type}",
+        f"{verdict.verifier} {verb} the result of {name!r}: "
+        f"{verdict.reasoning or verdict.hint or verdict.error_type}",
         call=name,
         kind=CallRejected.__name__,
         error_type=verdict.error_type.value,

@@ -1,4 +1,6 @@
-"""Holds back the cancellation of a task, so that step code sees it at the same point in every execution."""
+"""Holds back the cancellation of a task, so that step code sees it at the same point in every
+execution.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +18,14 @@ class DeferredCancellation:
     """The cancellation requests that the current task receives during one call.
 
     Args:
-        may_pass: Returns True if a cancellation must not be held back, for example because the attempt has ended.
+        may_pass: Returns True if a cancellation must not be held back, for example because the
+            attempt has ended.
         error: A cancellation that has already been caught.
     """
 
-    def __init__(self, may_pass: Callable[[], bool], error: asyncio.CancelledError | None = None) -> None:
+    def __init__(
+        self, may_pass: Callable[[], bool], error: asyncio.CancelledError | None = None
+    ) -> None:
         self._may_pass = may_pass
         self._error = error
 
@@ -47,7 +52,9 @@ class DeferredCancellation:
         return future.result()
 
     async def repeat(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return the result of `work`. If the task is cancelled, `work` starts again in a task of its own."""
+        """Return the result of `work`. If the task is cancelled, `work` starts again in a task of
+        its own.
+        """
         with self.caught():
             return await work()
         task = asyncio.create_task(work())
@@ -62,7 +69,9 @@ class DeferredCancellation:
         raise self._error
 
     def pass_on(self) -> None:
-        """Apply the cancellation, if any, to the task's next wait. It lapses if the task first leaves the timeout that requested it."""
+        """Apply the cancellation, if any, to the task's next wait. It lapses if the task first
+        leaves the timeout that requested it.
+        """
         task = asyncio.current_task()
         if self._error is not None and task is not None:
             task.get_loop().call_soon(_cancel_again, task, task.cancelling(), self._error.args)

@@ -1,4 +1,6 @@
-"""Delivers outcomes to step code one at a time and in log order, both when they are new and when they are replayed."""
+"""Delivers outcomes to step code one at a time and in log order, both when they are new and when
+they are replayed.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +15,22 @@ from agentraft_ray._protocol.messages import ReplayEntry
 __all__ = ["IDLE_TICK_S", "DeliveryOrder"]
 
 IDLE_TICK_S = 0.05
-"""Idle time is counted in ticks of the event loop's timer, so that a blocked loop does not look like an idle step."""
+"""Idle time is counted in ticks of the event loop's timer, so that a blocked loop does not look
+like an idle step.
+"""
 
 _INHERITED_IDLE_S = 0.25  # a retry is expected to change some of its calls
-# An outcome needs several iterations of the event loop to pass through tasks, `gather` and `wait`. The next one is held back that long.
+# An outcome needs several iterations of the event loop to pass through tasks, `gather` and `wait`.
+# The next one is held back that long.
 _SETTLE_ITERATIONS = 12
 
 
 class DeliveryOrder:
     """Decides when each call may return. All methods must be called on the host's event loop.
 
-    Replayed outcomes come first, in the order of `entries`; new outcomes follow in the order of `enqueue`. If the step does not request the
-    next entry while other outcomes wait, that entry is skipped. It is still delivered if it is requested later.
+    Replayed outcomes come first, in the order of `entries`; new outcomes follow in the order of
+    `enqueue`. If the step does not request the next entry while other outcomes wait, that entry is
+    skipped. It is still delivered if it is requested later.
 
     Args:
         entries: The outcomes to replay.
@@ -33,7 +39,10 @@ class DeliveryOrder:
     """
 
     def __init__(
-        self, entries: Iterable[ReplayEntry], idle_limit_s: Callable[[], float], on_skipped: Callable[[ReplayEntry], None]
+        self,
+        entries: Iterable[ReplayEntry],
+        idle_limit_s: Callable[[], float],
+        on_skipped: Callable[[ReplayEntry], None],
     ) -> None:
         self._pending = OrderedDict((entry.path, entry) for entry in entries)
         self._idle_limit_s = idle_limit_s
@@ -52,7 +61,9 @@ class DeliveryOrder:
 
     @contextmanager
     def requested(self, path: bytes) -> Iterator[None]:
-        """Mark a recorded outcome as requested, so that it is not skipped while it is read from the store."""
+        """Mark a recorded outcome as requested, so that it is not skipped while it is read from the
+        store.
+        """
         self._requested.add(path)
         try:
             yield
@@ -72,12 +83,16 @@ class DeliveryOrder:
             self._release(_SETTLE_ITERATIONS)
 
     def is_overtaken(self, path: bytes) -> bool:
-        """Return True if outcomes that are later in the log may have been delivered before the one at `path`."""
+        """Return True if outcomes that are later in the log may have been delivered before the one
+        at `path`.
+        """
         return self._has_diverged or path in self._overtaken
 
     @contextmanager
     def overtaking(self) -> Iterator[None]:
-        """Keep the order among replayed outcomes while one of them is recorded again and delivered as a new one."""
+        """Keep the order among replayed outcomes while one of them is recorded again and delivered
+        as a new one.
+        """
         self._overtaking += 1
         try:
             yield
@@ -108,10 +123,13 @@ class DeliveryOrder:
         """Stop delivering."""
         self._holds += 1
         self._stop_timer()
-        del self._idle_limit_s, self._on_skipped  # only the timer calls them, and they refer to the owner of this object
+        # Only the timer calls them, and they refer to the owner of this object.
+        del self._idle_limit_s, self._on_skipped
 
     def _advance(self) -> None:
-        if not self._has_started:  # the step's parallel branches make their first calls before any of them receives an outcome
+        # The step's parallel branches make their first calls before any of them receives an
+        # outcome.
+        if not self._has_started:
             self._has_started = True
             self._holds += 1
             self._release(_SETTLE_ITERATIONS)
@@ -156,12 +174,17 @@ class DeliveryOrder:
     def _tick(self) -> None:
         self._timer = None
         self._idle_s += 0.0 if self._is_replay_paused else IDLE_TICK_S
-        missing = list(takewhile(lambda entry: entry.path not in self._requested, self._pending.values()))
+        missing = list(
+            takewhile(lambda entry: entry.path not in self._requested, self._pending.values())
+        )
         unexpected = next((entry for entry in missing if not entry.is_inherited), None)
-        if missing and self._idle_s >= (_INHERITED_IDLE_S if unexpected is None else self._idle_limit_s()):
+        if missing and self._idle_s >= (
+            _INHERITED_IDLE_S if unexpected is None else self._idle_limit_s()
+        ):
             if unexpected is not None:
                 self._on_skipped(unexpected)
-            if len(missing) == len(self._pending):  # only new outcomes wait; the step may still request the entries in their order
+            # Only new outcomes wait; the step may still request the entries in their order.
+            if len(missing) == len(self._pending):
                 self._has_diverged = True
             else:
                 for entry in missing:

@@ -1,4 +1,6 @@
-"""Calls that must not run twice: effects and child runs. Also questions, which resolve the effects whose outcome is unknown."""
+"""Calls that must not run twice: effects and child runs. Also questions, which resolve the effects
+whose outcome is unknown.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,14 @@ from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownChild, KnownEffect
-from agentraft_ray._protocol.records import CallKind, CallRecorded, CallStage, Question, Wait, abbreviated
+from agentraft_ray._protocol.records import (
+    CallKind,
+    CallRecorded,
+    CallStage,
+    Question,
+    Wait,
+    abbreviated,
+)
 from agentraft_ray._runtime.child_runs import ChildMode
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
@@ -25,18 +34,37 @@ from agentraft_ray._runtime.journal.scopes import Scope, agent_step
 from agentraft_ray._runtime.outputs import OutputType
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray.checkpoint._codec import encode_output
-from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError, RunExpired, RunNotFound
+from agentraft_ray.errors import (
+    AgentRaftError,
+    CallFailed,
+    NonRetryableError,
+    RunExpired,
+    RunNotFound,
+)
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost, FaultKind
 
-__all__ = ["ChildCall", "EffectCall", "EffectHistory", "EffectSpec", "GuardedAction", "request_answer"]
+__all__ = [
+    "ChildCall",
+    "EffectCall",
+    "EffectHistory",
+    "EffectSpec",
+    "GuardedAction",
+    "request_answer",
+]
 
 _MAX_NAME_CHARS = 200
 _MAX_LIST_CHARS = 1_000
 _POLL_S = 0.1  # between checks on an effect that another call is running
-_NOT_SENT = (FaultKind.CONNECTION, FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.AUTH, FaultKind.BAD_REQUEST)
+_NOT_SENT = (
+    FaultKind.CONNECTION,
+    FaultKind.RATE_LIMITED,
+    FaultKind.QUOTA,
+    FaultKind.AUTH,
+    FaultKind.BAD_REQUEST,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +90,10 @@ class EffectSpec:
     Attributes:
         id: The identity of the effect in its run.
         is_idempotent: Whether it is safe to run again when its outcome is unknown.
-        retries_failure: Whether it may run again after an error, if it is requested at another path or the journal was discarded.
-        lost_result: The result that step code receives if a human confirms an effect whose result was not recorded.
+        retries_failure: Whether it may run again after an error, if it is requested at another path
+            or the journal was discarded.
+        lost_result: The result that step code receives if a human confirms an effect whose result
+            was not recorded.
         action: The call as its guard sees it, or None if it has no guard.
     """
 
@@ -74,9 +104,22 @@ class EffectSpec:
     action: GuardedAction | None = None
 
 
-async def request_answer(execution: Execution, scope: Scope, question_id: bytes, question: Question) -> str:
-    """Return the answer to a question. If there is none yet, the step is suspended. Runs on the host's event loop."""
-    reply = await execution.request(InnerCall(question_id, "question", "began", question.text[:_MAX_NAME_CHARS], b"", question=question))
+async def request_answer(
+    execution: Execution, scope: Scope, question_id: bytes, question: Question
+) -> str:
+    """Return the answer to a question. If there is none yet, the step is suspended. Runs on the
+    host's event loop.
+    """
+    reply = await execution.request(
+        InnerCall(
+            question_id,
+            "question",
+            "began",
+            question.text[:_MAX_NAME_CHARS],
+            b"",
+            question=question,
+        )
+    )
     if reply.answer is None:
         await execution.wait_outside(scope, Pause())
     return reply.answer
@@ -92,9 +135,11 @@ async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]
 
 
 class _ChildHistory:
-    """The child runs that a step has started earlier, and whether this execution has requested them.
+    """The child runs that a step has started earlier, and whether this execution has requested
+    them.
 
-    Effect names belong to one run, so a new child would repeat the effects of a child that it replaces.
+    Effect names belong to one run, so a new child would repeat the effects of a child that it
+    replaces.
     """
 
     def __init__(self, execution: Execution, known: Sequence[KnownChild]) -> None:
@@ -130,15 +175,28 @@ class _ChildHistory:
         for child in list(self._unrequested.values()):
             if child.id in self._unrequested and (text := await self._effects_of(child, pipeline)):
                 effects[child.id] = text
-        await _wait_while_active(self._execution, lambda: not self._unrequested.keys().isdisjoint(effects))
+        await _wait_while_active(
+            self._execution, lambda: not self._unrequested.keys().isdisjoint(effects)
+        )
         skipped = sorted(self._unrequested.keys() & effects.keys())
         if not skipped:
             return
         names = abbreviated("; ".join(effects[one] for one in skipped), _MAX_LIST_CHARS)
-        text = f"A new child run would replace an earlier one, and may repeat its effects: {names}. Continue anyway?"
+        text = (
+            f"A new child run would replace an earlier one, and may repeat its effects: {names}. "
+            "Continue anyway?"
+        )
         question_id = digest_of_parts(b"replaced", *skipped)[:16]
-        if await request_answer(self._execution, scope, question_id, Question(text, ("continue", "fail"))) == "fail":
-            raise NonRetryableError(f"a new child run could repeat the effects of an earlier one ({names}), and a reviewer stopped it")
+        if (
+            await request_answer(
+                self._execution, scope, question_id, Question(text, ("continue", "fail"))
+            )
+            == "fail"
+        ):
+            raise NonRetryableError(
+                f"a new child run could repeat the effects of an earlier one ({names}), and a "
+                "reviewer stopped it"
+            )
 
     async def _effects_of(self, child: KnownChild, pipeline: Pipeline) -> str:
         """Describe the effects that a child has performed or may perform, or return ""."""
@@ -157,15 +215,20 @@ class _ChildHistory:
             was_never_created = isinstance(error, RunNotFound) and not has_actions
             return "" if was_never_created else f"{record.name} has expired"
         if result.effects:
-            return f"{record.name} performed {', '.join(dict.fromkeys(repr(effect.name) for effect in result.effects))}"
+            return (
+                f"{record.name} performed "
+                f"{', '.join(dict.fromkeys(repr(effect.name) for effect in result.effects))}"
+            )
         return f"{record.name} is still running" if result.status == "running" else ""
 
 
 class EffectHistory:
-    """The effects that a step has performed in earlier executions, and whether this execution has requested them again.
+    """The effects that a step has performed in earlier executions, and whether this execution has
+    requested them again.
 
-    A step that skips such an effect has taken a different course. It may then perform the same action under another name, or return an
-    output that ignores the action, so a human must decide first.
+    A step that skips such an effect has taken a different course. It may then perform the same
+    action under another name, or return an output that ignores the action, so a human must decide
+    first.
 
     Attributes:
         earlier: The effects that a rollback, fork or fresh retry removed from the journal.
@@ -174,7 +237,9 @@ class EffectHistory:
         children: The same for the step's child runs.
     """
 
-    def __init__(self, execution: Execution, known: Sequence[KnownEffect], children: Sequence[KnownChild]) -> None:
+    def __init__(
+        self, execution: Execution, known: Sequence[KnownEffect], children: Sequence[KnownChild]
+    ) -> None:
         self._execution = execution
         self.children = _ChildHistory(execution, children)
         self.earlier = [effect for effect in known if not effect.path]
@@ -189,19 +254,24 @@ class EffectHistory:
         self._journaled = set(self._unrequested)
 
     def note_replay(self, path: bytes) -> bool:
-        """Note that the step requests the recorded outcome at `path`. Return True if that outcome covers an effect."""
+        """Note that the step requests the recorded outcome at `path`. Return True if that outcome
+        covers an effect.
+        """
         self.children.note_replay(path)
         for effect_id in self._within.get(path, ()):
             self._unrequested.pop(effect_id, None)
         return path in self._within
 
     def note_request(self, effect_id: bytes) -> bool:
-        """Note that the step requests an effect. Return True if the effect is not in the journal yet."""
+        """Note that the step requests an effect. Return True if the effect is not in the journal
+        yet.
+        """
         self._unrequested.pop(effect_id, None)
         return effect_id not in self._journaled
 
     async def check(self, scope: Scope, *, may_wait: bool) -> None:
-        """Return when the step has requested all its earlier effects again, or a human has waived them. Runs on the host's event loop.
+        """Return when the step has requested all its earlier effects again, or a human has waived
+        them. Runs on the host's event loop.
 
         Raises:
             NonRetryableError: The human chose to fail the step.
@@ -214,14 +284,27 @@ class EffectHistory:
             return
         records = [await execution.read(effect.position) for effect in skipped]
         names = ", ".join(repr(record.name) for record in records)
-        text = f"The step performed {names} earlier, but now takes a different course that skips it. Continue anyway?"
+        text = (
+            f"The step performed {names} earlier, but now takes a different course that skips it. "
+            "Continue anyway?"
+        )
         question_id = digest_of_parts(b"skipped", *(effect.id for effect in skipped))[:16]
-        if await request_answer(execution, scope, question_id, Question(text, ("continue", "fail"))) == "fail":
+        if (
+            await request_answer(
+                execution, scope, question_id, Question(text, ("continue", "fail"))
+            )
+            == "fail"
+        ):
             tools = ", ".join(repr(record.public_name) for record in records)
-            raise NonRetryableError(f"the step skipped the effect {tools} that it had performed earlier, and a reviewer stopped it")
+            raise NonRetryableError(
+                f"the step skipped the effect {tools} that it had performed earlier, and a "
+                "reviewer stopped it"
+            )
         for record in records:
             if self._unrequested.pop(record.id, None) is not None:
-                await execution.request(InnerCall(record.id, "effect", "waived", record.name, record.arguments))
+                await execution.request(
+                    InnerCall(record.id, "effect", "waived", record.name, record.arguments)
+                )
 
 
 class _RunOnce(StepCall):
@@ -234,15 +317,32 @@ class _RunOnce(StepCall):
         self.effect = effect
         self.history = history
 
-    def event(self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any) -> InnerCall:
+    def event(
+        self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
+    ) -> InnerCall:
         """Return a journal event about this call."""
         spec = self.spec
-        event = InnerCall(self.effect.id, self.kind, stage, spec.name, spec.arguments, seconds=self.seconds, path=self.scope.path, **fields)
+        event = InnerCall(
+            self.effect.id,
+            self.kind,
+            stage,
+            spec.name,
+            spec.arguments,
+            seconds=self.seconds,
+            path=self.scope.path,
+            **fields,
+        )
         event = self.traced(event)
-        return event if outcome is None else replace(event, data=outcome.data, error=outcome.error, state=outcome.state)
+        return (
+            event
+            if outcome is None
+            else replace(event, data=outcome.data, error=outcome.error, state=outcome.state)
+        )
 
     def cancellation(self) -> InnerCall:
-        """See `StepCall.cancellation`. The trace shows the work that has started, which a cancellation does not undo."""
+        """See `StepCall.cancellation`. The trace shows the work that has started, which a
+        cancellation does not undo.
+        """
         return replace(super().cancellation(), details=None)
 
     async def check_course(self) -> None:
@@ -251,11 +351,18 @@ class _RunOnce(StepCall):
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True))
 
     async def reuse(self, record: CallRecorded) -> CallOutcome:
-        """Deliver the outcome of an earlier execution. Its state is restored only if that execution was this same call."""
+        """Deliver the outcome of an earlier execution. Its state is restored only if that execution
+        was this same call.
+        """
         outcome = CallOutcome.of(record)
         outcome = outcome if record.path == self.scope.path else outcome._replace(state=None)
         if self.details is not None and record.details is not None:
-            self.details = replace(self.details, view=record.details.view, error=record.details.error, actions=record.details.actions)
+            self.details = replace(
+                self.details,
+                view=record.details.view,
+                error=record.details.error,
+                actions=record.details.actions,
+            )
         if record.is_generated:
             self.scope.mark_generated()
         await self.deliver(self.event("reused", outcome))
@@ -269,7 +376,9 @@ class _RunOnce(StepCall):
 
 
 class EffectCall(_RunOnce):
-    """An effect. Once started, it runs to its end and is recorded, even if its caller is cancelled or its attempt ends."""
+    """An effect. Once started, it runs to its end and is recorded, even if its caller is cancelled
+    or its attempt ends.
+    """
 
     kind = "effect"
     is_effect = True
@@ -292,11 +401,19 @@ class EffectCall(_RunOnce):
                 if self.effect.is_idempotent or _was_not_sent(result.outage):
                     await self.wait_out(result, backoff)
             elif result.is_running:
-                if any(outer is self.history.started.get(self.effect.id) for outer in self.scope.lineage()):
+                if any(
+                    outer is self.history.started.get(self.effect.id)
+                    for outer in self.scope.lineage()
+                ):
                     raise NonRetryableError(
-                        f"the effect {self.spec.public_name!r} was requested inside itself. Give each effect its own name."
+                        f"the effect {self.spec.public_name!r} was requested inside itself. Give "
+                        "each effect its own name."
                     )
-                await self.bridge.on_host(execution.wait_for_others(self.scope, _POLL_S, is_ours=self.effect.id in self.history.started))
+                await self.bridge.on_host(
+                    execution.wait_for_others(
+                        self.scope, _POLL_S, is_ours=self.effect.id in self.history.started
+                    )
+                )
             else:
                 record = await self.bridge.on_host(execution.read(result.position))
                 outcome = await self.resolve(record, result)
@@ -305,36 +422,57 @@ class EffectCall(_RunOnce):
                 restarts = result.position
 
     async def start(self, restarts: int) -> CallOutcome | CallAcknowledged:
-        """Try to run the effect once. Return the reply of the run's owner instead if it may not begin now."""
-        return await self.bridge.shielded(self._begin_and_run(restarts), lambda: self.execution.is_closed or not self._is_delivering)
+        """Try to run the effect once. Return the reply of the run's owner instead if it may not
+        begin now.
+        """
+        return await self.bridge.shielded(
+            self._begin_and_run(restarts),
+            lambda: self.execution.is_closed or not self._is_delivering,
+        )
 
     async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
         """Return the outcome of an effect that has begun before, or None if it may run again."""
         effect, name = self.effect, self.spec.name
         if record.arguments != self.spec.arguments:
             message = (
-                f"the effect {name!r} was already requested with other arguments in this run. If it is the same action, pass the same "
-                "arguments in every attempt. If it is a second action, give it its own name."
+                f"the effect {name!r} was already requested with other arguments in this run. If "
+                "it is the same action, pass the same arguments in every attempt. If it is a "
+                "second action, give it its own name."
             )
             raise CallFailed(message, call=name, kind="EffectExists")
         if reply.is_over:
-            is_new_request = record.path != self.scope.path or any(one.position == reply.position for one in self.history.earlier)
+            is_new_request = record.path != self.scope.path or any(
+                one.position == reply.position for one in self.history.earlier
+            )
             may_retry = effect.is_idempotent or (effect.retries_failure and is_new_request)
-            has_failed = record.error is not None and record.error.fields.get("kind") != EffectResultLost.__name__
+            has_failed = (
+                record.error is not None
+                and record.error.fields.get("kind") != EffectResultLost.__name__
+            )
             return None if has_failed and may_retry else await self.reuse(record)
         if effect.is_idempotent:
             return None
         reason = "" if record.error is None else f" ({record.error.message})"
-        question = Question(f"The effect {name!r} started, but has no recorded result{reason}. Has it happened?", ("yes", "no"))
+        question = Question(
+            f"The effect {name!r} started, but has no recorded result{reason}. Has it happened?",
+            ("yes", "no"),
+        )
         question_id = digest_of_parts(effect.id, b"%d" % reply.position)[:16]
-        if await self.bridge.on_host(request_answer(self.execution, self.scope, question_id, question)) == "no":
+        if (
+            await self.bridge.on_host(
+                request_answer(self.execution, self.scope, question_id, question)
+            )
+            == "no"
+        ):
             return None
         outcome = CallOutcome(encode_output(effect.lost_result))
         await self.deliver(self.event("ended", outcome, restarts=reply.position))
         return outcome
 
     async def _begin_and_run(self, restarts: int) -> CallOutcome | CallAcknowledged:
-        """Record the start of the effect, run it and record its end. Return the reply instead if the effect had already begun."""
+        """Record the start of the effect, run it and record its end. Return the reply instead if
+        the effect had already begun.
+        """
         execution, bridge, scope = self.execution, self.bridge, self.scope
         self.details = self.details and replace(self.details, error="")  # of the previous try
         with execution.opened(bridge, scope), execution.as_effect(scope):
@@ -345,7 +483,9 @@ class EffectCall(_RunOnce):
                 return reply
             assert not reply.needs_verdicts
             if self.is_cancelled or execution.is_closed:
-                await bridge.on_host(execution.write(self.event("void" if restarts < 0 else "interrupted")))
+                await bridge.on_host(
+                    execution.write(self.event("void" if restarts < 0 else "interrupted"))
+                )
                 if self.is_cancelled:
                     raise asyncio.CancelledError
                 await bridge.on_host(execution.stop())
@@ -354,7 +494,9 @@ class EffectCall(_RunOnce):
             try:
                 outcome = await self.attempt(self.spec.fn)
             except BaseException as error:
-                stage: CallStage = "void" if isinstance(error, self.spec.passthrough) else "interrupted"
+                stage: CallStage = (
+                    "void" if isinstance(error, self.spec.passthrough) else "interrupted"
+                )
                 if not isinstance(error, GeneratorExit):
                     event = self.event(stage)
                     bridge.soon(lambda: execution.write_later(event))
@@ -367,7 +509,11 @@ class EffectCall(_RunOnce):
             self.history.succeeded.add(self.effect.id)
         if outcome.outage is not None:
             is_void = _was_not_sent(outcome.outage) and not self.effect.is_idempotent
-            await self.bridge.on_host(self.execution.write(self.event("void" if is_void else "interrupted", error=outcome.error)))
+            await self.bridge.on_host(
+                self.execution.write(
+                    self.event("void" if is_void else "interrupted", error=outcome.error)
+                )
+            )
         elif self.is_cancelled:
             await self.bridge.on_host(self.execution.write(self.event("ended", outcome)))
         else:
@@ -375,18 +521,27 @@ class EffectCall(_RunOnce):
             await self.deliver(self.event("ended", outcome))
 
     def encode(self, output: Any) -> bytes:
-        """See `StepCall.encode`. The effect has happened even if this fails, so it must not run again."""
+        """See `StepCall.encode`. The effect has happened even if this fails, so it must not run
+        again.
+        """
         try:
             return super().encode(output)
         except Exception as error:
-            message = f"the effect {self.spec.public_name!r} has happened, but its result cannot be stored: {described(error)}"
+            message = (
+                f"the effect {self.spec.public_name!r} has happened, but its result cannot be "
+                f"stored: {described(error)}"
+            )
             raise EffectResultLost(message) from error
 
     def failed(self, error: Exception) -> CallOutcome:
         """See `StepCall.failed`."""
         outcome = super().failed(error)
         assert outcome.error is not None
-        return outcome._replace(error=replace(outcome.error, message=str(error))) if isinstance(error, EffectResultLost) else outcome
+        return (
+            outcome._replace(error=replace(outcome.error, message=str(error)))
+            if isinstance(error, EffectResultLost)
+            else outcome
+        )
 
 
 class EffectResultLost(NonRetryableError):
@@ -394,7 +549,9 @@ class EffectResultLost(NonRetryableError):
 
 
 def _was_not_sent(outage: Outage) -> bool:
-    """Return True if the request certainly had no effect. A proxy may send 503 after the service has acted."""
+    """Return True if the request certainly had no effect. A proxy may send 503 after the service
+    has acted.
+    """
     return outage.is_harmless and outage.kind in _NOT_SENT
 
 
@@ -404,7 +561,13 @@ class ChildCall(_RunOnce):
     kind = "run"
 
     def __init__(
-        self, *arguments: Any, pipeline: Pipeline, task: Task, expected: OutputType | None, history: EffectHistory, effect: EffectSpec
+        self,
+        *arguments: Any,
+        pipeline: Pipeline,
+        task: Task,
+        expected: OutputType | None,
+        history: EffectHistory,
+        effect: EffectSpec,
     ) -> None:
         super().__init__(*arguments, effect=effect, history=history)
         self._pipeline = pipeline
@@ -413,7 +576,9 @@ class ChildCall(_RunOnce):
         self._used = Cost()
 
     async def result(self) -> Any:
-        """Return the child's output, validated against the type that the caller expects. Raises CallFailed or OutputMismatch."""
+        """Return the child's output, validated against the type that the caller expects. Raises
+        CallFailed or OutputMismatch.
+        """
         output = await super().result()
         if self._expected is None:
             return output
@@ -424,16 +589,23 @@ class ChildCall(_RunOnce):
         await self.check_course()
         execution, bridge = self.execution, self.bridge
         if self.history.children.may_replace(self.effect.id):
-            await bridge.on_host(self.history.children.check(self.scope, self._intercepted_pipeline()))
+            await bridge.on_host(
+                self.history.children.check(self.scope, self._intercepted_pipeline())
+            )
         reply = await bridge.on_host(execution.request(self.event("began")))
         # A fork shares the ids of child runs with its origin.
-        mode: ChildMode = "start" if reply.used is None and not execution.host.ctx.keys_of else "retry"
+        mode: ChildMode = (
+            "start" if reply.used is None and not execution.host.ctx.keys_of else "retry"
+        )
         if reply.position >= 0:
             record = await bridge.on_host(execution.read(reply.position))
             if reply.is_over:
                 return await self.reuse(record)
-            mode = "resume" if record.attempt == execution.host.ctx.attempt else "retry"  # an attempt must see how its child ended
-            reply = await bridge.on_host(execution.request(self.event("began", restarts=reply.position)))
+            # An attempt must see how its child ended.
+            mode = "resume" if record.attempt == execution.host.ctx.attempt else "retry"
+            reply = await bridge.on_host(
+                execution.request(self.event("began", restarts=reply.position))
+            )
         self._used = reply.used or FREE
         try:
             result = await bridge.on_host(self._run_child(reply, mode))
@@ -441,7 +613,9 @@ class ChildCall(_RunOnce):
             outcome = CallOutcome(self.encode(result.output))
         except AgentRaftError as error:
             outcome = self.failed(error)
-        await self.deliver(self.event("ended" if outcome.error is None else "void", outcome, used=self._used))
+        await self.deliver(
+            self.event("ended" if outcome.error is None else "void", outcome, used=self._used)
+        )
         return outcome
 
     def _intercepted_pipeline(self) -> Pipeline:
@@ -449,23 +623,32 @@ class ChildCall(_RunOnce):
         return self._pipeline if interceptor is None else interceptor.child(self._pipeline)
 
     async def _run_child(self, reply: CallAcknowledged, mode: ChildMode) -> RunResult:
-        """Return the child's final result and charge its cost. If the child waits, the step is suspended."""
+        """Return the child's final result and charge its cost. If the child waits, the step is
+        suspended.
+        """
         execution, run_id = self.execution, self.spec.name
         pipeline = self._intercepted_pipeline()
         token = agent_step.set(None)
-        intercepted = current_interceptor.set(execution.interceptor)  # the calling thread may lack the step's context
+        # The calling thread may lack the step's context.
+        intercepted = current_interceptor.set(execution.interceptor)
         try:
             result = await execution.recorder.run(pipeline, self._task, run_id, reply.budget, mode)
         finally:
             current_interceptor.reset(intercepted)
             agent_step.reset(token)
         if result.is_parked:
-            waits = tuple(Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits)
-            await execution.wait_outside(self.scope, Pause(children=waits, children_due=result.resume_at))
+            waits = tuple(
+                Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits
+            )
+            await execution.wait_outside(
+                self.scope, Pause(children=waits, children_due=result.resume_at)
+            )
         new, self._used = result.cost.less(self._used), result.cost
         self.charge(new, self.scope)
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()
-        actions = encode_actions([*result.effects, *result.blocked], execution.limits.max_payload_bytes)
+        actions = encode_actions(
+            [*result.effects, *result.blocked], execution.limits.max_payload_bytes
+        )
         self.details = self.details and replace(self.details, actions=actions)
         return result

@@ -1,4 +1,6 @@
-"""One execution of a step function: it writes and replays outcomes, waits out outages, and suspends the step when it can only wait."""
+"""One execution of a step function: it writes and replays outcomes, waits out outages, and suspends
+the step when it can only wait.
+"""
 
 from __future__ import annotations
 
@@ -38,23 +40,41 @@ __all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
 
 _log = logging.getLogger("agentraft_ray")
 
-_SUSPEND_DELAY_S = 0.02  # lets step code make its next call, so that a human sees parallel questions together
-_BUSY_IDLE_FACTOR = 15  # the idle limit is this much longer while a call is running, since that call may still request the entry
+# Lets step code make its next call, so that a human sees parallel questions together.
+_SUSPEND_DELAY_S = 0.02
+# The idle limit is this much longer while a call is running, since that call may still request the
+# entry.
+_BUSY_IDLE_FACTOR = 15
 _MAX_STARTS = 64  # of child runs, in one message
 _READ_TRACE = InnerCall(b"", "call", "began", "", b"")
 _FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
 
 
 class Recorder(Protocol):
-    """The connection from a running step to the owner of its run. It is used on the host's event loop."""
+    """The connection from a running step to the owner of its run. It is used on the host's event
+    loop.
+    """
 
-    async def record(self, made: tuple[InnerCall, ...], cost: Cost, sequence: int) -> CallAcknowledged | None:
-        """Append journal events to the log and return when they are durable. Return None if the attempt was abandoned."""
+    async def record(
+        self, made: tuple[InnerCall, ...], cost: Cost, sequence: int
+    ) -> CallAcknowledged | None:
+        """Append journal events to the log and return when they are durable. Return None if the
+        attempt was abandoned.
+        """
 
     async def recorded(self, position: int) -> CallRecorded | None:
-        """Return the record at a log position, including its output. Return None if the attempt was abandoned."""
+        """Return the record at a log position, including its output. Return None if the attempt was
+        abandoned.
+        """
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
+    async def run(
+        self,
+        pipeline: Pipeline,
+        task: Task,
+        run_id: str,
+        budget: BudgetSpec | None,
+        mode: ChildMode,
+    ) -> RunResult:
         """Run a child until it finishes or waits; see `ChildRuns.run`."""
 
     async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
@@ -75,7 +95,9 @@ class HostedAttempt(Protocol):
 
 
 class Pause(NamedTuple):
-    """The reason why an execution cannot continue: an error, waiting child runs, or (if neither is set) an open question."""
+    """The reason why an execution cannot continue: an error, waiting child runs, or (if neither is
+    set) an open question.
+    """
 
     error: BaseException | None = None
     waited_s: float = 0.0
@@ -95,7 +117,8 @@ class _Failure(NamedTuple):
     path: bytes
     error: BaseException | None  # None for a cancelled call
     outage: Outage | None = None
-    inner_paths: tuple[bytes, ...] = ()  # of the calls inside it that caused it; a replay does not make them
+    # Of the calls inside it that caused it; a replay does not make them.
+    inner_paths: tuple[bytes, ...] = ()
 
 
 @dataclass(slots=True)
@@ -106,9 +129,13 @@ class _Write:
 
 
 def _may_extend(batch: list[_Write], event: InnerCall) -> bool:
-    """Return True if an event can join a message. A start needs its own reply, which only child runs get before the last event."""
+    """Return True if an event can join a message. A start needs its own reply, which only child
+    runs get before the last event.
+    """
     last = batch[-1].event
-    return last.stage != "began" or (last.kind == event.kind == "run" and event.stage == "began" and len(batch) < _MAX_STARTS)
+    return last.stage != "began" or (
+        last.kind == event.kind == "run" and event.stage == "began" and len(batch) < _MAX_STARTS
+    )
 
 
 class Execution:
@@ -152,16 +179,25 @@ class Execution:
         self.pause: Pause | None = None
         self._owner = owner
         self._entries = {entry.path: entry for entry in replay.entries}
-        # The calls inside a cancelled call are requested only if it runs again, so nothing waits for them.
-        expected = [entry for entry in replay.entries if self._entries.keys().isdisjoint(enclosing_paths(entry.path))]
+        # The calls inside a cancelled call are requested only if it runs again, so nothing waits
+        # for them.
+        expected = [
+            entry
+            for entry in replay.entries
+            if self._entries.keys().isdisjoint(enclosing_paths(entry.path))
+        ]
         self._order = DeliveryOrder(expected, self.idle_limit_s, self._warn_skipped)
-        self._around_effects = {outer for effect in replay.effects for outer in enclosing_paths(effect.path)}
+        self._around_effects = {
+            outer for effect in replay.effects for outer in enclosing_paths(effect.path)
+        }
         self._max_outage_wait_s = min(limits.outage_retry_s, outage_timeout_s)
         self._is_probing = replay.is_probing
-        self._open: dict[Scope, int] = {}  # calls in progress, with the number of tasks that work on each
+        # Calls in progress, with the number of tasks that work on each.
+        self._open: dict[Scope, int] = {}
         self._running: set[Scope] = set()  # calls whose function is running
         self._paused: dict[Scope, Pause] = {}
-        self._turns: dict[Scope, asyncio.Future[None]] = {}  # of the calls that wait in a queue behind other calls
+        # Of the calls that wait in a queue behind other calls.
+        self._turns: dict[Scope, asyncio.Future[None]] = {}
         self._waits: set[asyncio.Future[None]] = set()
         self._queue: deque[_Write] = deque()
         self._writer: asyncio.Task[None] | None = None
@@ -172,10 +208,11 @@ class Execution:
         self._blames_results = False
         self._has_warned = False
         self._replayed_s = 0.0  # the original duration of the replayed calls
-        self._traced: dict[int, CallRecorded] = {}  # the records that `trace` has read, by log position
+        # The records that `trace` has read, by log position.
+        self._traced: dict[int, CallRecorded] = {}
         self._suspension: asyncio.TimerHandle | None = None
 
-    # --- calls in progress ---------------------------------------------------------------------------------------------------
+    # --- calls in progress ---
 
     @contextmanager
     def opened(self, bridge: Bridge, scope: Scope) -> Iterator[None]:
@@ -210,7 +247,9 @@ class Execution:
             scope.is_effect = False
 
     def pin_open_calls(self, scope: Scope) -> None:
-        """Keep the turn of an effect, and the calls that run in parallel with it, if the journal is rewound to that effect."""
+        """Keep the turn of an effect, and the calls that run in parallel with it, if the journal is
+        rewound to that effect.
+        """
         for other in (*self._open, *(outer for outer in scope.lineage() if outer.is_turn)):
             other.is_pinned = True
 
@@ -226,24 +265,29 @@ class Execution:
 
     def _innermost_calls(self) -> set[Scope]:
         calls = set(self._open)
-        return calls - {outer for call in calls if call.parent is not None for outer in call.parent.lineage()}
+        return calls - {
+            outer for call in calls if call.parent is not None for outer in call.parent.lineage()
+        }
 
-    # --- replay --------------------------------------------------------------------------------------------------------------
+    # --- replay ---
 
     def is_recorded(self, path: bytes) -> bool:
         """Return True if the outcome at `path` is still to be replayed."""
         return path in self._entries
 
     def has_result(self, path: bytes) -> bool:
-        """Return True if the call at `path` will be replayed and cannot run. A cancelled call runs unless it is cancelled again."""
+        """Return True if the call at `path` will be replayed and cannot run. A cancelled call runs
+        unless it is cancelled again.
+        """
         return path in self._entries and not self._entries[path].is_cancelled
 
     async def replay(self, path: bytes) -> CallRecorded | None:
         """Return the recorded outcome at `path` when it is due. Runs on the host's event loop.
 
-        The step's own timers fire at other moments in a replay, so the record decides how a cancellation ends. A recorded result is
-        returned anyway, and the cancellation then applies to the caller's next wait. A recorded cancellation is raised when it is due. If
-        the step does not cancel that call again, the result is None.
+        The step's own timers fire at other moments in a replay, so the record decides how a
+        cancellation ends. A recorded result is returned anyway, and the cancellation then applies
+        to the caller's next wait. A recorded cancellation is raised when it is due. If the step
+        does not cancel that call again, the result is None.
         """
         entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
         with self._order.requested(path):
@@ -253,7 +297,9 @@ class Execution:
             await cancellation.wait(turn)
             is_late = entry.is_inherited and self._order.is_overtaken(path)
             with self._order.overtaking() if is_late else nullcontext():
-                if record.stage == "cancelled" and not await self._await_cancellation(entry, record, cancellation, is_late=is_late):
+                if record.stage == "cancelled" and not await self._await_cancellation(
+                    entry, record, cancellation, is_late=is_late
+                ):
                     return None
                 if is_late:  # the next replay must deliver it at this point too
                     await self._deliver_despite(cancellation, _as_reused(record))
@@ -265,11 +311,17 @@ class Execution:
         return record
 
     async def _await_cancellation(
-        self, entry: ReplayEntry, record: CallRecorded, cancellation: DeferredCancellation, *, is_late: bool
+        self,
+        entry: ReplayEntry,
+        record: CallRecorded,
+        cancellation: DeferredCancellation,
+        *,
+        is_late: bool,
     ) -> bool:
         """Return True when the step has cancelled a call again, or False if it does not."""
         if not cancellation.is_requested:
-            earlier_s = 0.0 if entry.is_inherited else self._replayed_s  # one timer may cover several calls
+            # One timer may cover several calls.
+            earlier_s = 0.0 if entry.is_inherited else self._replayed_s
             with nullcontext() if is_late else self._order.held(), cancellation.caught():
                 await self.sleep(earlier_s + record.seconds + self.limits.replay_idle_s)
         return cancellation.is_requested
@@ -277,7 +329,13 @@ class Execution:
     async def skip_to(self, path: bytes, within: bytes) -> None:
         """See `StepJournal.skip_to`. Runs on the host's event loop."""
         position = self._entries[path].position
-        self._order.exempt([one.path for one in self._entries.values() if one.position < position and one.path.startswith(within)])
+        self._order.exempt(
+            [
+                one.path
+                for one in self._entries.values()
+                if one.position < position and one.path.startswith(within)
+            ]
+        )
 
     async def read(self, position: int) -> CallRecorded:
         """Return the record at a log position. Runs on the host's event loop."""
@@ -287,7 +345,9 @@ class Execution:
         return record
 
     async def trace(self) -> tuple[TracedCall, ...]:
-        """Return the calls that the step has finished so far, as the owner of the run recorded them. Runs on the host's event loop."""
+        """Return the calls that the step has finished so far, as the owner of the run recorded
+        them. Runs on the host's event loop.
+        """
         positions = (await self.request(_READ_TRACE)).trace
         for position in positions:
             if position not in self._traced:
@@ -302,24 +362,31 @@ class Execution:
     async def _warn(self, entry: ReplayEntry) -> None:
         record, ctx = await self.read(entry.position), self.host.ctx
         _log.warning(
-            "run %s: step %r did not repeat its recorded call %r, so this replay is not exact. Step code must make the same calls with the "
-            "same arguments each time. Use ctx.now() and ctx.random(), and move other I/O into ctx.call().",
+            "run %s: step %r did not repeat its recorded call %r, so this replay is not exact. "
+            "Step code must make the same calls with the same arguments each time. Use ctx.now() "
+            "and ctx.random(), and move other I/O into ctx.call().",
             ctx.run_id,
             ctx.step_name,
             record.public_name,
             extra={"run_id": ctx.run_id},
         )
 
-    # --- writing -------------------------------------------------------------------------------------------------------------
+    # --- writing ---
 
     def outcome(self, scope: Scope, event: InnerCall) -> InnerCall:
         """Return `event` as the outcome that step code receives for the call `scope`."""
         turns = (outer for outer in scope.lineage() if outer.is_turn)
-        is_pinned = scope.is_pinned or any(turn.is_pinned or turn.path in self._around_effects for turn in turns)
-        return replace(event, path=scope.path, is_delivered=not scope.is_in_guard, is_pinned=is_pinned)
+        is_pinned = scope.is_pinned or any(
+            turn.is_pinned or turn.path in self._around_effects for turn in turns
+        )
+        return replace(
+            event, path=scope.path, is_delivered=not scope.is_in_guard, is_pinned=is_pinned
+        )
 
     async def write(self, event: InnerCall) -> CallAcknowledged | None:
-        """Record an event and return the reply, or None if the attempt is over. Runs on the host's event loop."""
+        """Record an event and return the reply, or None if the attempt is over. Runs on the host's
+        event loop.
+        """
         write = self._enqueue(event)
         await write.done
         return write.reply
@@ -331,25 +398,37 @@ class Execution:
             await self.stop()
         return reply
 
-    async def deliver_cancellation(self, scope: Scope, event: InnerCall, error: asyncio.CancelledError) -> None:
-        """Record that step code cancelled a call, and return when the step may see that. Runs on the host's event loop."""
+    async def deliver_cancellation(
+        self, scope: Scope, event: InnerCall, error: asyncio.CancelledError
+    ) -> None:
+        """Record that step code cancelled a call, and return when the step may see that. Runs on
+        the host's event loop.
+        """
         if not self.is_closed:
-            await self._deliver_despite(DeferredCancellation(lambda: self.is_closed, error), self.outcome(scope, event))
+            await self._deliver_despite(
+                DeferredCancellation(lambda: self.is_closed, error), self.outcome(scope, event)
+            )
             self._failures.append(_Failure(scope.path, None))
 
     async def deliver(self, scope: Scope, event: InnerCall) -> CallAcknowledged | None:
-        """Record an outcome like `write`, and return when it is due. As in a replay, it wins over a later cancellation."""
+        """Record an outcome like `write`, and return when it is due. As in a replay, it wins over a
+        later cancellation.
+        """
         cancellation = DeferredCancellation(lambda: self.is_closed)
         reply = await self._write_despite(cancellation, self.outcome(scope, event))
         cancellation.pass_on()
         return reply
 
     async def _deliver_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> None:
-        """Record an outcome and return when it is due, even if the task is cancelled. Do not return if the attempt is over."""
+        """Record an outcome and return when it is due, even if the task is cancelled. Do not return
+        if the attempt is over.
+        """
         if await self._write_despite(cancellation, event) is None:
             await cancellation.wait(self._new_wait())
 
-    async def _write_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> CallAcknowledged | None:
+    async def _write_despite(
+        self, cancellation: DeferredCancellation, event: InnerCall
+    ) -> CallAcknowledged | None:
         write = self._enqueue(event)
         if not cancellation.is_requested:
             with cancellation.caught():
@@ -370,7 +449,10 @@ class Execution:
             await asyncio.wait([self._writer])
 
     def _enqueue(self, event: InnerCall) -> _Write:
-        write = _Write(replace(event, is_delivered=False) if self.is_closed else event, self.host.loop.create_future())
+        write = _Write(
+            replace(event, is_delivered=False) if self.is_closed else event,
+            self.host.loop.create_future(),
+        )
         is_late_result = event.kind == "effect" and event.stage in EFFECT_END_STAGES
         if self.is_closed and not is_late_result:
             write.done.set_result(None)
@@ -381,7 +463,9 @@ class Execution:
         return write
 
     async def _write_queue(self, recorder: Recorder) -> None:
-        """Send one message at a time, so that the log and step code see the outcomes in the same order."""
+        """Send one message at a time, so that the log and step code see the outcomes in the same
+        order.
+        """
         try:
             while self._queue:
                 batch = [self._queue.popleft()]
@@ -390,13 +474,19 @@ class Execution:
                 self._sequence += 1
                 events = tuple(write.event for write in batch)
                 try:  # a request for the trace writes no record, which could carry the cost
-                    reply = await recorder.record(events, FREE if events == (_READ_TRACE,) else self._owner.bill(), self._sequence)
+                    reply = await recorder.record(
+                        events,
+                        FREE if events == (_READ_TRACE,) else self._owner.bill(),
+                        self._sequence,
+                    )
                 except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
                     self.abort(error)
                     reply = None
                 self.is_budget_spent = reply is not None and reply.is_budget_spent
                 replies = [None] if reply is None or reply.is_abandoned else [*reply.earlier, reply]
-                for write, own in zip(batch, replies[-1:] * (len(batch) - len(replies)) + replies, strict=True):
+                for write, own in zip(
+                    batch, replies[-1:] * (len(batch) - len(replies)) + replies, strict=True
+                ):
                     self._acknowledge(write, own)
         finally:
             self._writer = None
@@ -412,7 +502,7 @@ class Execution:
             write.done.add_done_callback(self._waits.discard)
             self._order.enqueue(write.done)
 
-    # --- failures ------------------------------------------------------------------------------------------------------------
+    # --- failures ---
 
     def note_call(self) -> None:
         """Note that step code makes another call, and so has handled the failures that it received."""
@@ -424,62 +514,110 @@ class Execution:
         self.deliveries += 1
         self._is_probing &= not is_live
 
-    def note_failure(self, path: bytes, error: BaseException, outage: Outage | None, inner_paths: tuple[bytes, ...] = ()) -> None:
+    def note_failure(
+        self,
+        path: bytes,
+        error: BaseException,
+        outage: Outage | None,
+        inner_paths: tuple[bytes, ...] = (),
+    ) -> None:
         """Note that step code receives `error` from the call at `path`."""
         self._failures.append(_Failure(path, error, outage, inner_paths))
 
     def blame_results(self) -> None:
-        """Note that the step is about to fail because of results that it received, so that a retry must not replay them."""
+        """Note that the step is about to fail because of results that it received, so that a retry
+        must not replay them.
+        """
         self._blames_results = True
 
     def causes_of(self, error: BaseException, *, is_outage: bool) -> tuple[bytes, ...]:
-        """Return the paths of the failed calls that caused `error`, and of the calls that were cancelled after them.
+        """Return the paths of the failed calls that caused `error`, and of the calls that were
+        cancelled after them.
 
-        A failure counts if it is a cause of `error`, or if the step has made no call since. An outage is only caused by outages.
-        After `blame_results`, the paths include `WHOLE_STEP`.
+        A failure counts if it is a cause of `error`, or if the step has made no call since. An
+        outage is only caused by outages. After `blame_results`, the paths include `WHOLE_STEP`.
         """
         chain = {id(cause) for cause in explicit_causes(error)}
         paths: list[bytes] = []
         for index, failure in enumerate(self._failures):
             is_suspect = index >= self._handled or id(failure.error) in chain
-            if failure.path and ((is_suspect and (failure.outage is not None or not is_outage)) or (paths and failure.error is None)):
+            if failure.path and (
+                (is_suspect and (failure.outage is not None or not is_outage))
+                or (paths and failure.error is None)
+            ):
                 paths += (*failure.inner_paths, failure.path)
         if self._blames_results and not is_outage:
             paths.append(WHOLE_STEP)
         return tuple(dict.fromkeys(paths))
 
     def inner_causes_of(self, error: BaseException, path: bytes) -> tuple[bytes, ...]:
-        """Return the paths of the calls inside `path` that `error` was raised from, and of those that were cancelled after them."""
+        """Return the paths of the calls inside `path` that `error` was raised from, and of those
+        that were cancelled after them.
+        """
         chain = {id(cause) for cause in explicit_causes(error)}
         paths: list[bytes] = []
         for failure in self._failures:
-            if failure.path.startswith(path) and (id(failure.error) in chain or (paths and failure.error is None)):
+            if failure.path.startswith(path) and (
+                id(failure.error) in chain or (paths and failure.error is None)
+            ):
                 paths += (*failure.inner_paths, failure.path)
         return tuple(dict.fromkeys(paths))
 
     def outage_in(self, error: BaseException) -> Outage | None:
-        """Return the outage that caused `error`. A replayed error reports the outage that was recorded with it."""
-        chain = {id(cause) for cause in explicit_causes(error)} if self._failures and not isinstance(error, BaseExceptionGroup) else ()
-        known = next((failure for failure in reversed(self._failures) if id(failure.error) in chain), None)
+        """Return the outage that caused `error`. A replayed error reports the outage that was
+        recorded with it.
+        """
+        chain = (
+            {id(cause) for cause in explicit_causes(error)}
+            if self._failures and not isinstance(error, BaseExceptionGroup)
+            else ()
+        )
+        known = next(
+            (failure for failure in reversed(self._failures) if id(failure.error) in chain), None
+        )
         return unavailable_service(error) if known is None else known.outage
 
-    # --- waiting -------------------------------------------------------------------------------------------------------------
+    # --- waiting ---
 
-    async def wait_out(self, scope: Scope, name: str, error: BaseException, outage: Outage, backoff: Backoff | None) -> None:
+    async def wait_out(
+        self, scope: Scope, name: str, error: BaseException, outage: Outage, backoff: Backoff | None
+    ) -> None:
         """Wait before a call tries an unavailable service again. Runs on the host's event loop.
 
-        If the outage lasts too long, or `backoff` is None, the step is suspended instead and this does not return.
+        If the outage lasts too long, or `backoff` is None, the step is suspended instead and this
+        does not return.
         """
         waited_s = 0.0 if backoff is None else backoff.waited_s
-        delay_s = 0.0 if backoff is None else max(outage.retry_after_s or 0.0, backoff.next_s) * random.uniform(1.0, 1.2)  # noqa: S311
-        if backoff is None or outage.needs_operator or self._is_probing or waited_s + delay_s > self._max_outage_wait_s:
-            self.note_failure(b"", error, replace(outage, is_harmless=True, has_answered=name in self._succeeded))
+        delay_s = (
+            0.0
+            if backoff is None
+            else max(outage.retry_after_s or 0.0, backoff.next_s) * random.uniform(1.0, 1.2)  # noqa: S311
+        )
+        if (
+            backoff is None
+            or outage.needs_operator
+            or self._is_probing
+            or waited_s + delay_s > self._max_outage_wait_s
+        ):
+            self.note_failure(
+                b"", error, replace(outage, is_harmless=True, has_answered=name in self._succeeded)
+            )
             await self.wait_outside(scope, Pause(error, waited_s))
         if not waited_s:
             ctx = self.host.ctx
             message = "run %s: call %r of step %r is waiting for an unavailable service: %s"
-            _log.warning(message, ctx.run_id, name, ctx.step_name, described(error), extra={"run_id": ctx.run_id})
-        backoff.waited_s, backoff.next_s = waited_s + delay_s, min(2 * backoff.next_s, _MAX_BACKOFF_S)
+            _log.warning(
+                message,
+                ctx.run_id,
+                name,
+                ctx.step_name,
+                described(error),
+                extra={"run_id": ctx.run_id},
+            )
+        backoff.waited_s, backoff.next_s = (
+            waited_s + delay_s,
+            min(2 * backoff.next_s, _MAX_BACKOFF_S),
+        )
         with self._owner.clock_stopped():
             await self.sleep(delay_s)
 
@@ -494,9 +632,11 @@ class Execution:
             wait.cancel()
 
     async def wait_for_others(self, scope: Scope, delay_s: float, *, is_ours: bool) -> None:
-        """Sleep in a call that waits for another call. If a call is blocked, it may be that one, so block too.
+        """Sleep in a call that waits for another call. If a call is blocked, it may be that one, so
+        block too.
 
-        Unless the other call belongs to this execution, the step's timeout clock stops: that call has its own time limit.
+        Unless the other call belongs to this execution, the step's timeout clock stops: that call
+        has its own time limit.
         """
         if self._paused:
             await self.wait_outside(scope, next(iter(self._paused.values())))
@@ -504,7 +644,9 @@ class Execution:
             await self.sleep(delay_s)
 
     def wait_for_turn(self, scope: Scope) -> asyncio.Future[None]:
-        """Return the future on which a call waits for other calls. While it is pending, the call does not prevent a suspension."""
+        """Return the future on which a call waits for other calls. While it is pending, the call
+        does not prevent a suspension.
+        """
         turn = self._turns[scope] = self._new_wait()
         turn.add_done_callback(lambda _: self._turns.pop(scope, None))
         if self._paused:
@@ -512,7 +654,9 @@ class Execution:
         return turn
 
     async def wait_outside(self, scope: Scope, pause: Pause) -> NoReturn:
-        """Block a call until the step is suspended, which happens when all its other calls have finished or are blocked too."""
+        """Block a call until the step is suspended, which happens when all its other calls have
+        finished or are blocked too.
+        """
         self._paused[scope] = pause
         self._consider_suspending()
         try:
@@ -527,15 +671,18 @@ class Execution:
         if not self._running.isdisjoint(self._innermost_calls() - self._paused.keys()):
             ctx = self.host.ctx
             _log.warning(
-                "run %s: step %r cannot be suspended yet, because another of its calls is still running. If that call waits for a lock or "
-                "semaphore that the blocked call holds, the step will hang. Acquire locks outside ctx.call().",
+                "run %s: step %r cannot be suspended yet, because another of its calls is still "
+                "running. If that call waits for a lock or semaphore that the blocked call holds, "
+                "the step will hang. Acquire locks outside ctx.call().",
                 ctx.run_id,
                 ctx.step_name,
                 extra={"run_id": ctx.run_id},
             )
 
     async def stop(self) -> NoReturn:
-        """Block until the host ends the attempt. Step code never sees an exception that it could mistake for a failed call."""
+        """Block until the host ends the attempt. Step code never sees an exception that it could
+        mistake for a failed call.
+        """
         await self._new_wait()
         raise AttemptOver
 
@@ -551,7 +698,9 @@ class Execution:
         await self.stop()
 
     def close(self) -> None:
-        """End the execution. Waiting calls are cancelled; effects in flight continue, and their results are recorded."""
+        """End the execution. Waiting calls are cancelled; effects in flight continue, and their
+        results are recorded.
+        """
         if self.is_closed:
             return
         self.is_closed = True
@@ -578,8 +727,13 @@ class Execution:
             self._suspension = self.host.loop.call_later(_SUSPEND_DELAY_S, self._suspend_if_idle)
 
     def _suspend_if_idle(self) -> None:
-        may_starve = any(call.holds_thread for call in self._paused)  # a queued call may never receive a thread
-        active = self._innermost_calls() - self._paused.keys() - {call for call, turn in self._turns.items() if not turn.done()}
+        # A queued call may never receive a thread.
+        may_starve = any(call.holds_thread for call in self._paused)
+        active = (
+            self._innermost_calls()
+            - self._paused.keys()
+            - {call for call, turn in self._turns.items() if not turn.done()}
+        )
         if not self._paused or not all(may_starve and call.is_queued for call in active):
             return
         if self._writer is not None:
@@ -587,8 +741,16 @@ class Execution:
             return
         pauses = list(self._paused.values())
         waits = [pause for pause in pauses if pause.error is None]
-        due = min((pause.children_due for pause in waits if pause.children_due is not None), default=None)
-        self.pause = Pause(children=tuple(wait for pause in waits for wait in pause.children), children_due=due) if waits else pauses[0]
+        due = min(
+            (pause.children_due for pause in waits if pause.children_due is not None), default=None
+        )
+        self.pause = (
+            Pause(
+                children=tuple(wait for pause in waits for wait in pause.children), children_due=due
+            )
+            if waits
+            else pauses[0]
+        )
         self._owner.suspend()
 
 

@@ -1,4 +1,6 @@
-"""Classifies the exceptions of steps and calls, and records them so that a replay raises the same type with the same text."""
+"""Classifies the exceptions of steps and calls, and records them so that a replay raises the same
+type with the same text.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +23,36 @@ from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["decode_failure", "encode_failure", "explicit_causes", "inner_paths_of", "is_final", "unavailable_service"]
+__all__ = [
+    "decode_failure",
+    "encode_failure",
+    "explicit_causes",
+    "inner_paths_of",
+    "is_final",
+    "unavailable_service",
+]
 
 T = TypeVar("T")
 
-_MODEL_CLIENTS = ("anthropic", "cohere", "google.genai", "groq", "litellm", "mistralai", "ollama", "openai", "pydantic_ai")
+_MODEL_CLIENTS = (
+    "anthropic",
+    "cohere",
+    "google.genai",
+    "groq",
+    "litellm",
+    "mistralai",
+    "ollama",
+    "openai",
+    "pydantic_ai",
+)
 _BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
-_ABOUT_ACCESS = re.compile(r"\bkey\b|token|model|credential|authoriz|permission|country", re.IGNORECASE)
+_ABOUT_ACCESS = re.compile(
+    r"\bkey\b|token|model|credential|authoriz|permission|country", re.IGNORECASE
+)
 _UNKNOWN_MODEL = re.compile(
-    r"model_not_found|DeploymentNotFound|model identifier is invalid|invalid model|not a valid model", re.IGNORECASE
+    r"model_not_found|DeploymentNotFound|model identifier is invalid|invalid model|not a valid "
+    r"model",
+    re.IGNORECASE,
 )
 _INVALID_KEY = re.compile(r"API_KEY_INVALID|API key not valid")
 _MAX_DEPTH = 8
@@ -38,7 +61,9 @@ _SCALARS = (str, bytes, int, float, bool, type(None), Decimal, UUID, date, datet
 
 
 def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[BaseException]:
-    """Yield an exception, the members of exception groups, and everything that they were raised ``from``."""
+    """Yield an exception, the members of exception groups, and everything that they were raised
+    ``from``.
+    """
     yield error
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     for cause in (*members, error.__cause__) if depth else ():
@@ -47,12 +72,19 @@ def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[B
 
 
 def is_final(error: BaseException) -> bool:
-    """Return True if retrying cannot help: the error is a `NonRetryableError`, or a model rejected the prompt as too long."""
-    return any(isinstance(cause, NonRetryableError) or _model_fault(cause) is FaultKind.TOO_LONG for cause in explicit_causes(error))
+    """Return True if retrying cannot help: the error is a `NonRetryableError`, or a model rejected
+    the prompt as too long.
+    """
+    return any(
+        isinstance(cause, NonRetryableError) or _model_fault(cause) is FaultKind.TOO_LONG
+        for cause in explicit_causes(error)
+    )
 
 
 def unavailable_service(error: BaseException) -> Outage | None:
-    """Return the outage that caused an error, or None. An invalid key or unknown model affects every run, so it counts as one."""
+    """Return the outage that caused an error, or None. An invalid key or unknown model affects
+    every run, so it counts as one.
+    """
     for cause in causes_of(error):
         kind = _model_fault(cause)
         if kind in (FaultKind.AUTH, FaultKind.BAD_REQUEST):
@@ -61,27 +93,50 @@ def unavailable_service(error: BaseException) -> Outage | None:
 
 
 def _model_fault(error: BaseException) -> FaultKind | None:
-    """Classify an error of a model provider's client: TOO_LONG, AUTH, BAD_REQUEST for an unknown model, or None."""
+    """Classify an error of a model provider's client: TOO_LONG, AUTH, BAD_REQUEST for an unknown
+    model, or None.
+    """
     is_bedrock = str(getattr(error, "operation_name", "")).startswith(_BEDROCK_OPERATIONS)
-    if not is_bedrock and not any(kind.__module__.startswith(_MODEL_CLIENTS) for kind in type(error).__mro__):
+    if not is_bedrock and not any(
+        kind.__module__.startswith(_MODEL_CLIENTS) for kind in type(error).__mro__
+    ):
         return None
     response = http_response_of(error)
     if response is None:
         return None
     status, text = response[0], str(error)
-    if fault_of_status(status, text, "", {}, code=str(getattr(error, "code", ""))).kind is FaultKind.TOO_LONG:
+    if (
+        fault_of_status(status, text, "", {}, code=str(getattr(error, "code", ""))).kind
+        is FaultKind.TOO_LONG
+    ):
         return FaultKind.TOO_LONG
-    if status == 401 or (status == 403 and (is_bedrock or _ABOUT_ACCESS.search(text))) or (status == 400 and _INVALID_KEY.search(text)):
+    if (
+        status == 401
+        or (status == 403 and (is_bedrock or _ABOUT_ACCESS.search(text)))
+        or (status == 400 and _INVALID_KEY.search(text))
+    ):
         return FaultKind.AUTH
-    if (status == 404 and "model" in text.lower()) or (status in (400, 404) and _UNKNOWN_MODEL.search(text)):
+    if (status == 404 and "model" in text.lower()) or (
+        status in (400, 404) and _UNKNOWN_MODEL.search(text)
+    ):
         return FaultKind.BAD_REQUEST
     return None
 
 
-def encode_failure(error: BaseException, outage: Outage | None, inner_paths: Sequence[bytes] = ()) -> bytes:
-    """Encode an exception's class, text, plain attributes and causes, the outage that it reports, and the failed calls that led to it."""
+def encode_failure(
+    error: BaseException, outage: Outage | None, inner_paths: Sequence[bytes] = ()
+) -> bytes:
+    """Encode an exception's class, text, plain attributes and causes, the outage that it reports,
+    and the failed calls that led to it.
+    """
     inner = {"inner": list(inner_paths)} if inner_paths else {}
-    return encode_output({"error": _describe(error, _MAX_DEPTH), "outage": outage and msgspec.to_builtins(outage), **inner})
+    return encode_output(
+        {
+            "error": _describe(error, _MAX_DEPTH),
+            "outage": outage and msgspec.to_builtins(outage),
+            **inner,
+        }
+    )
 
 
 def inner_paths_of(data: bytes) -> tuple[bytes, ...]:
@@ -90,7 +145,9 @@ def inner_paths_of(data: bytes) -> tuple[bytes, ...]:
 
 
 def decode_failure(data: bytes) -> tuple[Exception, Outage | None]:
-    """Rebuild the result of `encode_failure`. No module is imported and no constructor of the exception runs."""
+    """Rebuild the result of `encode_failure`. No module is imported and no constructor of the
+    exception runs.
+    """
     record = decode_output(data)
     return _rebuild(record["error"]), msgspec.convert(record["outage"], Outage | None)
 
@@ -98,28 +155,55 @@ def decode_failure(data: bytes) -> tuple[Exception, Outage | None]:
 def _describe(error: BaseException, depth: int) -> dict[str, Any]:
     text = _text_of(error)
     is_group = isinstance(error, ExceptionGroup) and depth > 0
-    attributes = {**{name: getattr(error, name) for name in ("errno", "strerror", "filename") if isinstance(error, OSError)}, **vars(error)}
+    attributes = {
+        **{
+            name: getattr(error, name)
+            for name in ("errno", "strerror", "filename")
+            if isinstance(error, OSError)
+        },
+        **vars(error),
+    }
     return {
         "classes": [_name_of(kind) for kind in type(error).__mro__ if issubclass(kind, Exception)],
         "module": type(error).__module__,
         "text": text,
-        "args": error.args if _is_plain(error.args) else (getattr(error, "message", text) if is_group else text,),
-        "attributes": {name: value for name, value in attributes.items() if value is not None and _is_plain(value)},
-        "enums": {name: (_name_of(type(value)), value.name) for name, value in attributes.items() if isinstance(value, Enum)},
+        "args": error.args
+        if _is_plain(error.args)
+        else (getattr(error, "message", text) if is_group else text,),
+        "attributes": {
+            name: value
+            for name, value in attributes.items()
+            if value is not None and _is_plain(value)
+        },
+        "enums": {
+            name: (_name_of(type(value)), value.name)
+            for name, value in attributes.items()
+            if isinstance(value, Enum)
+        },
         "unset": [name for name, value in vars(error).items() if value is None],
-        "members": [_describe(member, depth - 1) for member in getattr(error, "exceptions", ())] if is_group else [],
+        "members": [_describe(member, depth - 1) for member in getattr(error, "exceptions", ())]
+        if is_group
+        else [],
         "validation": _validation_details(error) if _is_validation_error(type(error)) else None,
-        "cause": _describe(error.__cause__, depth - 1) if depth and isinstance(error.__cause__, Exception) else None,
+        "cause": _describe(error.__cause__, depth - 1)
+        if depth and isinstance(error.__cause__, Exception)
+        else None,
     }
 
 
 def _is_validation_error(kind: type) -> bool:
     """Return True for pydantic's ValidationError, which keeps its state in an extension module."""
-    return any(base.__name__ == "ValidationError" and base.__module__.startswith("pydantic_core") for base in kind.__mro__)
+    return any(
+        base.__name__ == "ValidationError" and base.__module__.startswith("pydantic_core")
+        for base in kind.__mro__
+    )
 
 
 def _validation_details(error: Any) -> tuple[str, list[tuple[Any, ...]]]:
-    details = [(one["type"], one["msg"], one["loc"], one["input"] if _is_plain(one["input"]) else None) for one in error.errors()]
+    details = [
+        (one["type"], one["msg"], one["loc"], one["input"] if _is_plain(one["input"]) else None)
+        for one in error.errors()
+    ]
     return error.title, details
 
 
@@ -135,15 +219,24 @@ def _is_plain(value: Any) -> bool:
 
 
 def _rebuild(record: dict[str, Any]) -> Exception:
-    """Return an instance of the recorded class, or else of a subclass of its closest available base with the same name and text."""
+    """Return an instance of the recorded class, or else of a subclass of its closest available base
+    with the same name and text.
+    """
     # A script that is also imported defines its classes twice.
-    known = {_name_of(kind): kind for kind in sorted(_subclasses(Exception), key=lambda kind: kind.__module__ == record["module"])}
+    known = {
+        _name_of(kind): kind
+        for kind in sorted(
+            _subclasses(Exception), key=lambda kind: kind.__module__ == record["module"]
+        )
+    }
     module, _, name = record["classes"][0].partition(":")
     namespace = {"__module__": module, "__qualname__": name, "__str__": lambda _: record["text"]}
     for base in (known[one] for one in record["classes"] if one in known):
         for is_exact in (True, False) if _name_of(base) == record["classes"][0] else (False,):
             try:
-                error = _instantiate(base if is_exact else type(name.rpartition(".")[2], (base,), namespace), record)
+                error = _instantiate(
+                    base if is_exact else type(name.rpartition(".")[2], (base,), namespace), record
+                )
             except (TypeError, AttributeError, ValueError):
                 continue
             if _text_of(error) == record["text"]:
@@ -154,16 +247,25 @@ def _rebuild(record: dict[str, Any]) -> Exception:
 
 def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:
     if issubclass(kind, ExceptionGroup):
-        return ExceptionGroup.__new__(kind, record["args"][0], [_rebuild(member) for member in record["members"]])
+        return ExceptionGroup.__new__(
+            kind, record["args"][0], [_rebuild(member) for member in record["members"]]
+        )
     if _is_validation_error(kind):
         title, details = record["validation"]
         custom = sys.modules["pydantic_core"].PydanticCustomError  # it is loaded, since `kind` is
-        lines = [{"type": custom(name, message), "loc": loc, "input": value} for name, message, loc, value in details]
+        lines = [
+            {"type": custom(name, message), "loc": loc, "input": value}
+            for name, message, loc, value in details
+        ]
         return cast("Exception", cast("Any", kind).from_exception_data(title, lines))
     builtin = next(base for base in kind.__mro__ if base.__module__ == "builtins")
     error: Exception = builtin.__new__(kind)  # type: ignore[call-overload]
     error.args = tuple(record["args"])
-    for name, value in {**dict.fromkeys(record["unset"]), **record["attributes"], **_enum_members(record["enums"])}.items():
+    for name, value in {
+        **dict.fromkeys(record["unset"]),
+        **record["attributes"],
+        **_enum_members(record["enums"]),
+    }.items():
         object.__setattr__(error, name, value)
     return error
 
@@ -171,11 +273,17 @@ def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:
 def _enum_members(recorded: dict[str, tuple[str, str]]) -> dict[str, Enum]:
     """Return the recorded enum members whose classes are loaded, by attribute."""
     known = {_name_of(kind): kind.__members__ for kind in _subclasses(Enum)} if recorded else {}
-    return {name: known[kind][member] for name, (kind, member) in recorded.items() if member in known.get(kind, ())}
+    return {
+        name: known[kind][member]
+        for name, (kind, member) in recorded.items()
+        if member in known.get(kind, ())
+    }
 
 
 def _subclasses(kind: type[T]) -> Iterator[type[T]]:
-    """Yield a class and its loaded subclasses, except those that `_rebuild` created. Later definitions come later."""
+    """Yield a class and its loaded subclasses, except those that `_rebuild` created. Later
+    definitions come later.
+    """
     if getattr(vars(kind).get("__str__"), "__module__", None) != __name__:
         yield kind
         for subclass in type.__subclasses__(kind):

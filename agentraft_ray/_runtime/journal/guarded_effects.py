@@ -1,7 +1,8 @@
 """Effects that must pass the rules of a guard before they start.
 
-A guarded effect first asks the owner of the run whether it may start. If it has happened already, no rule runs. Otherwise the rules run,
-and their verdicts are part of the record of its start. After any wait, the effect begins again with that first request.
+A guarded effect first asks the owner of the run whether it may start. If it has happened already,
+no rule runs. Otherwise the rules run, and their verdicts are part of the record of its start. After
+any wait, the effect begins again with that first request.
 """
 
 from __future__ import annotations
@@ -17,7 +18,14 @@ from msgspec.structs import replace
 
 from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall
-from agentraft_ray._protocol.records import CallDetails, CallRecorded, CallStage, ErrorInfo, GuardCheck, GuardVerdict
+from agentraft_ray._protocol.records import (
+    CallDetails,
+    CallRecorded,
+    CallStage,
+    ErrorInfo,
+    GuardCheck,
+    GuardVerdict,
+)
 from agentraft_ray._runtime.journal.bridges import Bridge
 from agentraft_ray._runtime.journal.call import CallOutcome, history_of
 from agentraft_ray._runtime.journal.effects import EffectCall, GuardedAction, request_answer
@@ -29,7 +37,13 @@ from agentraft_ray._runtime.journal.recording import bound_arguments, encode_len
 from agentraft_ray._runtime.journal.scopes import current_scope
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._tracebacks import brief
-from agentraft_ray.errors import ActionBlocked, CallFailed, InvalidConfig, NonRetryableError, VerifierUnavailable
+from agentraft_ray.errors import (
+    ActionBlocked,
+    CallFailed,
+    InvalidConfig,
+    NonRetryableError,
+    VerifierUnavailable,
+)
 from agentraft_ray.guard import GuardTrace, Read, RuleVerdict
 from agentraft_ray.guard._permits import permitted
 from agentraft_ray.guard._rules import blocked_error
@@ -52,14 +66,23 @@ class GuardedEffectCall(EffectCall):
         self.scope.is_guarded = True
         self._action = action
         self._gate = gate
-        self._unchecked = GuardCheck(plain_text(action.tool), action.guard.rule_names(action.tool), is_shadow=action.guard.shadow)
+        self._unchecked = GuardCheck(
+            plain_text(action.tool),
+            action.guard.rule_names(action.tool),
+            is_shadow=action.guard.shadow,
+        )
         self._check = self._unchecked
-        self._resumed_check: GuardCheck | None = None  # of an idempotent effect that has started and not ended
+        # Of an idempotent effect that has started and not ended.
+        self._resumed_check: GuardCheck | None = None
         self._is_disproved = False  # a human has said that its previous start had no effect
         self._backoff = Backoff()
 
-    def event(self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any) -> InnerCall:
-        """See `EffectCall.event`. The verdicts stay with the latest record of an unfinished effect, which may be resumed with them."""
+    def event(
+        self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
+    ) -> InnerCall:
+        """See `EffectCall.event`. The verdicts stay with the latest record of an unfinished effect,
+        which may be resumed with them.
+        """
         check = {"began": self._check, "interrupted": replace(self._check, is_copy=True)}.get(stage)
         return super().event(stage, outcome, check=check, **fields)
 
@@ -77,7 +100,9 @@ class GuardedEffectCall(EffectCall):
         """See `EffectCall.start`."""
         self._check = (restarts >= 0 and self._resumed_check) or self._unchecked
         while not self._check.allows(self.spec.arguments):
-            reply = await self.bridge.on_host(self.execution.request(self.event("began", restarts=restarts)))
+            reply = await self.bridge.on_host(
+                self.execution.request(self.event("began", restarts=restarts))
+            )
             if not reply.needs_verdicts:
                 return reply
             self._check = replace(self._unchecked, verdicts=await self._verdicts(restarts))
@@ -86,9 +111,13 @@ class GuardedEffectCall(EffectCall):
         return await super().start(restarts)
 
     async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
-        """See `EffectCall.resolve`. The rules do not run again for an effect that may have happened, because they would see its result."""
+        """See `EffectCall.resolve`. The rules do not run again for an effect that may have
+        happened, because they would see its result.
+        """
         is_resumed = self.effect.is_idempotent and record.stage in ("began", "interrupted")
-        self._resumed_check = replace(record.check, is_copy=True) if is_resumed and record.check is not None else None
+        self._resumed_check = (
+            replace(record.check, is_copy=True) if is_resumed and record.check is not None else None
+        )
         self._is_disproved = not self.effect.is_idempotent and not reply.is_over
         return await super().resolve(record, reply)
 
@@ -97,7 +126,7 @@ class GuardedEffectCall(EffectCall):
         with permitted(self._action.guard, self._action.tool, self._action.arguments):
             return await super().attempt(fn)
 
-    # --- verdicts ------------------------------------------------------------------------------------------------------------
+    # --- verdicts ---
 
     async def _check_parameters(self) -> None:
         try:
@@ -107,22 +136,49 @@ class GuardedEffectCall(EffectCall):
             await self.bridge.on_host(self.execution.abort_with(NonRetryableError(str(error))))
 
     async def _verdicts(self, restarts: int) -> tuple[GuardVerdict, ...]:
-        """Return the verdicts of the rules, or none if the call had to wait, so that they must run again."""
+        """Return the verdicts of the rules, or none if the call had to wait, so that they must run
+        again.
+        """
         gate, is_shadow = self._gate, self._unchecked.is_shadow
-        questions = {rule: self._question_id(rule, restarts) for rule in self._unchecked.rules if not is_shadow}
-        for rule, question in questions.items():  # a human's decision stands, even if the rule would now pass
+        questions = {
+            rule: self._question_id(rule, restarts)
+            for rule in self._unchecked.rules
+            if not is_shadow
+        }
+        # A human's decision stands, even if the rule would now pass.
+        for rule, question in questions.items():
             first = self._question_id(rule, -1)  # a refusal covers every execution
-            if first in gate.refused or (question in gate.asked and await self._ask(question, rule, "") == "no"):
+            if first in gate.refused or (
+                question in gate.asked and await self._ask(question, rule, "") == "no"
+            ):
                 gate.refused.add(first)
                 return (GuardVerdict(rule, "refused", self.spec.arguments, REFUSAL_HINT, first),)
-        approved = {rule: question for rule, question in questions.items() if question in gate.asked}
-        run_rules, interceptor = partial(self.bridge.call, self._run_rules, None), self.execution.interceptor
-        verdicts: list[RuleVerdict] = await (run_rules() if interceptor is None else interceptor.check(self, self._unchecked, run_rules))
+        approved = {
+            rule: question for rule, question in questions.items() if question in gate.asked
+        }
+        run_rules, interceptor = (
+            partial(self.bridge.call, self._run_rules, None),
+            self.execution.interceptor,
+        )
+        verdicts: list[RuleVerdict] = await (
+            run_rules()
+            if interceptor is None
+            else interceptor.check(self, self._unchecked, run_rules)
+        )
         if not is_shadow and not any(verdict.blocks for verdict in verdicts):
-            if unavailable := next((verdict for verdict in verdicts if verdict.outcome == "unavailable"), None):
+            if unavailable := next(
+                (verdict for verdict in verdicts if verdict.outcome == "unavailable"), None
+            ):
                 await self._wait_for_service(unavailable)
                 return ()
-            if undecided := next((verdict for verdict in verdicts if not verdict.passed and verdict.rule not in approved), None):
+            if undecided := next(
+                (
+                    verdict
+                    for verdict in verdicts
+                    if not verdict.passed and verdict.rule not in approved
+                ),
+                None,
+            ):
                 await self._ask(questions[undecided.rule], undecided.rule, undecided.hint)
                 return ()
         return tuple(self._recorded(verdict, approved.get(verdict.rule)) for verdict in verdicts)
@@ -134,13 +190,25 @@ class GuardedEffectCall(EffectCall):
         trace = GuardTrace(call, calls, ctx.task, self._read, history_of(ctx))
         token = current_scope.set(self._gate.fresh_scope(self.scope))
         try:
-            verdicts = await action.guard.check(trace, use_threads=True, verifier_timeout_s=execution.limits.verifier_timeout_s)
+            verdicts = await action.guard.check(
+                trace, use_threads=True, verifier_timeout_s=execution.limits.verifier_timeout_s
+            )
             verdicts = list(map(self._with_outage, verdicts))
             for verdict in verdicts:
                 ctx.add_cost(verdict.cost)
                 if verdict.outcome == "error":
-                    message = "run %s: rule %r of step %r could not check a call of %r, so it does not pass. The hint has the reason."
-                    _log.warning(message, ctx.run_id, verdict.rule, ctx.step_name, action.tool, extra={"run_id": ctx.run_id})
+                    message = (
+                        "run %s: rule %r of step %r could not check a call of %r, so it does not "
+                        "pass. The hint has the reason."
+                    )
+                    _log.warning(
+                        message,
+                        ctx.run_id,
+                        verdict.rule,
+                        ctx.step_name,
+                        action.tool,
+                        extra={"run_id": ctx.run_id},
+                    )
         finally:
             current_scope.reset(token)
         return verdicts
@@ -148,7 +216,11 @@ class GuardedEffectCall(EffectCall):
     def _with_outage(self, verdict: RuleVerdict) -> RuleVerdict:
         """Treat an invalid key or an unknown model as an outage, like the other calls of a step."""
         outage = None if verdict.error is None else unavailable_service(verdict.error)
-        return verdict if outage is None else dataclasses.replace(verdict, outcome="unavailable", outage=outage)
+        return (
+            verdict
+            if outage is None
+            else dataclasses.replace(verdict, outcome="unavailable", outage=outage)
+        )
 
     def _recorded(self, verdict: RuleVerdict, approval: bytes | None) -> GuardVerdict:
         if approval is not None and verdict.outcome == "abstain":
@@ -157,56 +229,115 @@ class GuardedEffectCall(EffectCall):
         return GuardVerdict(verdict.rule, verdict.outcome, self.spec.arguments, hint)
 
     async def _block(self, *, is_restart: bool) -> CallOutcome:
-        """Deliver the error of a blocked call. It is the outcome of a plain call, because the effect has not begun."""
+        """Deliver the error of a blocked call. It is the outcome of a plain call, because the
+        effect has not begun.
+        """
         if is_restart and self._is_disproved:
             await self.bridge.on_host(self.execution.request(self.event("void")))
         check = self._check
-        error = blocked_error(check.tool, [(verdict.rule, verdict.hint) for verdict in check.objections])
-        outcome = CallOutcome(encode_failure(error, None), ErrorInfo(ActionBlocked.__name__, str(error), error.fields), cause=error)
+        error = blocked_error(
+            check.tool, [(verdict.rule, verdict.hint) for verdict in check.objections]
+        )
+        outcome = CallOutcome(
+            encode_failure(error, None),
+            ErrorInfo(ActionBlocked.__name__, str(error), error.fields),
+            cause=error,
+        )
         self.details = self.details and replace(self.details, error=error.hint)
         event = InnerCall(
-            b"", "call", "ended", check.tool, self.spec.arguments, outcome.data, outcome.error, seconds=self.seconds, check=check
+            b"",
+            "call",
+            "ended",
+            check.tool,
+            self.spec.arguments,
+            outcome.data,
+            outcome.error,
+            seconds=self.seconds,
+            check=check,
         )
         await self._gate.count_block(self, event)
         await self.deliver(event)
         return outcome
 
-    # --- waits and reads -----------------------------------------------------------------------------------------------------
+    # --- waits and reads ---
 
     def _question_id(self, rule: str, restarts: int) -> bytes:
-        """Return an id that covers one execution with these arguments. It omits the reason, which can differ in each check."""
+        """Return an id that covers one execution with these arguments. It omits the reason, which
+        can differ in each check.
+        """
         step = self.execution.host.ctx.step_name
-        return digest_of_parts(b"guard", step.encode(), self.effect.id, self.spec.arguments, rule.encode(), b"%d" % restarts)[:16]
+        return digest_of_parts(
+            b"guard",
+            step.encode(),
+            self.effect.id,
+            self.spec.arguments,
+            rule.encode(),
+            b"%d" % restarts,
+        )[:16]
 
     async def _ask(self, question_id: bytes, rule: str, reason: str) -> str:
         action, limits = self._action, self.execution.limits
-        text = f"May {action.tool} run with {as_json(action.arguments)}? The rule {rule} could not decide. {reason[:MAX_HINT_CHARS]}"
-        question = checked_question(text.rstrip(), ("yes", "no"), None, None, None, limits.max_payload_bytes)
+        text = (
+            f"May {action.tool} run with {as_json(action.arguments)}? The rule {rule} could not "
+            f"decide. {reason[:MAX_HINT_CHARS]}"
+        )
+        question = checked_question(
+            text.rstrip(), ("yes", "no"), None, None, None, limits.max_payload_bytes
+        )
         self._gate.asked.add(question_id)
-        return await self.bridge.on_host(request_answer(self.execution, self.scope, question_id, question))
+        return await self.bridge.on_host(
+            request_answer(self.execution, self.scope, question_id, question)
+        )
 
     async def _wait_for_service(self, verdict: RuleVerdict) -> None:
         assert verdict.outage is not None
-        error = verdict.error or VerifierUnavailable(f"the rule {verdict.rule!r} is unavailable ({verdict.outage.kind.value})")
-        await self.bridge.on_host(self.execution.wait_out(self.scope, self._action.tool, error, verdict.outage, self._backoff))
+        error = verdict.error or VerifierUnavailable(
+            f"the rule {verdict.rule!r} is unavailable ({verdict.outage.kind.value})"
+        )
+        await self.bridge.on_host(
+            self.execution.wait_out(
+                self.scope, self._action.tool, error, verdict.outage, self._backoff
+            )
+        )
 
     def _read(self, read: Read) -> Any:
         return self.execution.host.enter(partial(self._recorded_read, read))
 
     async def _recorded_read(self, read: Read, bridge: Bridge) -> Any:
-        """Return the live result of a read. Its record precedes the verdicts in the log, and is not part of the journal."""
-        execution, name, began = self.execution, plain_text(read.name, _MAX_NAME_CHARS), time.perf_counter()
-        details = CallDetails("tool", name, execution.arguments.encode(name, bound_arguments(read.function, read.args, read.kwargs)))
+        """Return the live result of a read. Its record precedes the verdicts in the log, and is not
+        part of the journal.
+        """
+        execution, name, began = (
+            self.execution,
+            plain_text(read.name, _MAX_NAME_CHARS),
+            time.perf_counter(),
+        )
+        details = CallDetails(
+            "tool",
+            name,
+            execution.arguments.encode(
+                name, bound_arguments(read.function, read.args, read.kwargs)
+            ),
+        )
 
         def record(data: bytes | None, error: ErrorInfo | None) -> None:
             seconds = time.perf_counter() - began
-            event = InnerCall(b"", "call", "ended", name, b"", data, error, seconds=seconds, details=details)
+            event = InnerCall(
+                b"", "call", "ended", name, b"", data, error, seconds=seconds, details=details
+            )
             bridge.soon(partial(execution.write_later, event))
 
         try:
             result = await bridge.call(partial(read.function, *read.args, **read.kwargs), None)
         except Exception as error:
-            record(None, ErrorInfo(CallFailed.__name__, plain_text(brief(error)), {"call": name, "kind": type(error).__name__}))
+            record(
+                None,
+                ErrorInfo(
+                    CallFailed.__name__,
+                    plain_text(brief(error)),
+                    {"call": name, "kind": type(error).__name__},
+                ),
+            )
             raise
         record(encode_leniently(result, execution.limits.max_payload_bytes), None)
         return result

@@ -20,7 +20,14 @@ from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.pipeline import Pipeline, StepContext
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["ChangedArguments", "InjectedError", "InterceptedCall", "Interceptor", "Substitute", "current_interceptor"]
+__all__ = [
+    "ChangedArguments",
+    "InjectedError",
+    "InterceptedCall",
+    "Interceptor",
+    "Substitute",
+    "current_interceptor",
+]
 
 
 class InjectedError(Exception):
@@ -44,7 +51,9 @@ class Substitute(NamedTuple):
 
 
 class ChangedArguments(NamedTuple):
-    """The arguments of an effect to replace: as the step or model gave them, and as its guard receives them."""
+    """The arguments of an effect to replace: as the step or model gave them, and as its guard
+    receives them.
+    """
 
     given: Mapping[str, Any]
     received: Mapping[str, Any]
@@ -90,13 +99,22 @@ class Interceptor(Protocol):
         """True if verifiers attached to individual calls are run."""
 
     def output(self, ctx: StepContext) -> bytes | None:
-        """Return the encoded output of an attempt, or None to run the step. It may raise like the step."""
+        """Return the encoded output of an attempt, or None to run the step. It may raise like the
+        step.
+        """
 
-    def arguments(self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]) -> ChangedArguments | None:
-        """Return the changes to an effect that a step requests, or None. `checked` has the arguments for its guard, if it has one."""
+    def arguments(
+        self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
+    ) -> ChangedArguments | None:
+        """Return the changes to an effect that a step requests, or None. `checked` has the
+        arguments for its guard, if it has one.
+        """
 
     async def check(
-        self, call: InterceptedCall, guard: GuardCheck, run_rules: Callable[[], Awaitable[list[RuleVerdict]]]
+        self,
+        call: InterceptedCall,
+        guard: GuardCheck,
+        run_rules: Callable[[], Awaitable[list[RuleVerdict]]],
     ) -> list[RuleVerdict]:
         """Return the verdicts of a guard's rules."""
 
@@ -107,5 +125,7 @@ class Interceptor(Protocol):
         """Return the pipeline to run in place of a child's."""
 
 
-current_interceptor: ContextVar[Interceptor | None] = ContextVar("agentraft_interceptor", default=None)
+current_interceptor: ContextVar[Interceptor | None] = ContextVar(
+    "agentraft_interceptor", default=None
+)
 """The interceptor of the runs that the calling code starts in this process."""

@@ -33,7 +33,9 @@ class AnswerForm:
             self._adapter = TypeAdapter(kind)
             self.schema = self.displayed(self._adapter.json_schema())
         except PydanticUserError as error:
-            raise TypeError(f"schema must be a data type, got {kind!r:.100}: {error.message}") from None
+            raise TypeError(
+                f"schema must be a data type, got {kind!r:.100}: {error.message}"
+            ) from None
 
     @staticmethod
     def displayed(schema: dict[str, Any]) -> str:
@@ -42,7 +44,9 @@ class AnswerForm:
         return text if len(text) <= _MAX_SCHEMA_CHARS else "{}"
 
     def read(self, answer: str) -> Any:
-        """Parse an answer, which is JSON or the usual text form of a scalar. Raises ValueError with the reason if it is invalid."""
+        """Parse an answer, which is JSON or the usual text form of a scalar. Raises ValueError with
+        the reason if it is invalid.
+        """
         from pydantic import ValidationError  # noqa: PLC0415
 
         try:
@@ -52,8 +56,12 @@ class AnswerForm:
         try:
             return self._adapter.validate_json(answer)
         except ValidationError as as_json:
-            first = (as_json if answer.lstrip()[:1] in ("{", "[") else as_text).errors(include_url=False)[0]
-        raise ValueError(": ".join([*filter(None, [".".join(map(str, first["loc"]))]), first["msg"]]))
+            first = (as_json if answer.lstrip()[:1] in ("{", "[") else as_text).errors(
+                include_url=False
+            )[0]
+        raise ValueError(
+            ": ".join([*filter(None, [".".join(map(str, first["loc"]))]), first["msg"]])
+        )
 
 
 def as_json(value: Any) -> str:
@@ -70,26 +78,51 @@ def approval_text(tool: str, arguments: Any) -> str:
 
 
 def checked_question(
-    text: str, options: Sequence[str], form: AnswerForm | None, default: str | None, timeout_s: float | None, max_chars: int
+    text: str,
+    options: Sequence[str],
+    form: AnswerForm | None,
+    default: str | None,
+    timeout_s: float | None,
+    max_chars: int,
 ) -> Question:
     """Return the record of a question. Raises TypeError for invalid arguments of `StepContext.ask`."""
     options = (options,) if isinstance(options, str) else tuple(options)
     if not all(isinstance(one, str) and one for one in (text, *options)):
-        raise TypeError(f"a question and its options must be non-empty strings, got {text!r:.100} and {options!r:.100}")
+        raise TypeError(
+            f"a question and its options must be non-empty strings, got {text!r:.100} and "
+            f"{options!r:.100}"
+        )
     if len(options) > _MAX_OPTIONS:
-        raise TypeError(f"a question can have at most {_MAX_OPTIONS} options, got {len(options)}. Use schema= instead.")
+        raise TypeError(
+            f"a question can have at most {_MAX_OPTIONS} options, got {len(options)}. Use schema= "
+            "instead."
+        )
     if (size := sum(map(len, (text, *options)))) > max_chars:
-        raise TypeError(f"a question must fit in a log record ({max_chars:,} characters), got {size:,}. Raise Limits.max_payload_bytes.")
-    if (default is None) is not (timeout_s is None) or (options and default is not None and default not in options):
-        raise TypeError("default= and timeout_s= must be given together, and the default must be one of the options")
+        raise TypeError(
+            f"a question must fit in a log record ({max_chars:,} characters), got {size:,}. Raise "
+            "Limits.max_payload_bytes."
+        )
+    if (default is None) is not (timeout_s is None) or (
+        options and default is not None and default not in options
+    ):
+        raise TypeError(
+            "default= and timeout_s= must be given together, and the default must be one of the "
+            "options"
+        )
     if form is not None and options:
         raise TypeError("pass either options= or schema=, not both")
     if form is not None and default is not None:
         try:
             form.read(default)
         except ValueError as error:
-            raise TypeError(f"default= must be valid for schema=, got {default!r:.100}: {error}") from None
+            raise TypeError(
+                f"default= must be valid for schema=, got {default!r:.100}: {error}"
+            ) from None
     until = 0.0 if timeout_s is None else time.time() + timeout_s
     return Question(
-        plain_text(text), tuple(map(plain_text, options)), plain_text(default or ""), until, "" if form is None else form.schema
+        plain_text(text),
+        tuple(map(plain_text, options)),
+        plain_text(default or ""),
+        until,
+        "" if form is None else form.schema,
     )

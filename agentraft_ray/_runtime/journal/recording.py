@@ -1,4 +1,6 @@
-"""Records how a call appears in the trace of its step: its arguments, and a view of its result that needs no framework to read."""
+"""Records how a call appears in the trace of its step: its arguments, and a view of its result that
+needs no framework to read.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,17 @@ REDACTED = "[redacted]"
 _MAX_DEPTH = 20  # of the search for the parts of a value that cannot be encoded
 _MIN_SHARED_CHARS = 16  # a reference to a shorter text saves nothing
 _MAX_SHARED_TEXTS = 64  # each one costs a search of the output
-_ACTION_FIELDS = ("kind", "name", "arguments", "result", "status", "error", "is_generated", "started_at", "seconds")
+_ACTION_FIELDS = (
+    "kind",
+    "name",
+    "arguments",
+    "result",
+    "status",
+    "error",
+    "is_generated",
+    "started_at",
+    "seconds",
+)
 _PIECES = msgspec.msgpack.Decoder(list[bytes | tuple[int, int]])
 
 
@@ -55,9 +67,10 @@ class TraceSpec:
     Attributes:
         kind: The kind of call.
         name: The name in the trace and in events. It must not contain arguments.
-        arguments: Returns the arguments by parameter name. It is called before the function runs, and not in a replay.
-        result: Converts the function's return value to the result in the trace. By default they are the same. It returns an
-            `ErrorResult` if that value reports a failure.
+        arguments: Returns the arguments by parameter name. It is called before the function runs,
+            and not in a replay.
+        result: Converts the function's return value to the result in the trace. By default they are
+            the same. It returns an `ErrorResult` if that value reports a failure.
     """
 
     kind: TraceKind
@@ -77,16 +90,20 @@ class ToolReport(Exception):
     """An exception with which an adapter records that a tool has failed or paused."""
 
     def text(self) -> str | None:
-        """Return the error text that the model sees, or None if the tool only paused for a human. The trace omits a pause."""
+        """Return the error text that the model sees, or None if the tool only paused for a human.
+        The trace omits a pause.
+        """
         return str(self)
 
 
 class ArgumentEncoder:
-    """Masks and encodes the arguments of calls. It never raises, because a call must not fail for the sake of its trace.
+    """Masks and encodes the arguments of calls. It never raises, because a call must not fail for
+    the sake of its trace.
 
     Args:
         redact: The redaction hook, or None.
-        max_bytes: The maximum size of the arguments of one call. The largest ones are replaced by a note until the rest fits.
+        max_bytes: The maximum size of the arguments of one call. The largest ones are replaced by a
+            note until the rest fits.
     """
 
     def __init__(self, redact: Redact | None, max_bytes: int) -> None:
@@ -104,7 +121,9 @@ class ArgumentEncoder:
             problem = f"returned {type(masked).__name__} instead of a mapping"
         except Exception as error:  # noqa: BLE001 - the boundary to the user's function
             problem = f"raised {type(error).__name__}"  # its message may contain an argument
-        _log.warning("The redaction hook %s for call %r, so all its arguments are masked.", problem, name)
+        _log.warning(
+            "The redaction hook %s for call %r, so all its arguments are masked.", problem, name
+        )
         return dict.fromkeys(arguments, REDACTED)
 
     def encode(self, name: str, arguments: Mapping[str, Any]) -> Payload | None:
@@ -126,11 +145,17 @@ class ArgumentEncoder:
 
 @contextlib.contextmanager
 def tolerating_errors(name: str) -> Iterator[None]:
-    """Log and suppress an error in describing a call, such as an unknown message format. The call itself must not fail."""
+    """Log and suppress an error in describing a call, such as an unknown message format. The call
+    itself must not fail.
+    """
     try:
         yield
     except Exception as error:  # noqa: BLE001 - providers and frameworks can add formats at any time
-        _log.warning("The trace of call %r is incomplete, because describing it raised %s.", name, type(error).__name__)
+        _log.warning(
+            "The trace of call %r is incomplete, because describing it raised %s.",
+            name,
+            type(error).__name__,
+        )
 
 
 def payload_of(data: bytes) -> Payload:
@@ -138,8 +163,12 @@ def payload_of(data: bytes) -> Payload:
     return Payload(digest(data), len(data), data)
 
 
-def bound_arguments(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the given arguments of a call by parameter name. Positional arguments without a name are a list under the name of `*args`."""
+def bound_arguments(
+    fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the given arguments of a call by parameter name. Positional arguments without a name
+    are a list under the name of `*args`.
+    """
     if not args:
         return dict(kwargs)
     names, rest = _cached_parameters(fn) if is_lasting(fn) else _parameters(fn)
@@ -148,8 +177,14 @@ def bound_arguments(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappi
 
 
 def is_lasting(fn: Callable[..., Any]) -> bool:
-    """Return True if `fn` may be a cache key. A nested function may be new in each run, and hold that run's data."""
-    return inspect.isfunction(fn) and fn.__closure__ is None and not fn.__code__.co_flags & inspect.CO_NESTED
+    """Return True if `fn` may be a cache key. A nested function may be new in each run, and hold
+    that run's data.
+    """
+    return (
+        inspect.isfunction(fn)
+        and fn.__closure__ is None
+        and not fn.__code__.co_flags & inspect.CO_NESTED
+    )
 
 
 def _parameters(fn: Callable[..., Any]) -> tuple[list[str], str]:
@@ -157,7 +192,11 @@ def _parameters(fn: Callable[..., Any]) -> tuple[list[str], str]:
         parameters = inspect.signature(fn).parameters.values()
     except (TypeError, ValueError):  # some built-in functions have no signature
         return [], "args"
-    names = [one.name for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+    names = [
+        one.name
+        for one in parameters
+        if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)
+    ]
     return names, next((one.name for one in parameters if one.kind is one.VAR_POSITIONAL), "args")
 
 
@@ -165,20 +204,31 @@ _cached_parameters = functools.lru_cache(maxsize=1_024)(_parameters)
 
 
 def encode_leniently(value: Any, max_bytes: int) -> bytes:
-    """Encode a value that is recorded but never replayed. Parts that are not data, or the whole if it is too large, become a note."""
+    """Encode a value that is recorded but never replayed. Parts that are not data, or the whole if
+    it is too large, become a note.
+    """
     data = _encode(value)
     return data if len(data) <= max_bytes else _encode(f"<{len(data):,} bytes omitted>")
 
 
 def encode_actions(actions: Sequence[Action], max_bytes: int) -> Payload | None:
-    """Encode the actions of a child run for the trace of its parent. If they are too large, their arguments and results are omitted."""
+    """Encode the actions of a child run for the trace of its parent. If they are too large, their
+    arguments and results are omitted.
+    """
     if not actions:
         return None
-    happened = (action for action in actions if not (isinstance(action, BlockedAction) and action.is_shadow))
-    calls = [{name: getattr(action, name) for name in _ACTION_FIELDS} for action in sorted(happened, key=lambda one: one.started_at)]
+    happened = (
+        action for action in actions if not (isinstance(action, BlockedAction) and action.is_shadow)
+    )
+    calls = [
+        {name: getattr(action, name) for name in _ACTION_FIELDS}
+        for action in sorted(happened, key=lambda one: one.started_at)
+    ]
     data = _encode(calls)
     if len(data) > max_bytes:
-        data = _encode([{name: call[name] for name in ("kind", "name", "status")} for call in calls])
+        data = _encode(
+            [{name: call[name] for name in ("kind", "name", "status")} for call in calls]
+        )
     return payload_of(data)
 
 
@@ -190,8 +240,8 @@ def decode_actions(data: bytes, depth: int) -> list[TracedCall]:
 def encode_view(view: Any, output: bytes) -> Payload | None:
     """Encode a view of a result, or return None if it equals the result.
 
-    The encoding is a list of pieces. A piece is either literal bytes or the offset and length of a part of `output`, the encoded result,
-    so that a text that both contain is stored once.
+    The encoding is a list of pieces. A piece is either literal bytes or the offset and length of a
+    part of `output`, the encoded result, so that a text that both contain is stored once.
     """
     data = _encode(view)
     if data == output:
@@ -210,7 +260,12 @@ def encode_view(view: Any, output: bytes) -> Payload | None:
 def decode_view(view: bytes, output: bytes) -> Any:
     """Return the value that `encode_view` encoded."""
     pieces = _PIECES.decode(view)
-    return decode_output(b"".join(piece if isinstance(piece, bytes) else output[piece[0] : piece[0] + piece[1]] for piece in pieces))
+    return decode_output(
+        b"".join(
+            piece if isinstance(piece, bytes) else output[piece[0] : piece[0] + piece[1]]
+            for piece in pieces
+        )
+    )
 
 
 def _long_texts(value: Any, depth: int) -> Iterator[bytes]:
@@ -223,7 +278,9 @@ def _long_texts(value: Any, depth: int) -> Iterator[bytes]:
 
 
 def _encode(value: Any) -> bytes:
-    """Encode any value. A part that is not data is replaced by the name of its type, because its `repr` may contain secrets."""
+    """Encode any value. A part that is not data is replaced by the name of its type, because its
+    `repr` may contain secrets.
+    """
     try:
         return encode_output(value)
     except OutputNotEncodable:
@@ -233,13 +290,18 @@ def _encode(value: Any) -> bytes:
 def _encodable(value: Any, enclosing: tuple[int, ...]) -> Any:
     if isinstance(value, str):
         return plain_text(value)
-    if isinstance(value, (Mapping, list, tuple)) and len(enclosing) < _MAX_DEPTH and id(value) not in enclosing:
+    if (
+        isinstance(value, (Mapping, list, tuple))
+        and len(enclosing) < _MAX_DEPTH
+        and id(value) not in enclosing
+    ):
         inner = (*enclosing, id(value))
         if isinstance(value, Mapping):
             return {plain_text(str(key)): _encodable(item, inner) for key, item in value.items()}
         return [_encodable(item, inner) for item in value]
     try:
-        encode_output(functools.reduce(lambda item, _: [item], enclosing, value))  # at its real depth
+        # At its real depth.
+        encode_output(functools.reduce(lambda item, _: [item], enclosing, value))
     except OutputNotEncodable:
         return f"<{type(value).__name__}>"
     return value

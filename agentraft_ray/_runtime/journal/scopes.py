@@ -1,4 +1,6 @@
-"""Scopes give every call of a step a path that is the same in each execution, even if other calls are replayed without running."""
+"""Scopes give every call of a step a path that is the same in each execution, even if other calls
+are replayed without running.
+"""
 
 from __future__ import annotations
 
@@ -20,21 +22,26 @@ _counting = threading.Lock()  # a step may call from several threads
 
 
 class Scope:
-    """A node in the tree of a step's calls: the step itself, a call, an agent run, or one turn of an agent.
+    """A node in the tree of a step's calls: the step itself, a call, an agent run, or one turn of
+    an agent.
 
     Attributes:
         path: The identity of this node.
         parent: The enclosing node, or None for the step.
-        is_turn: Whether the calls in this scope stay together when the journal is rewound to an effect.
+        is_turn: Whether the calls in this scope stay together when the journal is rewound to an
+            effect.
         is_effect: Whether this is an effect in flight.
         is_guarded: Whether this is an effect that has a guard.
-        is_fresh: Whether this is one check of a guard. The calls inside it are recorded, but never replayed.
+        is_fresh: Whether this is one check of a guard. The calls inside it are recorded, but never
+            replayed.
         is_pinned: Whether this node was open while an effect ran.
-        is_sequential: Whether the function of this call has made its own calls one at a time, and cancelled none.
+        is_sequential: Whether the function of this call has made its own calls one at a time, and
+            cancelled none.
         is_queued: Whether this call is waiting for a thread.
         holds_thread: Whether this call blocks a thread while it waits.
         is_generated: Whether this node is a model call, contains one, or has spent tokens.
-        cost: The usage of this call without that of the traced calls inside it, or None if this node is not in the trace.
+        cost: The usage of this call without that of the traced calls inside it, or None if this
+            node is not in the trace.
     """
 
     __slots__ = (
@@ -54,7 +61,9 @@ class Scope:
         "path",
     )
 
-    def __init__(self, path: bytes = b"", parent: Scope | None = None, *, is_turn: bool = False) -> None:
+    def __init__(
+        self, path: bytes = b"", parent: Scope | None = None, *, is_turn: bool = False
+    ) -> None:
         self.path = path
         self.parent = parent
         self.is_turn = is_turn
@@ -71,7 +80,9 @@ class Scope:
         self._counts: Counter[bytes] = Counter()
 
     def child(self, *identity: bytes, is_turn: bool = False) -> Scope:
-        """Create the next child with this identity. Children with equal identities are numbered in the order of creation."""
+        """Create the next child with this identity. Children with equal identities are numbered in
+        the order of creation.
+        """
         key = digest_of_parts(*identity)
         with _counting:
             path = self._path_of(key)
@@ -89,7 +100,8 @@ class Scope:
     @contextmanager
     def called_by(self, caller: Scope | None) -> Iterator[None]:
         """Track this call as one that the function of `caller` makes."""
-        if caller is None or caller not in self.lineage():  # a child run inherits its parent's context
+        # A child run inherits its parent's context.
+        if caller is None or caller not in self.lineage():
             yield
             return
         with _counting:
@@ -105,7 +117,9 @@ class Scope:
                 caller._open_calls -= 1
 
     def mark_generated(self) -> None:
-        """Note that a model has contributed to the result of this node, and therefore to those of its ancestors."""
+        """Note that a model has contributed to the result of this node, and therefore to those of
+        its ancestors.
+        """
         for scope in self.lineage():
             scope.is_generated = True
             if scope.is_fresh:  # a guard's model does not contribute to the result of the effect
@@ -141,4 +155,6 @@ current_scope: ContextVar[Scope | None] = ContextVar("agentraft_scope", default=
 """The call whose function is running, or None in the code of the step itself."""
 
 agent_step: ContextVar[StepContext | None] = ContextVar("agentraft_agent_step", default=None)
-"""The step whose agent is running. Adapters set it, and a child run clears it so that its steps do not act as their parent."""
+"""The step whose agent is running. Adapters set it, and a child run clears it so that its steps do
+not act as their parent.
+"""

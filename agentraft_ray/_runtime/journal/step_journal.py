@@ -1,4 +1,6 @@
-"""The operations behind `ctx.call`, `ctx.once`, `ctx.ask` and `ctx.run`, and the lower-level ones that agent adapters use."""
+"""The operations behind `ctx.call`, `ctx.once`, `ctx.ask` and `ctx.run`, and the lower-level ones
+that agent adapters use.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +16,25 @@ from msgspec.structs import replace
 from agentraft_ray._identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray._in_evaluation import reject_real_effect
 from agentraft_ray._protocol.messages import InnerCall, Replay
-from agentraft_ray._protocol.records import CallDetails, CallRecorded, GuardCheck, GuardVerdict, Question
+from agentraft_ray._protocol.records import (
+    CallDetails,
+    CallRecorded,
+    GuardCheck,
+    GuardVerdict,
+    Question,
+)
 from agentraft_ray._runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
 from agentraft_ray._runtime.import_paths import module_name
 from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge
 from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
-from agentraft_ray._runtime.journal.effects import ChildCall, EffectCall, EffectHistory, EffectSpec, GuardedAction, request_answer
+from agentraft_ray._runtime.journal.effects import (
+    ChildCall,
+    EffectCall,
+    EffectHistory,
+    EffectSpec,
+    GuardedAction,
+    request_answer,
+)
 from agentraft_ray._runtime.journal.execution import Execution
 from agentraft_ray._runtime.journal.gate import Gate
 from agentraft_ray._runtime.journal.guarded_effects import REFUSAL_HINT, GuardedEffectCall
@@ -31,7 +46,12 @@ from agentraft_ray._runtime.outputs import OutputType, output_types
 from agentraft_ray._runtime.rate_limits import check_limit_name
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray.checkpoint._codec import Codec, encode_output
-from agentraft_ray.errors import AgentRaftError, InvalidPipeline, NonRetryableError, OutputNotEncodable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    InvalidPipeline,
+    NonRetryableError,
+    OutputNotEncodable,
+)
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._tools import bind_arguments
 from agentraft_ray.pipeline import Pipeline, StepContext, Task
@@ -48,7 +68,8 @@ _ARGUMENTS = Codec(sort_keys=True)
 class StepJournal:
     """The journal of one execution of a step.
 
-    Methods that make a call return an awaitable if an event loop is running in the calling thread. Otherwise they block.
+    Methods that make a call return an awaitable if an event loop is running in the calling thread.
+    Otherwise they block.
 
     Args:
         execution: The shared state of the calls.
@@ -61,7 +82,14 @@ class StepJournal:
         feedback: The attempt number and hint of the step's latest rejection, or None.
     """
 
-    def __init__(self, execution: Execution, root: Scope, replay: Replay, children: ChildDefinitions, restriction: str = "") -> None:
+    def __init__(
+        self,
+        execution: Execution,
+        root: Scope,
+        replay: Replay,
+        children: ChildDefinitions,
+        restriction: str = "",
+    ) -> None:
         self.execution = execution
         self.feedback = replay.feedback
         self._root = root
@@ -73,7 +101,7 @@ class StepJournal:
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._count = 0
 
-    # --- the operations of `StepContext` -------------------------------------------------------------------------------------
+    # --- the operations of `StepContext` ---
 
     def call(
         self,
@@ -92,7 +120,8 @@ class StepJournal:
         """See `StepContext.call`."""
         if verify is not None and not isinstance(verify, Verifier):
             raise TypeError(
-                f"verify must be a Verifier, got {type(verify).__name__}. To pass it to the function, use kwargs={{'verify': ...}}."
+                f"verify must be a Verifier, got {type(verify).__name__}. To pass it to the "
+                "function, use kwargs={'verify': ...}."
             )
         if on_outage not in ("wait", "raise"):
             raise TypeError(f"on_outage must be 'wait' or 'raise', got {on_outage!r}")
@@ -111,21 +140,44 @@ class StepJournal:
             timeout_s=timeout_s,
             rate_limit=rate_limit,
             waits_for_outage=on_outage == "wait",
-            trace=_trace_of("model" if kind == "model" else "tool", short_name[:MAX_NAME_CHARS], fn, args, kwargs),
+            trace=_trace_of(
+                "model" if kind == "model" else "tool",
+                short_name[:MAX_NAME_CHARS],
+                fn,
+                args,
+                kwargs,
+            ),
         )
-        return self.invoke(self.scope.child(b"call", name.encode(), spec.arguments, (key or "").encode()), spec)
+        return self.invoke(
+            self.scope.child(b"call", name.encode(), spec.arguments, (key or "").encode()), spec
+        )
 
     def once(
-        self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool, guard: object
+        self,
+        name: str,
+        fn: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        *,
+        keyed: bool,
+        guard: object,
     ) -> Any:
         """See `StepContext.once`."""
         name, ctx = _checked_name(name), self._ctx
-        key = {"idempotency_key": idempotency_key(ctx.keys_of or ctx.run_id, f"effect {name}", 0)} if keyed else {}
+        key = (
+            {"idempotency_key": idempotency_key(ctx.keys_of or ctx.run_id, f"effect {name}", 0)}
+            if keyed
+            else {}
+        )
         arguments, action = digest_of_arguments((args, dict(kwargs)), name), None
         if guard is not None:
             if not isinstance(guard, Guard):
-                raise TypeError(f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one with guard.before().")
-            args, kwargs = copy.deepcopy((args, dict(kwargs)))  # the caller cannot change them after the rules have seen them
+                raise TypeError(
+                    f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one "
+                    "with guard.before()."
+                )
+            # The caller cannot change them after the rules have seen them.
+            args, kwargs = copy.deepcopy((args, dict(kwargs)))
             received = bind_arguments(fn, args, {**kwargs, **key})
             action = GuardedAction(guard, guard.effect_name(name, fn, received), received)
         spec = CallSpec(
@@ -135,54 +187,99 @@ class StepJournal:
             output_type=_type_of(fn),
             trace=_trace_of("effect", name if action is None else action.tool, fn, args, kwargs),
         )
-        effect = EffectSpec(id=digest_of_parts(b"effect", name.encode())[:16], is_idempotent=keyed, action=action)
+        effect = EffectSpec(
+            id=digest_of_parts(b"effect", name.encode())[:16], is_idempotent=keyed, action=action
+        )
         return self.invoke(self.scope.child(b"effect", name.encode(), arguments), spec, effect)
 
     def run(self, pipeline: Pipeline, task: Task, returns: object) -> Any:
         """See `StepContext.run`."""
         if not isinstance(pipeline, Pipeline) or not isinstance(task, Task):
-            raise TypeError(f"ctx.run expects a Pipeline and a Task, got {type(pipeline).__name__} and {type(task).__name__}")
+            raise TypeError(
+                f"ctx.run expects a Pipeline and a Task, got {type(pipeline).__name__} and "
+                f"{type(task).__name__}"
+            )
         self._check_unrestricted(f"run pipeline {pipeline.name!r}")
         ctx, arguments = self._ctx, digest_of_arguments((task.goal, task.inputs), pipeline.name)
         scope = self.scope.child(b"run", fingerprint_of_child(pipeline), arguments)
         run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
         self._children.check(run_id, pipeline)
-        trace = TraceSpec("child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs})
-        spec = CallSpec(name=run_id, fn=_no_function, arguments=arguments, output_type=output_types(pipeline)[-1], trace=trace)
+        trace = TraceSpec(
+            "child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
+        )
+        spec = CallSpec(
+            name=run_id,
+            fn=_no_function,
+            arguments=arguments,
+            output_type=output_types(pipeline)[-1],
+            trace=trace,
+        )
         effect = EffectSpec(id=digest_of_parts(b"run", run_id.encode())[:16])
         expected = None if returns is Any else OutputType.of_annotation(returns)
         if expected is not None and expected.unkept:
-            raise TypeError(f"returns must be a type that a step can return, got {returns!r:.100}: {expected.unkept}")
+            raise TypeError(
+                f"returns must be a type that a step can return, got {returns!r:.100}: "
+                f"{expected.unkept}"
+            )
         self._history.children.note_request(effect.id)
-        kind = functools.partial(ChildCall, pipeline=pipeline, task=task, expected=expected, effect=effect, history=self._history)
+        kind = functools.partial(
+            ChildCall,
+            pipeline=pipeline,
+            task=task,
+            expected=expected,
+            effect=effect,
+            history=self._history,
+        )
         return self._start(kind, scope, spec)
 
-    def ask(self, text: str, options: Sequence[str], schema: Any, default: str | None, timeout_s: float | None, key: str | None) -> Any:
+    def ask(
+        self,
+        text: str,
+        options: Sequence[str],
+        schema: Any,
+        default: str | None,
+        timeout_s: float | None,
+        key: str | None,
+    ) -> Any:
         """See `StepContext.ask`."""
         form = None if schema is None else AnswerForm(schema)
-        question = checked_question(text, options, form, default, timeout_s, self.execution.limits.max_payload_bytes)
+        question = checked_question(
+            text, options, form, default, timeout_s, self.execution.limits.max_payload_bytes
+        )
         return self.question(self.scope, question, form, (key or "").encode())
 
-    # --- lower-level operations ----------------------------------------------------------------------------------------------
+    # --- lower-level operations ---
 
     @property
     def scope(self) -> Scope:
         """The scope of the calling code: the enclosing call, or else the step."""
         scope = current_scope.get()
-        return scope if scope is not None and self._root in scope.lineage() else self._root  # a child run inherits its parent's context
+        # A child run inherits its parent's context.
+        return scope if scope is not None and self._root in scope.lineage() else self._root
 
     def invoke(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
-        """Make the call that `scope` identifies, or replay its outcome. Raises CallFailed if the outcome is an error."""
+        """Make the call that `scope` identifies, or replay its outcome. Raises CallFailed if the
+        outcome is an error.
+        """
         if effect is None:
             return self._start(StepCall, scope, spec)
         self._check_unrestricted(f"perform the effect {spec.public_name!r}")
-        interceptor, checked = self.execution.interceptor, {} if effect.action is None else effect.action.arguments
+        interceptor, checked = (
+            self.execution.interceptor,
+            {} if effect.action is None else effect.action.arguments,
+        )
         if interceptor is None:
             reject_real_effect(spec.public_name)
         elif (changed := interceptor.arguments(self._ctx, scope, checked)) is not None:
             spec, effect = _with_arguments(spec, effect, changed)
-        kind = EffectCall if effect.action is None else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
-        return self._start(functools.partial(kind, effect=effect, history=self._history), scope, spec)
+        kind = (
+            EffectCall
+            if effect.action is None
+            else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
+        )
+        return self._start(
+            functools.partial(kind, effect=effect, history=self._history), scope, spec
+        )
 
     def question(
         self,
@@ -194,31 +291,48 @@ class StepJournal:
         known: str | None = None,
         approves: TraceSpec | None = None,
     ) -> Any:
-        """Return the answer to a question, parsed with `form`. If `known` is given, it is recorded as the answer and no human is asked.
+        """Return the answer to a question, parsed with `form`. If `known` is given, it is recorded
+        as the answer and no human is asked.
 
-        `approves` describes the call that the question is about. The answer "no" is then recorded as the refusal of that call.
+        `approves` describes the call that the question is about. The answer "no" is then recorded
+        as the refusal of that call.
         """
         self._check_unrestricted("ask a question")
-        scope = parent.child(b"question", question.text.encode(), key, *map(str.encode, question.options))
+        scope = parent.child(
+            b"question", question.text.encode(), key, *map(str.encode, question.options)
+        )
 
         def arguments() -> dict[str, str]:
             if approves is None:
                 return {"question": question.text}
-            return {"question": approval_text(approves.name, self.execution.arguments.masked(approves.name, approves.arguments()))}
+            return {
+                "question": approval_text(
+                    approves.name,
+                    self.execution.arguments.masked(approves.name, approves.arguments()),
+                )
+            }
 
         trace = TraceSpec("question", "ask", arguments) if known is None else None
         spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
-        kind = _QuestionCall if approves is None else functools.partial(_ApprovalCall, approves, self._gate)
+        kind = (
+            _QuestionCall
+            if approves is None
+            else functools.partial(_ApprovalCall, approves, self._gate)
+        )
         return self._start(functools.partial(kind, question_id, question, form, known), scope, spec)
 
     def skip_to(self, path: bytes, within: Scope) -> Any:
-        """Let the step request the recorded outcome at `path` before the earlier outcomes inside `within`.
+        """Let the step request the recorded outcome at `path` before the earlier outcomes inside
+        `within`.
 
-        This is for code that restarts from its beginning after that outcome, and only then requests the earlier ones.
+        This is for code that restarts from its beginning after that outcome, and only then requests
+        the earlier ones.
         """
         self._history.note_replay(within.path)
-        return self.execution.host.enter(lambda bridge: bridge.on_host(self.execution.skip_to(path, within.path)))
+        return self.execution.host.enter(
+            lambda bridge: bridge.on_host(self.execution.skip_to(path, within.path))
+        )
 
     def has_succeeded(self, effect_id: bytes) -> bool:
         """Return True if this step has performed an effect and its result is recorded."""
@@ -230,11 +344,18 @@ class StepJournal:
         return bool(self._history.earlier)
 
     async def earlier_effects(self, bridge: Bridge) -> list[CallRecorded]:
-        """Return the latest records of the step's effects that a rollback, fork or fresh retry removed from the journal."""
-        return [await bridge.on_host(self.execution.read(effect.position)) for effect in self._history.earlier]
+        """Return the latest records of the step's effects that a rollback, fork or fresh retry
+        removed from the journal.
+        """
+        return [
+            await bridge.on_host(self.execution.read(effect.position))
+            for effect in self._history.earlier
+        ]
 
     async def check_output(self) -> None:
-        """Return when the step may return its output; see `EffectHistory.check`. Runs on the host's event loop."""
+        """Return when the step may return its output; see `EffectHistory.check`. Runs on the host's
+        event loop.
+        """
         with self.execution.opened(Bridge(self.execution.host), self._root):
             await self._history.check(self._root, may_wait=False)
 
@@ -243,14 +364,17 @@ class StepJournal:
         if execution.is_closed and not any(outer.is_effect for outer in scope.lineage()):
             raise AttemptOver
         caller = running_step.get()
-        if isinstance(caller, StepContext) and caller.task.parent == self._ctx.run_id:  # a question there would hang both runs
+        # A question there would hang both runs.
+        if isinstance(caller, StepContext) and caller.task.parent == self._ctx.run_id:
             raise NonRetryableError(
-                f"step {caller.step_name!r} of a child run used the context of its parent. Use the context that is passed to that step."
+                f"step {caller.step_name!r} of a child run used the context of its parent. Use "
+                "the context that is passed to that step."
             )
         self._count += 1
         if self._count > (limit := execution.limits.max_step_calls):
             message = (
-                f"step {self._ctx.step_name!r} made more than {limit:,} calls. End its loop, split it, or raise Limits.max_step_calls."
+                f"step {self._ctx.step_name!r} made more than {limit:,} calls. End its loop, "
+                "split it, or raise Limits.max_step_calls."
             )
             raise NonRetryableError(message)
         execution.note_call()
@@ -265,15 +389,30 @@ class StepJournal:
 
     def _check_unrestricted(self, action: str) -> None:
         if self._restriction:
-            raise InvalidPipeline(f"step {self._ctx.step_name!r} {self._restriction}, so it cannot {action}. Do that in another step.")
+            raise InvalidPipeline(
+                f"step {self._ctx.step_name!r} {self._restriction}, so it cannot {action}. Do "
+                "that in another step."
+            )
         if self.scope.is_in_guard:
-            raise InvalidPipeline(f"a rule of a guard must only read, so it cannot {action}. To ask a human, let it abstain.")
+            raise InvalidPipeline(
+                f"a rule of a guard must only read, so it cannot {action}. To ask a human, let it "
+                "abstain."
+            )
 
 
 class _QuestionCall(StepCall):
-    """A question. The answer becomes an outcome when step code receives it, not when the human gives it."""
+    """A question. The answer becomes an outcome when step code receives it, not when the human
+    gives it.
+    """
 
-    def __init__(self, question_id: bytes, question: Question, form: AnswerForm | None, known: str | None, *arguments: Any) -> None:
+    def __init__(
+        self,
+        question_id: bytes,
+        question: Question,
+        form: AnswerForm | None,
+        known: str | None,
+        *arguments: Any,
+    ) -> None:
         super().__init__(*arguments)
         self._id = question_id
         self._question = question
@@ -286,28 +425,40 @@ class _QuestionCall(StepCall):
 
     async def produce(self) -> CallOutcome:
         outcome = CallOutcome(encode_output(self._known or await self._valid_answer()))
-        await self.deliver(InnerCall(self._id, "question", "ended", self.spec.name, b"", outcome.data))
+        await self.deliver(
+            InnerCall(self._id, "question", "ended", self.spec.name, b"", outcome.data)
+        )
         return outcome
 
     def cancellation(self) -> InnerCall:
         return replace(super().cancellation(), id=self._id, kind="question", name=self.spec.name)
 
     async def _valid_answer(self) -> str:
-        """Return the first valid answer. After an invalid one, the question is asked again with the reason."""
+        """Return the first valid answer. After an invalid one, the question is asked again with the
+        reason.
+        """
         question = self._question
         while True:
-            answer = await self.bridge.on_host(request_answer(self.execution, self.scope, self._id, question))
+            answer = await self.bridge.on_host(
+                request_answer(self.execution, self.scope, self._id, question)
+            )
             try:
                 if self._form is not None:
                     self._form.read(answer)
                 return answer
             except ValueError as error:
                 self._id = digest_of_parts(self._id, answer.encode())[:16]
-                question = replace(question, text=self._question.text + plain_text(f" ({answer!r:.100} is not valid: {error})"))
+                question = replace(
+                    question,
+                    text=self._question.text
+                    + plain_text(f" ({answer!r:.100} is not valid: {error})"),
+                )
 
 
 class _ApprovalCall(_QuestionCall):
-    """A question about a tool call. A refusal appears in the trace as that call, and counts like a block."""
+    """A question about a tool call. A refusal appears in the trace as that call, and counts like a
+    block.
+    """
 
     def __init__(self, call: TraceSpec, gate: Gate, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -318,18 +469,28 @@ class _ApprovalCall(_QuestionCall):
         if event.data == encode_output("no"):
             call = self._call
             self.details = CallDetails(
-                call.kind, call.name, self.execution.arguments.encode(call.name, call.arguments()), error=REFUSAL_HINT
+                call.kind,
+                call.name,
+                self.execution.arguments.encode(call.name, call.arguments()),
+                error=REFUSAL_HINT,
             )
-            event = replace(event, check=GuardCheck(call.name, (), (GuardVerdict("", "refused", b"", REFUSAL_HINT),)))
+            event = replace(
+                event,
+                check=GuardCheck(call.name, (), (GuardVerdict("", "refused", b"", REFUSAL_HINT),)),
+            )
             await self._gate.count_block(self, event)
         await super().deliver(event)
 
 
 def journal_of(ctx: StepContext) -> StepJournal:
-    """Return the journal of a running step. Raises AgentRaftError if the step does not run under a coordinator."""
+    """Return the journal of a running step. Raises AgentRaftError if the step does not run under a
+    coordinator.
+    """
     journal = None if ctx.host is None else ctx.host.journal
     if not isinstance(journal, StepJournal):
-        raise AgentRaftError("an agent step must run under a coordinator. Use wrap(pipeline).run(task).")
+        raise AgentRaftError(
+            "an agent step must run under a coordinator. Use wrap(pipeline).run(task)."
+        )
     return journal
 
 
@@ -339,21 +500,43 @@ def digest_of_arguments(arguments: Any, name: str) -> bytes:
         return digest(_ARGUMENTS.encode(arguments))
     except OutputNotEncodable as error:
         place = str(error).replace("output[0]", "args", 1).replace("output[1]", "kwargs", 1)
-        message = f"call {name!r}: {place}. Pass only the arguments that identify the call, and bind the others in a function with name=."
+        message = (
+            f"call {name!r}: {place}. Pass only the arguments that identify the call, and bind "
+            "the others in a function with name=."
+        )
         raise OutputNotEncodable(message, field=error.field) from None
 
 
-def _with_arguments(spec: CallSpec, effect: EffectSpec, changed: ChangedArguments) -> tuple[CallSpec, EffectSpec]:
-    """Return another effect that differs in these arguments. Only an interceptor can perform it, because it has no function."""
+def _with_arguments(
+    spec: CallSpec, effect: EffectSpec, changed: ChangedArguments
+) -> tuple[CallSpec, EffectSpec]:
+    """Return another effect that differs in these arguments. Only an interceptor can perform it,
+    because it has no function.
+    """
     assert spec.trace is not None
     arguments, action = {**spec.trace.arguments(), **changed.given}, effect.action
-    trace, identity = dataclasses.replace(spec.trace, arguments=lambda: arguments), digest_of_arguments(dict(changed.given), spec.name)
-    action = action and dataclasses.replace(action, arguments={**action.arguments, **changed.received})
-    spec = dataclasses.replace(spec, name=trace.name, fn=_no_function, arguments=identity, trace=trace)
-    return spec, dataclasses.replace(effect, id=digest_of_parts(effect.id, identity)[:16], action=action)
+    trace, identity = (
+        dataclasses.replace(spec.trace, arguments=lambda: arguments),
+        digest_of_arguments(dict(changed.given), spec.name),
+    )
+    action = action and dataclasses.replace(
+        action, arguments={**action.arguments, **changed.received}
+    )
+    spec = dataclasses.replace(
+        spec, name=trace.name, fn=_no_function, arguments=identity, trace=trace
+    )
+    return spec, dataclasses.replace(
+        effect, id=digest_of_parts(effect.id, identity)[:16], action=action
+    )
 
 
-def _trace_of(kind: TraceKind, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> TraceSpec:
+def _trace_of(
+    kind: TraceKind,
+    name: str,
+    fn: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+) -> TraceSpec:
     return TraceSpec(kind, plain_text(name), functools.partial(bound_arguments, fn, args, kwargs))
 
 
@@ -364,17 +547,35 @@ def _no_function() -> None:
 def _name_of(fn: Callable[..., Any]) -> str:
     plain = inspect.unwrap(fn)
     name = str(getattr(plain, "__qualname__", ""))
-    if not inspect.isroutine(plain) or inspect.ismethod(plain) or getattr(plain, "__closure__", None) or "<lambda>" in name:
+    if (
+        not inspect.isroutine(plain)
+        or inspect.ismethod(plain)
+        or getattr(plain, "__closure__", None)
+        or "<lambda>" in name
+    ):
         raise TypeError(
-            f"ctx.call cannot identify {fn!r:.100} after a restart. Pass name=, and pass everything it depends on as arguments."
+            f"ctx.call cannot identify {fn!r:.100} after a restart. Pass name=, and pass "
+            "everything it depends on as arguments."
         )
-    module = module_name(plain.__globals__) if inspect.isfunction(plain) else getattr(plain, "__objclass__", plain).__module__
+    module = (
+        module_name(plain.__globals__)
+        if inspect.isfunction(plain)
+        else getattr(plain, "__objclass__", plain).__module__
+    )
     return f"{module}.{name}"[-MAX_NAME_CHARS:]
 
 
 def _checked_name(name: str) -> str:
-    if not isinstance(name, str) or not name or len(name) > MAX_NAME_CHARS or not name.isprintable():
-        raise TypeError(f"the name of a call must be 1 to {MAX_NAME_CHARS} printable characters, got {name!r:.300}")
+    if (
+        not isinstance(name, str)
+        or not name
+        or len(name) > MAX_NAME_CHARS
+        or not name.isprintable()
+    ):
+        raise TypeError(
+            f"the name of a call must be 1 to {MAX_NAME_CHARS} printable characters, got "
+            f"{name!r:.300}"
+        )
     return plain_text(name)
 
 
@@ -382,7 +583,9 @@ _cached_type = functools.lru_cache(maxsize=1_024)(OutputType)
 
 
 def _type_of(fn: Callable[..., Any]) -> OutputType:
-    """Return the declared result type of a function. Nested functions are not cached, because they can be many and large."""
+    """Return the declared result type of a function. Nested functions are not cached, because they
+    can be many and large.
+    """
     if inspect.isclass(fn):
         return OutputType.of_annotation(fn)
     return _cached_type(fn) if is_lasting(fn) else OutputType(fn)

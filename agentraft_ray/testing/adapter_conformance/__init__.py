@@ -1,7 +1,9 @@
-"""The differential conformance suite for adapters of agent frameworks. It needs the `hypothesis` and `openai` packages.
+"""The differential conformance suite for adapters of agent frameworks. It needs the `hypothesis`
+and `openai` packages.
 
-Each generated agent runs once in its bare framework and once as a step. Every model call and tool call of the step is interrupted by a
-crash, a 429, a timeout or a question. Requests, effects, output and tokens must match. To test an adapter, write a `Driver`:
+Each generated agent runs once in its bare framework and once as a step. Every model call and tool
+call of the step is interrupted by a crash, a 429, a timeout or a question. Requests, effects,
+output and tokens must match. To test an adapter, write a `Driver`:
 
     @pytest.mark.parametrize("spec", generate_agents(20))
     async def test_conformance(spec):
@@ -14,7 +16,13 @@ from agentraft_ray.extras import importing_extra
 with importing_extra("The adapter conformance suite", "openai"):
     from agentraft_ray.testing.adapter_conformance._kit import Driver, Kit, State, ToolError
     from agentraft_ray.testing.adapter_conformance._runner import ConformanceReport, check_agent
-    from agentraft_ray.testing.adapter_conformance._specs import INTERRUPTIONS, AgentSpec, PlannedCall, agent_specs, generate_agents
+    from agentraft_ray.testing.adapter_conformance._specs import (
+        INTERRUPTIONS,
+        AgentSpec,
+        PlannedCall,
+        agent_specs,
+        generate_agents,
+    )
 
 __all__ = [
     "INTERRUPTIONS",

@@ -1,4 +1,6 @@
-"""The interface between the suite and a framework: a `Driver` assembles an agent from the parts in a `Kit`."""
+"""The interface between the suite and a framework: a `Driver` assembles an agent from the parts in
+a `Kit`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,11 @@ from agentraft_ray._runtime.step_runner import RunningStep
 from agentraft_ray.agents import current_step
 from agentraft_ray.pipeline import StepContext, StepFunction
 from agentraft_ray.testing.adapter_conformance._specs import NEEDS_APPROVAL, AgentSpec
-from agentraft_ray.testing.adapter_conformance._world import INJECTED_QUESTION, ROOT_TASK, TOOL_QUESTION
+from agentraft_ray.testing.adapter_conformance._world import (
+    INJECTED_QUESTION,
+    ROOT_TASK,
+    TOOL_QUESTION,
+)
 
 __all__ = ["Driver", "Kit", "State", "ToolError"]
 
@@ -24,9 +30,11 @@ _URL = "http://model.invalid/v1"
 
 
 class Driver(Protocol):
-    """The code that connects one framework to the suite. To run on Ray, workers must be able to import it.
+    """The code that connects one framework to the suite. To run on Ray, workers must be able to
+    import it.
 
-    If an agent of the framework cannot serve two calls concurrently, give the driver the attribute `separate_sub_agents = True`.
+    If an agent of the framework cannot serve two calls concurrently, give the driver the attribute
+    `separate_sub_agents = True`.
     """
 
     async def run_bare(self, kit: Kit) -> Any:
@@ -53,11 +61,13 @@ class State:
 class Kit:
     """The parts of one generated agent.
 
-    The agent at depth 0 is the top-level agent. Each name in `delegates(depth)` (usually just `delegate`) is a tool that runs an agent
-    of `depth + 1` with its argument as the prompt. Every tool has one string parameter, `input`.
+    The agent at depth 0 is the top-level agent. Each name in `delegates(depth)` (usually just
+    `delegate`) is a tool that runs an agent of `depth + 1` with its argument as the prompt. Every
+    tool has one string parameter, `input`.
 
     Attributes:
-        client: The OpenAI client for all models, with retries turned off. Use the Chat Completions API and any model name.
+        client: The OpenAI client for all models, with retries turned off. Use the Chat Completions
+            API and any model name.
         prompt: The user message of the top-level agent.
         stateful: Whether each run needs a new `State`. If not, pass None in its place.
         effects: The names of the tools to declare as effects.
@@ -67,12 +77,21 @@ class Kit:
     prompt = ROOT_TASK
 
     def __init__(self, spec: AgentSpec, port: int) -> None:
-        http_client = httpx2.AsyncClient(transport=httpx2.MockTransport(self._complete), trust_env=False)
-        self.client = AsyncOpenAI(base_url=_URL, api_key="key", max_retries=0, http_client=http_client)
+        http_client = httpx2.AsyncClient(
+            transport=httpx2.MockTransport(self._complete), trust_env=False
+        )
+        self.client = AsyncOpenAI(
+            base_url=_URL, api_key="key", max_retries=0, http_client=http_client
+        )
         self.stateful = spec.stateful
         self._spec = spec
         self._port = port
-        self._tools = {(depth, spec.tool_name(call)) for depth, turns in spec.conversations() for turn in turns for call in turn}
+        self._tools = {
+            (depth, spec.tool_name(call))
+            for depth, turns in spec.conversations()
+            for turn in turns
+            for call in turn
+        }
         self.effects = sorted({tool for _, tool in self._tools if tool == "send"})
         self.repeatable = sorted({tool for _, tool in self._tools if tool == "refund"})
         self._ctx: StepContext | None = None
@@ -81,11 +100,15 @@ class Kit:
 
     def tools(self, depth: int) -> list[str]:
         """Return the names of an agent's tools, without `delegate`."""
-        return sorted(tool for at, tool in self._tools if at == depth and not tool.startswith("delegate"))
+        return sorted(
+            tool for at, tool in self._tools if at == depth and not tool.startswith("delegate")
+        )
 
     def delegates(self, depth: int) -> list[str]:
         """Return the names of an agent's tools that run a sub-agent."""
-        return sorted(tool for at, tool in self._tools if at == depth and tool.startswith("delegate"))
+        return sorted(
+            tool for at, tool in self._tools if at == depth and tool.startswith("delegate")
+        )
 
     def needs_approval(self, tool: str) -> bool:
         """Return whether calls of a tool need approval."""
@@ -115,13 +138,28 @@ class Kit:
         """
 
         async def request(argument: str, service: str = tool) -> str:
-            return str(await self._request({"type": "tool", "tool": service, "call_id": call_id, "body": {"input": argument}}))
+            return str(
+                await self._request(
+                    {
+                        "type": "tool",
+                        "tool": service,
+                        "call_id": call_id,
+                        "body": {"input": argument},
+                    }
+                )
+            )
 
         if tool == "reserve" and self._ctx is not None:
             return await current_step().once(f"reserve {argument[-100:]}", request, argument)
         if tool == "confirm":
-            quote = await (current_step().call(request, argument, "quote", name="quote") if self._ctx else request(argument, "quote"))
-            label = await self._ask(f"{TOOL_QUESTION} {argument[-100:]}, call {call_id.rpartition('_')[2]} of its turn?")
+            quote = await (
+                current_step().call(request, argument, "quote", name="quote")
+                if self._ctx
+                else request(argument, "quote")
+            )
+            label = await self._ask(
+                f"{TOOL_QUESTION} {argument[-100:]}, call {call_id.rpartition('_')[2]} of its turn?"
+            )
             argument = f"{quote} {label}"
         result = await request(argument)
         if tool == "fail":
@@ -147,7 +185,9 @@ class Kit:
         except httpx2.HTTPStatusError as error:
             return error.response
         if body.get("stream"):
-            return httpx2.Response(200, headers={"content-type": "text/event-stream"}, text=_event_stream(completion))
+            return httpx2.Response(
+                200, headers={"content-type": "text/event-stream"}, text=_event_stream(completion)
+            )
         return httpx2.Response(200, json=completion)
 
     async def _request(self, message: dict[str, Any]) -> Any:
@@ -160,7 +200,11 @@ class Kit:
         if "crash" in (reply.get("interruption"), reply.get("ended")):
             raise asyncio.CancelledError
         if reply.get("interruption") == "429":
-            response = httpx2.Response(429, json={"error": {"message": "Rate limit reached."}}, request=httpx2.Request("POST", _URL))
+            response = httpx2.Response(
+                429,
+                json={"error": {"message": "Rate limit reached."}},
+                request=httpx2.Request("POST", _URL),
+            )
             response.raise_for_status()
         if reply.get("interruption") == "timeout":
             assert ctx is not None
@@ -185,11 +229,18 @@ def _event_stream(completion: dict[str, Any]) -> str:
     [choice] = completion["choices"]
     delta = dict(choice["message"])
     if "tool_calls" in delta:
-        delta["tool_calls"] = [{"index": index, **call} for index, call in enumerate(delta["tool_calls"])]
+        delta["tool_calls"] = [
+            {"index": index, **call} for index, call in enumerate(delta["tool_calls"])
+        ]
     chunks: list[dict[str, Any]] = [
         {"choices": [{"index": 0, "delta": delta, "finish_reason": None}], "usage": None},
-        {"choices": [{"index": 0, "delta": {}, "finish_reason": choice["finish_reason"]}], "usage": None},
+        {
+            "choices": [{"index": 0, "delta": {}, "finish_reason": choice["finish_reason"]}],
+            "usage": None,
+        },
         {"choices": []},
     ]
-    events = [json.dumps({**completion, "object": "chat.completion.chunk", **chunk}) for chunk in chunks]
+    events = [
+        json.dumps({**completion, "object": "chat.completion.chunk", **chunk}) for chunk in chunks
+    ]
     return "".join(f"data: {event}\n\n" for event in [*events, "[DONE]"])

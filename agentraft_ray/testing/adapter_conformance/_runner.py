@@ -10,7 +10,17 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task, VerificationResult, wrap
+from agentraft_ray import (
+    Coordinator,
+    InMemoryCheckpointStore,
+    Pipeline,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    wrap,
+)
 from agentraft_ray._api import ClusterPort
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.limits import Limits
@@ -35,7 +45,8 @@ class ConformanceReport:
         failures: Each agent that behaved differently as a step, with the first difference.
         features: The number of agents with each feature.
         interruptions: The number of interruptions that fired, by kind and by type of call.
-        repeats: The number of calls that were repeated because they were in flight at a crash or a timeout.
+        repeats: The number of calls that were repeated because they were in flight at a crash or a
+            timeout.
     """
 
     agents: int = 0
@@ -45,33 +56,46 @@ class ConformanceReport:
     repeats: int = 0
 
     def __add__(self, other: ConformanceReport) -> ConformanceReport:
-        return ConformanceReport(**{name: value + getattr(other, name) for name, value in vars(self).items()})
+        return ConformanceReport(
+            **{name: value + getattr(other, name) for name, value in vars(self).items()}
+        )
 
     def __str__(self) -> str:
         lines = [f"{self.agents - len(self.failures)} of {self.agents} agents passed"]
-        for title, counts in (("agents by feature", self.features), (f"{self.interruptions.total()} interruptions", self.interruptions)):
-            lines.append(f"  {title}: " + ", ".join(f"{name} {count}" for name, count in sorted(counts.items())))
+        for title, counts in (
+            ("agents by feature", self.features),
+            (f"{self.interruptions.total()} interruptions", self.interruptions),
+        ):
+            lines.append(
+                f"  {title}: "
+                + ", ".join(f"{name} {count}" for name, count in sorted(counts.items()))
+            )
         return "\n".join([*lines, f"  calls repeated because they were in flight: {self.repeats}"])
 
     def raise_for_failures(self) -> None:
         """Raise AssertionError if an agent failed."""
         if self.failures:
-            raise AssertionError("\n\n".join(f"{problem}\n{spec!r}" for spec, problem in self.failures))
+            raise AssertionError(
+                "\n\n".join(f"{problem}\n{spec!r}" for spec, problem in self.failures)
+            )
 
 
 async def check_agent(
     driver: Driver, spec: AgentSpec, *, cluster: ClusterPort | None = None, timeout_s: float = 120.0
 ) -> ConformanceReport:
-    """Run an agent in the bare framework and as a step that is interrupted at every call, and compare the runs.
+    """Run an agent in the bare framework and as a step that is interrupted at every call, and
+    compare the runs.
 
     Args:
         driver: The framework and its adapter.
         spec: The agent.
-        cluster: A `Cluster` on this machine that runs the step. A crash then kills the worker with SIGKILL.
+        cluster: A `Cluster` on this machine that runs the step. A crash then kills the worker with
+            SIGKILL.
         timeout_s: The time in seconds after which a run counts as hung.
 
     Returns:
-        A report for this agent. Requests, effects, output and tokens must match, and every planned interruption must fire.
+        A report for this agent. Requests, effects, output and tokens must match, and every planned
+        interruption must fire.
     """
     if getattr(driver, "separate_sub_agents", False):
         spec = replace(spec, separate_sub_agents=True)
@@ -91,18 +115,36 @@ async def check_agent(
             world.on_problem()
             await asyncio.wait([run])
     problems = world.problems or _differences(world, run.result(), bare.trace, output)
-    return ConformanceReport(1, [(spec, problem) for problem in problems[:1]], Counter(spec.features()), +world.fired, world.repeats)
+    return ConformanceReport(
+        1,
+        [(spec, problem) for problem in problems[:1]],
+        Counter(spec.features()),
+        +world.fired,
+        world.repeats,
+    )
 
 
 def _differences(world: World, result: RunResult, bare: Observations, output: Any) -> list[str]:
     missing, tokens = sorted(bare.requests.keys() - world.trace.requests.keys()), result.cost.tokens
     checks = [
         (result.success, f"the run did not succeed: {result.error or result.waiting_for}"),
-        (world.trace.effects == bare.effects, f"different effects: {dict(world.trace.effects)}, bare {dict(bare.effects)}"),
+        (
+            world.trace.effects == bare.effects,
+            f"different effects: {dict(world.trace.effects)}, bare {dict(bare.effects)}",
+        ),
         (not missing, f"missing calls: {missing}"),
         (result.output == output, f"different output: {result.output!r}, bare {output!r}"),
-        (0 <= tokens - bare.tokens <= world.repeated_tokens, f"different tokens: {tokens}, bare {bare.tokens}"),
-        (not world.unexplained_restarts, f"the step restarted {world.unexplained_restarts} times without a crash, timeout or question"),
+        (
+            0 <= tokens - bare.tokens <= world.repeated_tokens,
+            f"different tokens: {tokens}, bare {bare.tokens}",
+        ),
+        (
+            not world.unexplained_restarts,
+            (
+                f"the step restarted {world.unexplained_restarts} times without a crash, timeout "
+                "or question"
+            ),
+        ),
         (not world.planned, f"interruptions did not fire: {world.planned}"),
     ]
     return [problem for holds, problem in checks if not holds]
@@ -138,11 +180,18 @@ def _accept(_: object) -> VerificationResult:
 
 async def _run_step(agent: _Agent, world: World, cluster: Any) -> RunResult:
     task = Task(Kit.prompt, id=f"conformance-{uuid.uuid4().hex[:12]}")
-    timeouts = list(world.planned.values()).count("timeout")  # No other interruption may count as an error.
+    # No other interruption may count as an error.
+    timeouts = list(world.planned.values()).count("timeout")
 
     def coordinator(store: InMemoryCheckpointStore | None) -> Coordinator:
         pipeline = agent.pipeline(task.id, timeouts)
-        return wrap(pipeline, verifier=CallableVerifier(_accept), store=store, cluster=cluster, limits=_LIMITS)
+        return wrap(
+            pipeline,
+            verifier=CallableVerifier(_accept),
+            store=store,
+            cluster=cluster,
+            limits=_LIMITS,
+        )
 
     if cluster is None:
         host = CrashingHost(coordinator)
@@ -152,6 +201,8 @@ async def _run_step(agent: _Agent, world: World, cluster: Any) -> RunResult:
     store = cluster.new_store()
     await store.open()
     try:
-        return await run_answering(coordinator(None), RunLogs(store, cluster.cipher), task, world.answer)
+        return await run_answering(
+            coordinator(None), RunLogs(store, cluster.cipher), task, world.answer
+        )
     finally:
         await store.close()

@@ -11,7 +11,16 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import seed as with_seed
 from hypothesis import strategies as st
 
-__all__ = ["INTERRUPTIONS", "AgentSpec", "Interruption", "PlannedCall", "Tool", "Turns", "agent_specs", "generate_agents"]
+__all__ = [
+    "INTERRUPTIONS",
+    "AgentSpec",
+    "Interruption",
+    "PlannedCall",
+    "Tool",
+    "Turns",
+    "agent_specs",
+    "generate_agents",
+]
 
 Interruption = Literal["crash", "429", "timeout", "question"]
 Tool = Literal["look_up", "fail", "note", "confirm", "reserve", "send", "pay", "refund", "delegate"]
@@ -22,7 +31,9 @@ ONCE_PER_ARGUMENT: frozenset[Tool] = frozenset({"reserve", "send", "pay"})
 EFFECTS: frozenset[Tool] = ONCE_PER_ARGUMENT | {"refund"}
 
 _MAX_DEPTH = 2
-_STRIDE = 4  # Hypothesis follows an example with several small mutations of it. Skipping those gives more varied agents.
+# Hypothesis follows an example with several small mutations of it. Skipping those gives more varied
+# agents.
+_STRIDE = 4
 
 
 @dataclass(frozen=True)
@@ -30,9 +41,10 @@ class PlannedCall:
     """A tool call that the model makes.
 
     Attributes:
-        tool: `look_up` returns a new value each time. `fail` raises an error that the model reads. `note` changes the per-run state.
-            `confirm` uses `ctx.call` and `ctx.ask`. `reserve` uses `ctx.once`. `send` is declared as an effect. `pay` needs approval.
-            `refund` needs approval, is repeatable and changes the state. `delegate` runs a sub-agent.
+        tool: `look_up` returns a new value each time. `fail` raises an error that the model reads.
+            `note` changes the per-run state. `confirm` uses `ctx.call` and `ctx.ask`. `reserve`
+            uses `ctx.once`. `send` is declared as an effect. `pay` needs approval. `refund` needs
+            approval, is repeatable and changes the state. `delegate` runs a sub-agent.
         item: Calls with the same tool and item in one conversation have equal arguments.
         granted: The reviewer's decision, if the tool needs approval.
         turns: The turns of the sub-agent, for `delegate`.
@@ -54,12 +66,15 @@ class AgentSpec:
 
     Attributes:
         turns: The tool calls of the top-level agent.
-        interruptions: Assigned in rotation to the calls that the bare run made, so that every call is interrupted once.
+        interruptions: Assigned in rotation to the calls that the bare run made, so that every call
+            is interrupted once.
         stateful: Whether tools change a per-run state that the instructions show.
         clock: Whether the instructions show the time.
         long_arguments: Whether arguments differ only after their first 2,500 characters.
-        structured_results: Whether `look_up` returns a dict with integer keys and a tuple instead of a string.
-        separate_sub_agents: Whether each item has its own sub-agent and tool, instead of sharing one.
+        structured_results: Whether `look_up` returns a dict with integer keys and a tuple instead
+            of a string.
+        separate_sub_agents: Whether each item has its own sub-agent and tool, instead of sharing
+            one.
         seed: The seed of the model and the tools.
     """
 
@@ -74,7 +89,11 @@ class AgentSpec:
 
     def tool_name(self, call: PlannedCall) -> str:
         """Return the name by which the model calls a tool."""
-        return f"delegate{call.item}" if call.tool == "delegate" and self.separate_sub_agents else call.tool
+        return (
+            f"delegate{call.item}"
+            if call.tool == "delegate" and self.separate_sub_agents
+            else call.tool
+        )
 
     def conversations(self) -> Iterator[tuple[int, Turns]]:
         """Yield the nesting depth and the turns of the agent and of every sub-agent run."""
@@ -82,7 +101,12 @@ class AgentSpec:
         while pending:
             depth, turns = pending.pop()
             yield depth, turns
-            pending += [(depth + 1, call.turns) for turn in turns for call in turn if call.tool == "delegate"]
+            pending += [
+                (depth + 1, call.turns)
+                for turn in turns
+                for call in turn
+                if call.tool == "delegate"
+            ]
 
     def features(self) -> set[str]:
         """Return the names of the features that this agent exercises."""
@@ -96,12 +120,16 @@ class AgentSpec:
             found["approval in a sub-agent"] += bool(depth and approvals)
             found["sub-agent in a sub-agent"] += depth > 1
             found["parallel tools"] += any(len(turn) > 1 for turn in turns)
-            found["repeated arguments"] += len({(call.tool, call.item) for call in calls}) < len(calls)
+            found["repeated arguments"] += len({(call.tool, call.item) for call in calls}) < len(
+                calls
+            )
             found["mutable state"] += self.stateful and any(
                 call.tool == "note" or (call.tool == "refund" and call.granted) for call in calls
             )
             found["long approval"] += bool(self.long_arguments and approvals)
-            found["structured result"] += self.structured_results and any(call.tool == "look_up" for call in calls)
+            found["structured result"] += self.structured_results and any(
+                call.tool == "look_up" for call in calls
+            )
         found["several approvals"] += found["granted approval"] + found["refused approval"] > 1
         found["clock"] += self.clock
         return set(+found)
@@ -117,7 +145,9 @@ _TOOL_FEATURES = {
 
 
 def _consistent(turns: Turns) -> Turns:
-    """Remove the cases whose outcome depends on timing, even in the bare framework, or on whether a repeated payment is asked about."""
+    """Remove the cases whose outcome depends on timing, even in the bare framework, or on whether a
+    repeated payment is asked about.
+    """
     earlier: dict[tuple[Tool, int], PlannedCall] = {}
     result = []
     for turn in turns:
@@ -127,7 +157,9 @@ def _consistent(turns: Turns) -> Turns:
             key = call.tool, call.item
             if call.tool == "delegate" and key in current:
                 continue  # The model could not tell two identical concurrent conversations apart.
-            is_settled = key in earlier and (call.tool == "delegate" or (call.tool == "pay" and earlier[key].granted))
+            is_settled = key in earlier and (
+                call.tool == "delegate" or (call.tool == "pay" and earlier[key].granted)
+            )
             calls.append(current.setdefault(key, earlier[key] if is_settled else call))
         earlier |= current
         result.append(tuple(calls))
@@ -138,9 +170,15 @@ def _calls(depth: int) -> st.SearchStrategy[PlannedCall]:
     items = st.sampled_from((0, 1))
     tools: list[Tool] = ["look_up", "note", "fail", "confirm", "reserve", "send"]
     choices = [st.builds(PlannedCall, st.just(tool), items) for tool in tools]
-    choices += [st.builds(PlannedCall, st.just(tool), items, st.sampled_from((True, True, False))) for tool in sorted(NEEDS_APPROVAL)]
+    choices += [
+        st.builds(PlannedCall, st.just(tool), items, st.sampled_from((True, True, False)))
+        for tool in sorted(NEEDS_APPROVAL)
+    ]
     if depth < _MAX_DEPTH:
-        choices += [st.builds(PlannedCall, st.just("delegate"), st.just(item), turns=_turns(depth + 1)) for item in (0, 1)]
+        choices += [
+            st.builds(PlannedCall, st.just("delegate"), st.just(item), turns=_turns(depth + 1))
+            for item in (0, 1)
+        ]
     return st.one_of(choices)
 
 
@@ -162,7 +200,9 @@ def agent_specs() -> st.SearchStrategy[AgentSpec]:
     return st.builds(
         AgentSpec,
         turns=_turns(0),
-        interruptions=st.one_of(mixed, mixed.map(lambda kinds: kinds[:5]), mixed.map(lambda kinds: kinds[-2:])),
+        interruptions=st.one_of(
+            mixed, mixed.map(lambda kinds: kinds[:5]), mixed.map(lambda kinds: kinds[-2:])
+        ),
         stateful=st.booleans(),
         clock=st.booleans(),
         long_arguments=st.sampled_from((False, False, False, True)),
@@ -174,7 +214,13 @@ def generate_agents(count: int, seed: int = 0) -> list[AgentSpec]:
     """Return `count` agents, no two of which make the same tool calls."""
     found: dict[Turns, AgentSpec] = {}
 
-    @settings(max_examples=_STRIDE * count, database=None, deadline=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
+    @settings(
+        max_examples=_STRIDE * count,
+        database=None,
+        deadline=None,
+        phases=[Phase.generate],
+        suppress_health_check=list(HealthCheck),
+    )
     @given(agent_specs())
     def collect(spec: AgentSpec) -> None:
         found.setdefault(spec.turns, replace(spec, seed=seed))

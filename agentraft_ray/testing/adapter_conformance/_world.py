@@ -1,10 +1,14 @@
-"""Everything outside the agent: the model, the services behind its tools, the reviewer, the clock and the injected interruptions.
+"""Everything outside the agent: the model, the services behind its tools, the reviewer, the clock
+and the injected interruptions.
 
-The world lives in the test's process and survives crashes. Agents reach it over loopback, with one line of JSON in each direction.
+The world lives in the test's process and survives crashes. Agents reach it over loopback, with one
+line of JSON in each direction.
 
-Every response contains a marker that depends on how often its request has been served, so an unneeded repeat changes all later requests.
-A later request that contains the marker proves that the step saw the response, which must therefore be in the journal. When a crash or a
-timeout strikes, responses without that proof were in flight. Only those may be requested again, and they get the same response.
+Every response contains a marker that depends on how often its request has been served, so an
+unneeded repeat changes all later requests. A later request that contains the marker proves that the
+step saw the response, which must therefore be in the journal. When a crash or a timeout strikes,
+responses without that proof were in flight. Only those may be requested again, and they get the
+same response.
 """
 
 from __future__ import annotations
@@ -74,9 +78,15 @@ class World:
     """
 
     def __init__(self, spec: AgentSpec, reference: Observations | None = None) -> None:
-        """Create the world of the bare run, or with that run's trace as `reference`, the world of the interrupted run."""
+        """Create the world of the bare run, or with that run's trace as `reference`, the world of
+        the interrupted run.
+        """
         self.trace = Observations()
-        self.planned = dict(zip(sorted(reference.requests), itertools.cycle(spec.interruptions))) if reference else {}
+        self.planned = (
+            dict(zip(sorted(reference.requests), itertools.cycle(spec.interruptions)))
+            if reference
+            else {}
+        )
         self.fired: Counter[str] = Counter()
         self.repeats = 0
         self.repeated_tokens = 0
@@ -102,7 +112,9 @@ class World:
     @contextlib.asynccontextmanager
     async def serve(self) -> AsyncIterator[int]:
         """Listen on loopback and yield the port."""
-        async with await asyncio.start_server(self._connection, "127.0.0.1", 0, limit=2**24) as server:
+        async with await asyncio.start_server(
+            self._connection, "127.0.0.1", 0, limit=2**24
+        ) as server:
             yield server.sockets[0].getsockname()[1]
 
     def answer(self, question: str) -> str:
@@ -113,23 +125,38 @@ class World:
         if question.startswith(TOOL_QUESTION):
             self._counts[question] += 1
             return f"label {self._counts[question]}"
-        if "happen" in question:  # An effect was in flight. The world takes it back, so that it can be repeated.
+        # An effect was in flight. The world takes it back, so that it can be repeated.
+        if "happen" in question:
             self._effect_checks += 1
             return "no"
-        decisions = [granted for (tool, argument), granted in self._decisions.items() if tool in question and argument in question]
+        decisions = [
+            granted
+            for (tool, argument), granted in self._decisions.items()
+            if tool in question and argument in question
+        ]
         if len(decisions) != 1:
-            self._problem(f"an approval must show the tool's name and all its arguments, got {_short(question)!r}")
+            self._problem(
+                "an approval must show the tool's name and all its arguments, got "
+                f"{_short(question)!r}"
+            )
         return "yes" if decisions == [True] else "no"
 
     @property
     def unexplained_restarts(self) -> int:
-        """The number of restarts of the step beyond one for each crash, timeout and question. A 429 must not cause any."""
+        """The number of restarts of the step beyond one for each crash, timeout and question. A 429
+        must not cause any.
+        """
         return max(0, self._execution - 1 - len(self._ended) - self._answers)
 
     async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
+        with (
+            contextlib.closing(writer),
+            contextlib.suppress(ConnectionError, asyncio.IncompleteReadError),
+        ):
             message = json.loads(await reader.readuntil())
-            writer.write(json.dumps({**self._handle(message), "clock": self._clock}).encode() + b"\n")
+            writer.write(
+                json.dumps({**self._handle(message), "clock": self._clock}).encode() + b"\n"
+            )
 
     def _handle(self, message: dict[str, Any]) -> dict[str, Any]:
         if message["type"] == "start":
@@ -138,7 +165,8 @@ class World:
         if message["type"] == "question":
             return {"value": self.answer(message["text"])}
         ended = self._ended.get(message["execution"])
-        if ended == "crash" or (ended and message.get("tool") not in EFFECTS):  # An effect may finish after a timeout.
+        # An effect may finish after a timeout.
+        if ended == "crash" or (ended and message.get("tool") not in EFFECTS):
             return {"ended": ended}
         self._confirm(message)
         point = self._point(message)
@@ -146,7 +174,11 @@ class World:
         kind = self._interruption(point, message)
         if kind in ("429", "question"):
             return {"interruption": kind, "point": point}
-        response = {"value": self._serve(point, message)} if kind is None or message.get("tool") in EFFECTS else {}
+        response = (
+            {"value": self._serve(point, message)}
+            if kind is None or message.get("tool") in EFFECTS
+            else {}
+        )
         if kind is not None:
             self._end_execution(kind)
         return {"interruption": kind, **response}
@@ -164,10 +196,18 @@ class World:
             key = "model {} turn {}".format(*_position(message["body"]))
         else:
             tool = message["tool"]
-            key = f"tool {tool} {_short(message['body']['input']) if tool in ONCE_PER_ARGUMENT else message['call_id']}"
+            key = (
+                f"tool {tool} "
+                f"{_short(message['body']['input']) if tool in ONCE_PER_ARGUMENT else message['call_id']}"
+            )
         last = key, self._counts[key] - 1
-        is_idempotent = self._reference is None and message.get("tool") in ONCE_PER_ARGUMENT  # A step gets this from its journal.
-        return last if last in self._in_flight or (is_idempotent and self._counts[key]) else (key, self._counts[key])
+        # A step gets this from its journal.
+        is_idempotent = self._reference is None and message.get("tool") in ONCE_PER_ARGUMENT
+        return (
+            last
+            if last in self._in_flight or (is_idempotent and self._counts[key])
+            else (key, self._counts[key])
+        )
 
     def _compare(self, point: Point, body: Any) -> None:
         if self._reference is None:
@@ -175,12 +215,28 @@ class World:
         if point not in self._reference.requests:
             self._problem(f"{'repeated' if point[1] else 'unexpected'} call: {point[0]}")
         elif body != self._reference.requests[point]:
-            bare, step = (_short(json.dumps(one, indent=1, sort_keys=True)).splitlines() for one in (self._reference.requests[point], body))
-            self._problem("\n".join([f"different request: {point[0]}", *difflib.unified_diff(bare, step, "bare", "step", lineterm="")]))
+            bare, step = (
+                _short(json.dumps(one, indent=1, sort_keys=True)).splitlines()
+                for one in (self._reference.requests[point], body)
+            )
+            self._problem(
+                "\n".join(
+                    [
+                        f"different request: {point[0]}",
+                        *difflib.unified_diff(bare, step, "bare", "step", lineterm=""),
+                    ]
+                )
+            )
 
     def _interruption(self, point: Point, message: dict[str, Any]) -> Interruption | None:
         kind = self.planned.pop(point, None)
-        target = "model call" if message["type"] == "model" else "effect" if message["tool"] in EFFECTS else "tool call"
+        target = (
+            "model call"
+            if message["type"] == "model"
+            else "effect"
+            if message["tool"] in EFFECTS
+            else "tool call"
+        )
         if message["execution"] in self._ended:
             self.fired["effect started during a timeout"] += kind is not None
             return None
@@ -192,7 +248,11 @@ class World:
 
     def _end_execution(self, kind: Interruption) -> None:
         self._ended[self._execution] = kind
-        self._in_flight |= {served.point: kind for served in self._unconfirmed.values() if served.execution == self._execution}
+        self._in_flight |= {
+            served.point: kind
+            for served in self._unconfirmed.values()
+            if served.execution == self._execution
+        }
         if kind == "crash":
             self.on_crash(self._pid)
 
@@ -208,7 +268,11 @@ class World:
         elif point in self._in_flight:
             self._repeat(point, tokens, is_effect=is_effect)
         self._unconfirmed[marker] = _Served(point, message["execution"], tokens)
-        return self._completion(message["body"], marker, tokens) if message["type"] == "model" else f"{message['tool']} {marker}"
+        return (
+            self._completion(message["body"], marker, tokens)
+            if message["type"] == "model"
+            else f"{message['tool']} {marker}"
+        )
 
     def _repeat(self, point: Point, tokens: int, *, is_effect: bool) -> None:
         cause = self._in_flight.pop(point)
@@ -226,15 +290,28 @@ class World:
         script = self._scripts.get(task, ())
         message: dict[str, Any] = {"role": "assistant", "content": f"Answer {marker}"}
         if turn < len(script):
-            calls = [self._tool_call(task, call, marker, index) for index, call in enumerate(script[turn])]
+            calls = [
+                self._tool_call(task, call, marker, index)
+                for index, call in enumerate(script[turn])
+            ]
             message = {"role": "assistant", "content": None, "tool_calls": calls}
         return {
             "id": f"chatcmpl-{marker}",
             "object": "chat.completion",
             "created": 1_760_000_000,
             "model": body["model"],
-            "choices": [{"index": 0, "message": message, "finish_reason": "tool_calls" if turn < len(script) else "stop"}],
-            "usage": {"prompt_tokens": tokens - 20, "completion_tokens": 20, "total_tokens": tokens},
+            "choices": [
+                {
+                    "index": 0,
+                    "message": message,
+                    "finish_reason": "tool_calls" if turn < len(script) else "stop",
+                }
+            ],
+            "usage": {
+                "prompt_tokens": tokens - 20,
+                "completion_tokens": 20,
+                "total_tokens": tokens,
+            },
         }
 
     def _tool_call(self, task: str, call: PlannedCall, marker: str, index: int) -> dict[str, Any]:
@@ -244,7 +321,10 @@ class World:
             self._scripts[argument], self._delegated_by[argument] = call.turns, marker
         elif call.tool in NEEDS_APPROVAL:
             self._decisions[call.tool, argument] = call.granted
-        function = {"name": self._spec.tool_name(call), "arguments": json.dumps({"input": argument})}
+        function = {
+            "name": self._spec.tool_name(call),
+            "arguments": json.dumps({"input": argument}),
+        }
         return {"id": f"call_{marker}_{index}", "type": "function", "function": function}
 
     def _problem(self, text: str) -> None:
@@ -256,7 +336,13 @@ def _position(body: dict[str, Any]) -> tuple[str, int]:
     """Return the task of a conversation and the number of turns that the model has taken in it."""
     content = next(message["content"] for message in body["messages"] if message["role"] == "user")
     task = content if isinstance(content, str) else content[0]["text"]
-    return task, len({call["id"].rpartition("_")[0] for message in body["messages"] for call in message.get("tool_calls") or ()})
+    return task, len(
+        {
+            call["id"].rpartition("_")[0]
+            for message in body["messages"]
+            for call in message.get("tool_calls") or ()
+        }
+    )
 
 
 def _short(text: str) -> str:

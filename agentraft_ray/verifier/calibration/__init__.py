@@ -1,4 +1,6 @@
-"""Measures a verifier on labelled outputs, and sets a threshold for each step that bounds its false alarms."""
+"""Measures a verifier on labelled outputs, and sets a threshold for each step that bounds its false
+alarms.
+"""
 
 from __future__ import annotations
 
@@ -7,4 +9,11 @@ from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
 from agentraft_ray.verifier.calibration._measurement import Proportion
 from agentraft_ray.verifier.calibration._verifier import CalibratedVerifier
 
-__all__ = ["CalibratedVerifier", "Calibration", "LabelledCase", "Proportion", "StepCalibration", "read_cases"]
+__all__ = [
+    "CalibratedVerifier",
+    "Calibration",
+    "LabelledCase",
+    "Proportion",
+    "StepCalibration",
+    "read_cases",
+]

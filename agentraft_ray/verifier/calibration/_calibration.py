@@ -19,7 +19,12 @@ from agentraft_ray.limits import FreshCalibration
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration._cases import LabelledCase
-from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, conformal_threshold, min_examples, score_of
+from agentraft_ray.verifier.calibration._conformal import (
+    MAX_SCORE,
+    conformal_threshold,
+    min_examples,
+    score_of,
+)
 from agentraft_ray.verifier.calibration._measurement import Proportion, verdicts_about
 
 __all__ = ["Calibration", "StepCalibration"]
@@ -31,11 +36,13 @@ _Judged = tuple[LabelledCase, VerificationResult]
 
 @dataclass(frozen=True)
 class StepCalibration:
-    """The calibration of one step. An output is *stopped* if it is rejected or the verifier abstains.
+    """The calibration of one step. An output is *stopped* if it is rejected or the verifier
+    abstains.
 
     Attributes:
         threshold: Outputs with a higher score are stopped. None if the verifier was only measured.
-        false_alarms: The right outputs that were stopped. If they set the threshold, this does not estimate the rate on new outputs.
+        false_alarms: The right outputs that were stopped. If they set the threshold, this does not
+            estimate the rate on new outputs.
         recall: The wrong outputs that were stopped. They never influence the threshold.
         faults: The number of cases that were left out because the verifier failed.
     """
@@ -48,13 +55,15 @@ class StepCalibration:
 
 @dataclass(frozen=True)
 class Calibration:
-    """The thresholds and error rates of one verifier, for each step. Apply it with `CalibratedVerifier`.
+    """The thresholds and error rates of one verifier, for each step. Apply it with
+    `CalibratedVerifier`.
 
     Attributes:
         verifier: The verifier's name.
         identity: The verifier's identity. The calibration is valid for no other.
         measured_at: The time of the measurement.
-        max_false_alarm_rate: The bound that the thresholds keep, or None if the verifier was only measured.
+        max_false_alarm_rate: The bound that the thresholds keep, or None if the verifier was only
+            measured.
         steps: The calibrated steps, by name.
         skipped: The steps that could not be calibrated, each with the reason.
         cost: The cost of all verdicts.
@@ -79,16 +88,18 @@ class Calibration:
         deadline_s: float = 120.0,
         progress: Callable[[int, int], object] | None = None,
     ) -> Self:
-        """Verify labelled outputs, and set a threshold for each step from its right outputs (split conformal prediction).
+        """Verify labelled outputs, and set a threshold for each step from its right outputs (split
+        conformal prediction).
 
-        If new right outputs are exchangeable with the labelled ones, at most `max_false_alarm_rate` of them are stopped, on average over
-        calibration sets. Cases with the same `group` count as one example.
+        If new right outputs are exchangeable with the labelled ones, at most `max_false_alarm_rate`
+        of them are stopped, on average over calibration sets. Cases with the same `group` count as
+        one example.
 
         Args:
             verifier: The verifier. A threshold requires a single verifier, not a panel or tiers.
             cases: The labelled outputs. Wrong outputs are optional, and measure the recall.
-            max_false_alarm_rate: The share of right outputs that may be stopped. A step needs ``ceil(1 / rate) - 1`` right outputs.
-                None measures the verifier as it is.
+            max_false_alarm_rate: The share of right outputs that may be stopped. A step needs
+                ``ceil(1 / rate) - 1`` right outputs. None measures the verifier as it is.
             max_concurrency: The number of verdicts in flight.
             deadline_s: The timeout of one verdict, in seconds.
             progress: Called after each verdict with the numbers of finished and of all verdicts.
@@ -98,24 +109,42 @@ class Calibration:
         """
         rate = _checked_rate(verifier, max_false_alarm_rate)
         by_step = _by_step(cases)
-        skipped = {name: reason for name, some in by_step.items() if (reason := _too_few(some, rate))}
+        skipped = {
+            name: reason for name, some in by_step.items() if (reason := _too_few(some, rate))
+        }
         asked = [case for name, some in by_step.items() if name not in skipped for case in some]
         verdicts = await verdicts_about(verifier, asked, max_concurrency, deadline_s, progress)
         steps = {}
         for name in sorted(by_step.keys() - skipped):
-            judged = [(case, verdict) for case, verdict in zip(asked, verdicts, strict=True) if _block_name(case.request.step.name) == name]
+            judged = [
+                (case, verdict)
+                for case, verdict in zip(asked, verdicts, strict=True)
+                if _block_name(case.request.step.name) == name
+            ]
             if isinstance(found := _calibrate(judged, rate), str):
                 skipped[name] = found
             else:
                 steps[name] = found
         if not steps:
             reasons = " ".join(f"{name}: {reason}" for name, reason in skipped.items())
-            raise InvalidConfig(f"No step could be calibrated. {reasons or 'There are no labelled cases.'}")
+            raise InvalidConfig(
+                f"No step could be calibrated. {reasons or 'There are no labelled cases.'}"
+            )
         cost = sum((verdict.cost for verdict in verdicts), FREE)
-        return cls(verifier.name, verifier.identity, datetime.now(UTC).replace(microsecond=0), rate, steps, skipped, cost)
+        return cls(
+            verifier.name,
+            verifier.identity,
+            datetime.now(UTC).replace(microsecond=0),
+            rate,
+            steps,
+            skipped,
+            cost,
+        )
 
     def step(self, name: str) -> StepCalibration | None:
-        """Return the calibration of a step, or None. The repeats of a step, such as ``draft[3]``, share one."""
+        """Return the calibration of a step, or None. The repeats of a step, such as ``draft[3]``,
+        share one.
+        """
         return self.steps.get(_block_name(name))
 
     @cached_property
@@ -124,16 +153,24 @@ class Calibration:
         return hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()[:12]
 
     def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
-        """Return the requirement that the calibration of `step` misses at `now` (seconds since the epoch), or None."""
+        """Return the requirement that the calibration of `step` misses at `now` (seconds since the
+        epoch), or None.
+        """
         found = self.step(step)
         if found is None:
             return f"does not cover step {step!r}"
         if not -1 <= (now - self.measured_at.timestamp()) / _DAY_S <= wanted.max_age_days:
-            return f"was measured on {self.measured_at:%Y-%m-%d}, not within the last {wanted.max_age_days:g} days"
+            return (
+                f"was measured on {self.measured_at:%Y-%m-%d}, not within the last "
+                f"{wanted.max_age_days:g} days"
+            )
         if (cases := found.false_alarms.of + found.recall.of) < wanted.min_cases:
             return f"was measured on {cases} cases, fewer than {wanted.min_cases}"
         if found.recall.low < wanted.min_recall:
-            return f"shows a recall of {found.recall}, whose lower bound is under {wanted.min_recall:.1%}"
+            return (
+                f"shows a recall of {found.recall}, whose lower bound is under "
+                f"{wanted.min_recall:.1%}"
+            )
         return None
 
     def report(self) -> str:
@@ -142,20 +179,31 @@ class Calibration:
         for name, step in self.steps.items():
             alarms = str(step.false_alarms)
             if step.threshold is not None:
-                alarms = f"at most {self.max_false_alarm_rate:.1%} (threshold {step.threshold:.3g}, {step.false_alarms.of} right outputs)"
+                alarms = (
+                    f"at most {self.max_false_alarm_rate:.1%} (threshold {step.threshold:.3g}, "
+                    f"{step.false_alarms.of} right outputs)"
+                )
             lines += [name, f"  false alarms  {alarms}", f"  recall        {step.recall}"]
             if step.faults:
                 lines.append(f"  faults        {step.faults}, left out")
         lines += [f"{name}\n  not calibrated: {reason}" for name, reason in self.skipped.items()]
         if self.cost.tokens:
-            lines.append(f"cost: {self.cost.tokens:,} tokens, {'unknown price' if self.cost.usd is None else f'${self.cost.usd:.4f}'}")
+            lines.append(
+                f"cost: {self.cost.tokens:,} tokens, "
+                f"{'unknown price' if self.cost.usd is None else f'${self.cost.usd:.4f}'}"
+            )
         return "\n".join(lines)
 
     def save(self, path: Path | str) -> None:
         """Write the calibration to a JSON file, atomically. The file contains no outputs."""
         target = Path(path).resolve()
         partial = target.with_name(f"{target.name}.partial")
-        partial.write_bytes(msgspec.json.format(msgspec.json.encode({"version": self.version, **msgspec.to_builtins(self)})) + b"\n")
+        partial.write_bytes(
+            msgspec.json.format(
+                msgspec.json.encode({"version": self.version, **msgspec.to_builtins(self)})
+            )
+            + b"\n"
+        )
         partial.replace(target)
 
     @classmethod
@@ -169,9 +217,15 @@ class Calibration:
             contents = msgspec.json.decode(Path(path).read_bytes())
             found = msgspec.convert(contents, cls)
         except (OSError, msgspec.MsgspecError) as error:
-            raise InvalidConfig(f"{path} must be a calibration file: {error}. Create one with `agentraft verifier calibrate`.") from error
+            raise InvalidConfig(
+                f"{path} must be a calibration file: {error}. Create one with `agentraft verifier "
+                "calibrate`."
+            ) from error
         if contents.get("version") != found.version:
-            raise InvalidConfig(f"{path} was edited: its contents do not match its version. Run `agentraft verifier calibrate` again.")
+            raise InvalidConfig(
+                f"{path} was edited: its contents do not match its version. Run `agentraft "
+                "verifier calibrate` again."
+            )
         return found
 
 
@@ -179,11 +233,14 @@ def _checked_rate(verifier: Verifier, rate: float | None) -> float | None:
     if rate is None:
         return None
     if not 0 < rate < 1:
-        raise InvalidConfig(f"max_false_alarm_rate must be above 0 and below 1, got {rate}. Pass 0.1 for 10%.")
+        raise InvalidConfig(
+            f"max_false_alarm_rate must be above 0 and below 1, got {rate}. Pass 0.1 for 10%."
+        )
     if not verifier.has_score:
         raise InvalidConfig(
-            f"A threshold requires a single, uncalibrated verifier, got {verifier.name}. Calibrate one member, then combine it with the "
-            "others. Without a false alarm rate, any verifier can be measured."
+            f"A threshold requires a single, uncalibrated verifier, got {verifier.name}. "
+            "Calibrate one member, then combine it with the others. Without a false alarm rate, "
+            "any verifier can be measured."
         )
     return float(rate)
 
@@ -196,12 +253,15 @@ def _by_step(cases: Iterable[LabelledCase]) -> dict[str, list[LabelledCase]]:
     """Return the cases of each step. A case without a group gets its own."""
     steps = defaultdict(list)
     for position, case in enumerate(cases):
-        steps[_block_name(case.request.step.name)].append(replace(case, group=case.group or f"\0{position}"))
+        steps[_block_name(case.request.step.name)].append(
+            replace(case, group=case.group or f"\0{position}")
+        )
     for name, some in steps.items():
         if len(pipelines := sorted({case.pipeline for case in some} - {""})) > 1:
             raise InvalidConfig(
-                f"The cases of step {name!r} must come from one pipeline, got {', '.join(pipelines)}. Select one with --pipeline, or "
-                "filter by LabelledCase.pipeline."
+                f"The cases of step {name!r} must come from one pipeline, got "
+                f"{', '.join(pipelines)}. Select one with --pipeline, or filter by "
+                "LabelledCase.pipeline."
             )
     return steps
 
@@ -210,7 +270,10 @@ def _too_few(cases: Iterable[LabelledCase], rate: float | None) -> str | None:
     count = len({case.group for case in cases if case.is_right})
     if rate is None or count >= (needed := min_examples(rate)):
         return None
-    return f"{rate:.1%} false alarms require right outputs for {needed} different requests, got {count}. Label {needed - count} more."
+    return (
+        f"{rate:.1%} false alarms require right outputs for {needed} different requests, got "
+        f"{count}. Label {needed - count} more."
+    )
 
 
 def _calibrate(cases: Sequence[_Judged], rate: float | None) -> StepCalibration | str:
@@ -218,23 +281,40 @@ def _calibrate(cases: Sequence[_Judged], rate: float | None) -> StepCalibration 
     judged = [(case, verdict) for case, verdict in cases if verdict.kind is not VerdictKind.FAULT]
     faults = [verdict for _, verdict in cases if verdict.kind is VerdictKind.FAULT]
     if not judged or _too_few((case for case, _ in judged), rate):
-        return f"The verifier failed on {len(faults)} of {len(cases)} cases, which leaves too few. First failure: {faults[0].reasoning}"
-    right, wrong = ([one for one in judged if one[0].is_right is is_right] for is_right in (True, False))
+        return (
+            f"The verifier failed on {len(faults)} of {len(cases)} cases, which leaves too few. "
+            f"First failure: {faults[0].reasoning}"
+        )
+    right, wrong = (
+        [one for one in judged if one[0].is_right is is_right] for is_right in (True, False)
+    )
     threshold = None
     if rate is not None:
         groups = defaultdict(list)
         for case, verdict in right:
             groups[case.group].append(score_of(verdict))
         threshold = conformal_threshold(groups.values(), rate)
-        tied = [case.group for case, verdict in right if not verdict.passed and score_of(verdict) == threshold]
-        if threshold >= MAX_SCORE or (len(set(tied)) > 1 and all(score_of(verdict) <= threshold for _, verdict in judged)):
+        tied = [
+            case.group
+            for case, verdict in right
+            if not verdict.passed and score_of(verdict) == threshold
+        ]
+        if threshold >= MAX_SCORE or (
+            len(set(tied)) > 1 and all(score_of(verdict) <= threshold for _, verdict in judged)
+        ):
             return (
-                f"The verifier gives {len(tied)} of {len(right)} right outputs its highest score, so no useful threshold keeps {rate:.1%}. "
-                "Label more outputs, allow more false alarms, or change the verifier."
+                f"The verifier gives {len(tied)} of {len(right)} right outputs its highest score, "
+                f"so no useful threshold keeps {rate:.1%}. Label more outputs, allow more false "
+                "alarms, or change the verifier."
             )
-    return StepCalibration(threshold, _stopped(right, threshold), _stopped(wrong, threshold), len(faults))
+    return StepCalibration(
+        threshold, _stopped(right, threshold), _stopped(wrong, threshold), len(faults)
+    )
 
 
 def _stopped(judged: Sequence[_Judged], threshold: float | None) -> Proportion:
-    count = sum(not verdict.passed if threshold is None else score_of(verdict) > threshold for _, verdict in judged)
+    count = sum(
+        not verdict.passed if threshold is None else score_of(verdict) > threshold
+        for _, verdict in judged
+    )
     return Proportion(count, len(judged), len({case.group for case, _ in judged}))

@@ -1,7 +1,8 @@
 """Split conformal thresholds, computed from the scores of right outputs alone.
 
-Outputs of one group share the weight of one example (Lee, Barber and Willett, "Distribution-free inference with hierarchical data",
-arXiv:2306.06342). With one output per group, the threshold is the ``ceil((n + 1) * (1 - rate))``-th lowest of n scores.
+Outputs of one group share the weight of one example (Lee, Barber and Willett, "Distribution-free
+inference with hierarchical data", arXiv:2306.06342). With one output per group, the threshold is
+the ``ceil((n + 1) * (1 - rate))``-th lowest of n scores.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ MAX_SCORE = 1.0
 
 
 def score_of(verdict: VerificationResult) -> float:
-    """Return how suspect the output is, from 0 to 1. Facts, faults and abstentions without a confidence have `MAX_SCORE`."""
+    """Return how suspect the output is, from 0 to 1. Facts, faults and abstentions without a
+    confidence have `MAX_SCORE`.
+    """
     if verdict.is_fact or verdict.kind is VerdictKind.FAULT:
         return MAX_SCORE
     if verdict.score is not None:
@@ -39,16 +42,21 @@ def min_examples(rate: float) -> int:
 
 
 def conformal_threshold(groups: Collection[Sequence[float]], rate: float) -> float:
-    """Return the lowest threshold that a score of a new group exceeds with a probability of at most `rate`.
+    """Return the lowest threshold that a score of a new group exceeds with a probability of at most
+    `rate`.
 
-    A score equal to the threshold passes, so ties can only lower the rate. With too few groups the result is `MAX_SCORE`.
+    A score equal to the threshold passes, so ties can only lower the rate. With too few groups the
+    result is `MAX_SCORE`.
 
     >>> conformal_threshold([[n / 100] for n in range(1, 20)], 0.1)
     0.18
     """
-    allowed = Fraction(str(rate)) * (len(groups) + 1) - 1  # exact: in floats, 0.29 * 100 is less than 29
+    # Exact: in floats, 0.29 * 100 is less than 29.
+    allowed = Fraction(str(rate)) * (len(groups) + 1) - 1
     if allowed >= 0:
-        for score, size in sorted(((score, len(group)) for group in groups for score in group), reverse=True):
+        for score, size in sorted(
+            ((score, len(group)) for group in groups for score in group), reverse=True
+        ):
             allowed -= Fraction(1, size)
             if allowed < 0:
                 return score

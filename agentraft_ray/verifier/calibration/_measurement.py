@@ -21,10 +21,12 @@ _Z = 1.959963984540054  # 95%, two-sided
 
 @dataclass(frozen=True, slots=True)
 class Proportion:
-    """`count` of `of` cases, with Wilson's 95% score interval (E. B. Wilson, JASA 22 (1927), 209-212).
+    """`count` of `of` cases, with Wilson's 95% score interval (E. B. Wilson, JASA 22 (1927),
+    209-212).
 
-    Cases of one group, such as several outputs for the same request, say little more than one of them; with fewer `groups` than
-    cases the interval is that of so many cases, which is the widest that it can be.
+    Cases of one group, such as several outputs for the same request, say little more than one of
+    them; with fewer `groups` than cases the interval is that of so many cases, which is the widest
+    that it can be.
 
     >>> Proportion(8, 10)
     8/10 = 80.0% (49.0 to 94.3)
@@ -62,16 +64,26 @@ class Proportion:
     def __str__(self) -> str:
         if self.rate is None:
             return "no cases"
-        return f"{self.count}/{self.of} = {self.rate:.1%} ({100 * self.low:.1f} to {100 * self.high:.1f})"
+        return (
+            f"{self.count}/{self.of} = {self.rate:.1%} ({100 * self.low:.1f} to "
+            f"{100 * self.high:.1f})"
+        )
 
     __repr__ = __str__
 
 
 def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
-    """Return the probability that a wrong output scores higher than a right one. Ties count half; NaN without both kinds."""
+    """Return the probability that a wrong output scores higher than a right one. Ties count half;
+    NaN without both kinds.
+    """
     ordered = sorted(right)
     pairs = len(ordered) * len(wrong)
-    return sum(bisect_left(ordered, score) + bisect_right(ordered, score) for score in wrong) / (2 * pairs) if pairs else math.nan
+    return (
+        sum(bisect_left(ordered, score) + bisect_right(ordered, score) for score in wrong)
+        / (2 * pairs)
+        if pairs
+        else math.nan
+    )
 
 
 async def verdicts_about(
@@ -99,7 +111,9 @@ async def verdicts_about(
 
 
 def verifier_at(path: str) -> Verifier:
-    """The verifier at an import path, or what a function there makes. Raises InvalidConfig for anything else."""
+    """The verifier at an import path, or what a function there makes. Raises InvalidConfig for
+    anything else.
+    """
     try:
         found = pkgutil.resolve_name(path)
     except (ValueError, ImportError, AttributeError) as problem:

@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import CORRECTION_HINTS, ErrorType, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import CalibrationSummary, Verifier, VerifyInput, ask, ask_now, nonblocking, settable
+from agentraft_ray.verifier.base import (
+    CalibrationSummary,
+    Verifier,
+    VerifyInput,
+    ask,
+    ask_now,
+    nonblocking,
+    settable,
+)
 from agentraft_ray.verifier.calibration._calibration import Calibration
 from agentraft_ray.verifier.calibration._conformal import score_of
 
@@ -20,14 +28,17 @@ __all__ = ["CalibratedVerifier"]
 
 
 class CalibratedVerifier(Verifier):
-    """A verifier that passes an output exactly if its score is at most the calibrated threshold of the step.
+    """A verifier that passes an output exactly if its score is at most the calibrated threshold of
+    the step.
 
-    The threshold can be stricter or more lenient than the verifier's own. It never overrules a fault, a rejection that is a fact or has
-    confidence 1, or an abstention without a confidence. On steps without a threshold, the verifier's own verdict stands.
+    The threshold can be stricter or more lenient than the verifier's own. It never overrules a
+    fault, a rejection that is a fact or has confidence 1, or an abstention without a confidence. On
+    steps without a threshold, the verifier's own verdict stands.
 
     Args:
         verifier: The verifier that was calibrated.
-        calibration: The calibration, or the path of its file. The file is read here, so cluster nodes do not need it.
+        calibration: The calibration, or the path of its file. The file is read here, so cluster
+            nodes do not need it.
         error_type: The class of a rejection if `verifier` itself passed the output.
 
     Raises:
@@ -35,17 +46,24 @@ class CalibratedVerifier(Verifier):
     """
 
     def __init__(
-        self, verifier: Verifier, calibration: Calibration | Path | str, *, error_type: ErrorType = ErrorType.HALLUCINATION
+        self,
+        verifier: Verifier,
+        calibration: Calibration | Path | str,
+        *,
+        error_type: ErrorType = ErrorType.HALLUCINATION,
     ) -> None:
         self.verifier = verifier
-        self.calibration = calibration if isinstance(calibration, Calibration) else Calibration.load(calibration)
+        self.calibration = (
+            calibration if isinstance(calibration, Calibration) else Calibration.load(calibration)
+        )
         self._error_type = ErrorType(error_type)
         if self._error_type is ErrorType.NONE:
             raise InvalidConfig("error_type must be a class of error, got NONE.")
         if verifier.identity != self.calibration.identity:
             raise InvalidConfig(
-                f"The calibration was made for another verifier: it requires {self.calibration.identity}, got {verifier.identity}. "
-                "Run `agentraft verifier calibrate` again."
+                "The calibration was made for another verifier: it requires "
+                f"{self.calibration.identity}, got {verifier.identity}. Run `agentraft verifier "
+                "calibrate` again."
             )
 
     @settable
@@ -54,7 +72,9 @@ class CalibratedVerifier(Verifier):
 
     @property
     def identity(self) -> str:
-        return f"calibrated({self.verifier.identity}, {self.calibration.version}, {self._error_type})"
+        return (
+            f"calibrated({self.verifier.identity}, {self.calibration.version}, {self._error_type})"
+        )
 
     @property
     def has_score(self) -> bool:
@@ -83,7 +103,9 @@ class CalibratedVerifier(Verifier):
         verdict = ask_now(self.verifier, request)
         return None if verdict is None else self._apply(verdict, request)
 
-    async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
+    async def second_opinion(
+        self, request: VerifyInput, previous: str
+    ) -> VerificationResult | None:
         return await self.verifier.second_opinion(request, previous)
 
     def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult:
@@ -93,9 +115,27 @@ class CalibratedVerifier(Verifier):
         verdict, score = replace(verdict, calibration=self.calibration.version), score_of(verdict)
         if step.threshold is None or verdict.passed == (score <= step.threshold):
             return verdict
-        reasoning = f"The score {score:.3g} is {'above' if verdict.passed else 'within'} the calibrated threshold {step.threshold:.3g}."
+        reasoning = (
+            f"The score {score:.3g} is {'above' if verdict.passed else 'within'} the calibrated "
+            f"threshold {step.threshold:.3g}."
+        )
         verdict = replace(verdict, reasoning=f"{reasoning} {verdict.reasoning}".rstrip())
         if verdict.passed:
             hint = verdict.hint or CORRECTION_HINTS.get(self._error_type)
-            return replace(verdict, passed=False, kind=VerdictKind.REJECT, error_type=self._error_type, confidence=score, hint=hint)
-        return replace(verdict, passed=True, kind=VerdictKind.PASS, error_type=ErrorType.NONE, confidence=1 - score, hint=None, blame=None)
+            return replace(
+                verdict,
+                passed=False,
+                kind=VerdictKind.REJECT,
+                error_type=self._error_type,
+                confidence=score,
+                hint=hint,
+            )
+        return replace(
+            verdict,
+            passed=True,
+            kind=VerdictKind.PASS,
+            error_type=ErrorType.NONE,
+            confidence=1 - score,
+            hint=None,
+            blame=None,
+        )

@@ -1,4 +1,6 @@
-"""Verifiers and classifiers that run on vLLM's server. AgentRaft starts the server as a child process and never imports vLLM."""
+"""Verifiers and classifiers that run on vLLM's server. AgentRaft starts the server as a child
+process and never imports vLLM.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +13,13 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.vllm._settings import Scaling
     from agentraft_ray.verifier.vllm._verifier import VLLMVerifier
 else:
-    __getattr__, __dir__ = exports(__name__, {"_served_model": "VLLMPairClassifier", "_settings": "Scaling", "_verifier": "VLLMVerifier"})
+    __getattr__, __dir__ = exports(
+        __name__,
+        {
+            "_served_model": "VLLMPairClassifier",
+            "_settings": "Scaling",
+            "_verifier": "VLLMVerifier",
+        },
+    )
 
 __all__ = ["Scaling", "VLLMPairClassifier", "VLLMVerifier"]

@@ -19,7 +19,8 @@ __all__ = ["ServerClient"]
 
 _MAX_LOGPROBS = 20  # per token; vLLM's default limit
 _MAX_BODY_BYTES = 16 * 1024 * 1024
-_KEEP_ALIVE_S = 3.0  # vLLM closes idle connections after 5 s, and a request on a closing connection fails
+# vLLM closes idle connections after 5 s, and a request on a closing connection fails.
+_KEEP_ALIVE_S = 3.0
 
 
 class _StatusError(Exception):
@@ -29,7 +30,9 @@ class _StatusError(Exception):
 
 
 class ServerClient:
-    """A connection pool for one server. It belongs to the event loop that opened it, and sets no timeout on responses."""
+    """A connection pool for one server. It belongs to the event loop that opened it, and sets no
+    timeout on responses.
+    """
 
     def __init__(self, base_url: str, session: Any, source: str) -> None:
         self._base_url = base_url
@@ -37,7 +40,14 @@ class ServerClient:
         self._source = source
 
     @classmethod
-    async def open(cls, address: str, source: str, *, api_key: str | None = None, connect_timeout_s: float | None = None) -> ServerClient:
+    async def open(
+        cls,
+        address: str,
+        source: str,
+        *,
+        api_key: str | None = None,
+        connect_timeout_s: float | None = None,
+    ) -> ServerClient:
         """Create a client.
 
         Args:
@@ -54,7 +64,9 @@ class ServerClient:
         is_socket = address.startswith("/")
         pool = {"limit": 0, "keepalive_timeout": _KEEP_ALIVE_S}
         session = aiohttp.ClientSession(
-            connector=aiohttp.UnixConnector(address, **pool) if is_socket else aiohttp.TCPConnector(**pool),
+            connector=aiohttp.UnixConnector(address, **pool)
+            if is_socket
+            else aiohttp.TCPConnector(**pool),
             headers={"Authorization": f"Bearer {api_key}"} if api_key else {},
             timeout=aiohttp.ClientTimeout(total=None, connect=connect_timeout_s),
         )
@@ -65,9 +77,15 @@ class ServerClient:
         await self._session.close()
 
     async def score(
-        self, model: str, mode: Mode, inputs: Sequence[Input], engine: str, form: JudgeForm | None = None
+        self,
+        model: str,
+        mode: Mode,
+        inputs: Sequence[Input],
+        engine: str,
+        form: JudgeForm | None = None,
     ) -> Scores | VerifierFault:
-        """Score the inputs without truncating them. Cancellation closes the connection, and vLLM then aborts the request.
+        """Score the inputs without truncating them. Cancellation closes the connection, and vLLM
+        then aborts the request.
 
         Args:
             model: The server's name for the model or adapter.
@@ -95,9 +113,13 @@ class ServerClient:
             return self._fault(error)
 
     async def load_adapter(self, name: str, path: str) -> VerifierFault | None:
-        """Load a LoRA adapter. A server that already has an adapter with this name returns status 400."""
+        """Load a LoRA adapter. A server that already has an adapter with this name returns status
+        400.
+        """
         try:
-            await self._request("POST", "/v1/load_lora_adapter", {"lora_name": name, "lora_path": path})
+            await self._request(
+                "POST", "/v1/load_lora_adapter", {"lora_name": name, "lora_path": path}
+            )
         except Exception as error:  # noqa: BLE001 - as above
             return self._fault(error)
         return None
@@ -106,27 +128,45 @@ class ServerClient:
         response = await self._request("POST", "/classify", {"model": model, "input": list(texts)})
         rows = _rows(response)
         probabilities = [[float(share) for share in row["probs"]] for row in rows]
-        return Scores(probabilities, _tokens(response), engine, tuple(str(row["label"]) for row in rows))
+        return Scores(
+            probabilities, _tokens(response), engine, tuple(str(row["label"]) for row in rows)
+        )
 
     async def _score_pairs(self, model: str, pairs: Sequence[Input], engine: str) -> Scores:
         # The activation depends on the model's configuration, so request the logit.
         texts = {"queries": [pair[0] for pair in pairs], "documents": [pair[1] for pair in pairs]}
-        response = await self._request("POST", "/score", {"model": model, "use_activation": False, **texts})
-        return Scores([[_sigmoid(float(row["score"]))] for row in _rows(response)], _tokens(response), engine)
+        response = await self._request(
+            "POST", "/score", {"model": model, "use_activation": False, **texts}
+        )
+        return Scores(
+            [[_sigmoid(float(row["score"]))] for row in _rows(response)], _tokens(response), engine
+        )
 
-    async def _generate(self, model: str, texts: Sequence[Input], engine: str, form: JudgeForm | None) -> Scores:
-        bodies = [{"model": model, **(form.body(str(text)) if form else _letter_body(str(text)))} for text in texts]
-        requests = [asyncio.ensure_future(self._request("POST", "/v1/chat/completions", body)) for body in bodies]
+    async def _generate(
+        self, model: str, texts: Sequence[Input], engine: str, form: JudgeForm | None
+    ) -> Scores:
+        bodies = [
+            {"model": model, **(form.body(str(text)) if form else _letter_body(str(text)))}
+            for text in texts
+        ]
+        requests = [
+            asyncio.ensure_future(self._request("POST", "/v1/chat/completions", body))
+            for body in bodies
+        ]
         try:
             responses = await asyncio.gather(*requests)
         finally:
             for request in requests:
                 request.cancel()
         answers = [response["choices"][0]["logprobs"]["content"] for response in responses]
-        probabilities = [form.shares(tokens) if form else _letter_shares(tokens) for tokens in answers]
+        probabilities = [
+            form.shares(tokens) if form else _letter_shares(tokens) for tokens in answers
+        ]
         return Scores(probabilities, sum(map(_tokens, responses)), engine)
 
-    async def _request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
+    async def _request(
+        self, method: str, path: str, body: Mapping[str, Any] | None = None
+    ) -> Mapping[str, Any]:
         async with self._session.request(method, self._base_url + path, json=body) as response:
             if (response.content_length or 0) > _MAX_BODY_BYTES:
                 raise ValueError(f"the response has {response.content_length} bytes")
@@ -145,13 +185,20 @@ class ServerClient:
         if isinstance(error, _StatusError):
             return fault_of_status(error.status, str(error), self._source, {})
         if isinstance(error, (LookupError, TypeError, ValueError, AttributeError)):
-            return VerifierFault(FaultKind.MALFORMED, f"the server's response has no scores: {brief(error)}", self._source)
+            return VerifierFault(
+                FaultKind.MALFORMED,
+                f"the server's response has no scores: {brief(error)}",
+                self._source,
+            )
         return fault_of_raise(error, self._source)
 
 
 def _letter_body(text: str) -> dict[str, Any]:
     return {
-        "messages": [{"role": "system", "content": LABEL_SYSTEM}, {"role": "user", "content": text}],
+        "messages": [
+            {"role": "system", "content": LABEL_SYSTEM},
+            {"role": "user", "content": text},
+        ],
         "temperature": 0.0,
         "max_tokens": 1,
         "logprobs": True,
@@ -178,4 +225,8 @@ def _sigmoid(logit: float) -> float:
 
 def _error_message(body: Mapping[str, Any]) -> str:
     error = body.get("error")
-    return str(error.get("message") if isinstance(error, dict) else body.get("message") or body.get("detail") or body)
+    return str(
+        error.get("message")
+        if isinstance(error, dict)
+        else body.get("message") or body.get("detail") or body
+    )

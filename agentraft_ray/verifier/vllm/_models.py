@@ -1,4 +1,6 @@
-"""The files of a model or adapter, checked before a server starts. Uses neither torch nor the network."""
+"""The files of a model or adapter, checked before a server starts. Uses neither torch nor the
+network.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +18,30 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._prompt import LABELS, PASS
 from agentraft_ray.verifier.vllm._settings import MAX_PROMPT_TOKENS, EngineSettings
 
-__all__ = ["Adapter", "Kind", "ModelFiles", "check_adapter", "digest_of_model", "is_quantized", "label_of", "open_model", "servable_path"]
+__all__ = [
+    "Adapter",
+    "Kind",
+    "ModelFiles",
+    "check_adapter",
+    "digest_of_model",
+    "is_quantized",
+    "label_of",
+    "open_model",
+    "servable_path",
+]
 
 _HEADER_BYTES_MAX = 100 * 1024 * 1024
 _TOKENIZERS = ("tokenizer.json", "tokenizer.model", "vocab.txt", "vocab.json")
-_COUNTED = ("config.json", "tokenizer_config.json", "chat_template.jinja")  # and the first of `_TOKENIZERS`: engines read no other
+# And the first of `_TOKENIZERS`: engines read no other.
+_COUNTED = ("config.json", "tokenizer_config.json", "chat_template.jinja")
 _PASSES = {PASS, "NONE", "OK"}
 _ADAPTER_CONFIG = "adapter_config.json"
 _ROBERTA_TYPES = ("roberta", "xlm-roberta", "camembert")
 
 Kind = Literal["classify", "generate", "pairs"]
-"""What a model must be: a classifier over the error classes, an instruct model, or a sequence classifier with any labels."""
+"""What a model must be: a classifier over the error classes, an instruct model, or a sequence
+classifier with any labels.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,14 +76,17 @@ class ModelFiles:
     adapter: Adapter | None = None
 
 
-def open_model(model: str | os.PathLike[str], kind: Kind, revision: str = "", *, is_remote: bool = False) -> ModelFiles:
+def open_model(
+    model: str | os.PathLike[str], kind: Kind, revision: str = "", *, is_remote: bool = False
+) -> ModelFiles:
     """Check a model or a LoRA adapter in Hugging Face's format.
 
     Args:
         model: A directory, or the id of a model in the local Hugging Face cache.
         kind: See `Kind`.
         revision: The revision of a model from the hub.
-        is_remote: Whether another machine serves the model. A hub id then needs no local files, except for a pair classifier.
+        is_remote: Whether another machine serves the model. A hub id then needs no local files,
+            except for a pair classifier.
 
     Raises:
         InvalidConfig: The files are missing or truncated, or the model is of another kind.
@@ -76,7 +94,9 @@ def open_model(model: str | os.PathLike[str], kind: Kind, revision: str = "", *,
     name = os.fspath(model)
     if is_remote and kind != "pairs" and not Path(name).expanduser().is_dir():
         _check_hub_id(name)
-        return ModelFiles(name, f"{name}@{revision}" if revision else name, "", LABELS, MAX_PROMPT_TOKENS)
+        return ModelFiles(
+            name, f"{name}@{revision}" if revision else name, "", LABELS, MAX_PROMPT_TOKENS
+        )
     path = _directory(name, revision)
     is_local = Path(name).expanduser().is_dir()
     location, title = (str(path), path.name) if is_local else (name, name)
@@ -85,15 +105,24 @@ def open_model(model: str | os.PathLike[str], kind: Kind, revision: str = "", *,
     config = _json(path / _ADAPTER_CONFIG)
     base = str(config.get("base_model_name_or_path") or "")
     if config.get("peft_type") != "LORA" or not base:
-        raise InvalidConfig(f"{path} must be a LoRA adapter that names its base model. Check {_ADAPTER_CONFIG}.")
+        raise InvalidConfig(
+            f"{path} must be a LoRA adapter that names its base model. Check {_ADAPTER_CONFIG}."
+        )
     if revision:
-        raise InvalidConfig(f"revision must be omitted for an adapter, got {revision!r}. Pass the adapter's directory.")
+        raise InvalidConfig(
+            f"revision must be omitted for an adapter, got {revision!r}. Pass the adapter's "
+            "directory."
+        )
     rank = max([int(config.get("r", 8)), *(config.get("rank_pattern") or {}).values()])
-    return replace(open_model(base, kind), name=title, adapter=Adapter(str(path), _adapter_digest(path), rank))
+    return replace(
+        open_model(base, kind), name=title, adapter=Adapter(str(path), _adapter_digest(path), rank)
+    )
 
 
 def servable_path(settings: EngineSettings) -> str:
-    """Return the directory of the model on this machine. Raises InvalidConfig if its files differ from the verifier's."""
+    """Return the directory of the model on this machine. Raises InvalidConfig if its files differ
+    from the verifier's.
+    """
     path = _directory(settings.model, settings.revision)
     _check_digest(settings.model, digest_of_model(path), settings.digest)
     return str(path)
@@ -101,19 +130,24 @@ def servable_path(settings: EngineSettings) -> str:
 
 def check_adapter(settings: EngineSettings) -> None:
     """Raise InvalidConfig if the adapter's files on this machine differ from the verifier's."""
-    _check_digest(settings.adapter, _adapter_digest(Path(settings.adapter)), settings.adapter_digest)
+    _check_digest(
+        settings.adapter, _adapter_digest(Path(settings.adapter)), settings.adapter_digest
+    )
 
 
 def _check_digest(name: str, found: str, expected: str) -> None:
     if expected not in ("", found):
         raise InvalidConfig(
-            f"{name} must have the same files on every machine, got digest {found[:12]} instead of {expected[:12]}. Copy it again."
+            f"{name} must have the same files on every machine, got digest {found[:12]} instead "
+            f"of {expected[:12]}. Copy it again."
         )
 
 
 def _check_hub_id(name: str) -> None:
     if name.startswith(("/", ".", "~")) or name.count("/") != 1:
-        raise InvalidConfig(f"{name} is no directory, and no id of a model on a hub (owner/name) either")
+        raise InvalidConfig(
+            f"{name} is no directory, and no id of a model on a hub (owner/name) either"
+        )
 
 
 def _directory(name: str, revision: str) -> Path:
@@ -125,7 +159,9 @@ def _directory(name: str, revision: str) -> Path:
 
 
 def is_quantized(path: str) -> bool:
-    """Whether the weights in a directory are packed, which leaves vLLM little choice of a number format."""
+    """Whether the weights in a directory are packed, which leaves vLLM little choice of a number
+    format.
+    """
     return bool(_json(Path(path) / "config.json").get("quantization_config"))
 
 
@@ -142,40 +178,60 @@ def _plain(path: Path, name: str, model: str, kind: Kind) -> ModelFiles:
     config = _json(path / "config.json")
     architecture = str((config.get("architectures") or ["none"])[0])
     if kind != "generate" and not architecture.endswith("ForSequenceClassification"):
-        raise InvalidConfig(f"{path} holds {architecture}, which has no head over classes; use mode='generate', or train one")
+        raise InvalidConfig(
+            f"{path} holds {architecture}, which has no head over classes; use mode='generate', "
+            "or train one"
+        )
     if kind == "generate" and architecture.endswith(("ForSequenceClassification", "Model")):
-        raise InvalidConfig(f"{path} holds {architecture}, which writes no text; use mode='classify'")
+        raise InvalidConfig(
+            f"{path} holds {architecture}, which writes no text; use mode='classify'"
+        )
     if _tokenizer_file(path) == "tokenizer.json":
         _json(path / "tokenizer.json")
     if kind == "generate" and not _has_chat_template(path):
-        raise InvalidConfig(f"{path} has no chat template, so it is no instruct model; mode='generate' needs one")
+        raise InvalidConfig(
+            f"{path} has no chat template, so it is no instruct model; mode='generate' needs one"
+        )
     labels = LABELS if kind == "generate" else _head_labels(path, config)
     labels = _error_labels(path, labels) if kind == "classify" else labels
     shapes = [shape for file in _weights(path) for shape in _shapes(file)]
     if kind != "generate" and not any(shape[:1] == [len(labels)] for shape in shapes):
-        raise InvalidConfig(f"{path} has no weights for a head over {len(labels)} labels, which its config.json names; export it again")
-    longest = int((config.get("text_config") or config).get("max_position_embeddings") or MAX_PROMPT_TOKENS)
+        raise InvalidConfig(
+            f"{path} has no weights for a head over {len(labels)} labels, which its config.json "
+            "names; export it again"
+        )
+    longest = int(
+        (config.get("text_config") or config).get("max_position_embeddings") or MAX_PROMPT_TOKENS
+    )
     longest -= 2 if config.get("model_type") in _ROBERTA_TYPES else 0  # their positions start at 2
     separator = _pair_separator(path, config) if kind == "pairs" and len(labels) > 1 else ""
-    return ModelFiles(model, name, digest_of_model(path), labels, min(longest, MAX_PROMPT_TOKENS), separator)
+    return ModelFiles(
+        model, name, digest_of_model(path), labels, min(longest, MAX_PROMPT_TOKENS), separator
+    )
 
 
 def _pair_separator(path: Path, config: dict[str, Any]) -> str:
     """Return the text that makes one string tokenize like a pair.
 
-    vLLM accepts pairs only for models with one label. Other models receive a single text, in which all token types are 0.
+    vLLM accepts pairs only for models with one label. Other models receive a single text, in which
+    all token types are 0.
     """
     tokenizer = _json(path / "tokenizer_config.json")
-    if int(config.get("type_vocab_size") or 0) > 1 and "token_type_ids" in tokenizer.get("model_input_names", ["token_type_ids"]):
+    if int(config.get("type_vocab_size") or 0) > 1 and "token_type_ids" in tokenizer.get(
+        "model_input_names", ["token_type_ids"]
+    ):
         raise InvalidConfig(
-            f"{path} must have one label or use no token types, because vLLM passes token types only to models with one label. "
-            "Export a head with two labels as one label whose weights are the difference of the two, or train without token types "
+            f"{path} must have one label or use no token types, because vLLM passes token types "
+            "only to models with one label. Export a head with two labels as one label whose "
+            "weights are the difference of the two, or train without token types "
             '(model_input_names=["input_ids", "attention_mask"] in the tokenizer).'
         )
     separator = tokenizer.get("sep_token")
     separator = separator.get("content") if isinstance(separator, dict) else separator
     if not separator:
-        raise InvalidConfig(f"{path} must name a sep_token in tokenizer_config.json, or have one label.")
+        raise InvalidConfig(
+            f"{path} must name a sep_token in tokenizer_config.json, or have one label."
+        )
     return str(separator) * (2 if config.get("model_type") in _ROBERTA_TYPES else 1)
 
 
@@ -183,23 +239,36 @@ def _tokenizer_file(path: Path) -> str:
     for name in _TOKENIZERS:
         if (path / name).exists():
             return name
-    raise InvalidConfig(f"{path} has no tokenizer ({', '.join(_TOKENIZERS)}); the directory is incomplete, copy it again")
+    raise InvalidConfig(
+        f"{path} has no tokenizer ({', '.join(_TOKENIZERS)}); the directory is incomplete, copy "
+        "it again"
+    )
 
 
 def _head_labels(path: Path, config: dict[str, Any]) -> tuple[str, ...]:
-    labels = config.get("id2label") or {0: "LABEL_0", 1: "LABEL_1"}  # transformers omits its default
+    # Transformers omits its default.
+    labels = config.get("id2label") or {0: "LABEL_0", 1: "LABEL_1"}
     try:
-        return tuple(str(label) for _, label in sorted((int(at), label) for at, label in labels.items()))
+        return tuple(
+            str(label) for _, label in sorted((int(at), label) for at, label in labels.items())
+        )
     except (AttributeError, TypeError, ValueError):
-        raise InvalidConfig(f"{path}: id2label={labels!r} in its config.json does not number labels") from None
+        raise InvalidConfig(
+            f"{path}: id2label={labels!r} in its config.json does not number labels"
+        ) from None
 
 
 def _error_labels(model: Path, named: tuple[str, ...]) -> tuple[str, ...]:
     found = tuple(map(label_of, named))
-    if len(set(found)) != len(found) or PASS not in found or len(found) < 2 or not set(found) <= set(LABELS):
+    if (
+        len(set(found)) != len(found)
+        or PASS not in found
+        or len(found) < 2
+        or not set(found) <= set(LABELS)
+    ):
         raise InvalidConfig(
-            f"{model}: the labels of its head are {', '.join(named) or 'not named'}; they must be {PASS} and classes of errors:"
-            f" {', '.join(LABELS[1:])} (id2label in config.json)"
+            f"{model}: the labels of its head are {', '.join(named) or 'not named'}; they must be "
+            f"{PASS} and classes of errors: {', '.join(LABELS[1:])} (id2label in config.json)"
         )
     return found
 
@@ -215,7 +284,9 @@ def _json(file: Path) -> dict[str, Any]:
     try:
         found = json.loads(file.read_text(encoding="utf-8"))
     except FileNotFoundError:
-        raise InvalidConfig(f"{file} is missing: the directory holds no model, or only a part of one") from None
+        raise InvalidConfig(
+            f"{file} is missing: the directory holds no model, or only a part of one"
+        ) from None
     except (OSError, ValueError) as problem:
         raise InvalidConfig(f"{file} cannot be read: {problem}; copy it again") from None
     if not isinstance(found, dict):
@@ -232,12 +303,17 @@ def _weights(path: Path) -> list[Path]:
         files = sorted(path.glob("*.safetensors"))
     missing = [file.name for file in files if not file.exists()]
     if missing or not files:
-        raise InvalidConfig(f"{path} has no weights: {', '.join(missing) or '*.safetensors'} missing; copy or export it again")
+        raise InvalidConfig(
+            f"{path} has no weights: {', '.join(missing) or '*.safetensors'} missing; copy or "
+            "export it again"
+        )
     return files
 
 
 def _shapes(file: Path) -> list[list[int]]:
-    """The shapes in a safetensors file that is as long as its own header says (huggingface/safetensors, format of version 0.x)."""
+    """The shapes in a safetensors file that is as long as its own header says
+    (huggingface/safetensors, format of version 0.x).
+    """
     size = file.stat().st_size
     try:
         with file.open("rb") as data:
@@ -247,9 +323,14 @@ def _shapes(file: Path) -> list[list[int]]:
         ends = 8 + length + max((tensor["data_offsets"][1] for tensor in tensors), default=0)
         shapes = [tensor["shape"] for tensor in tensors]
     except (OSError, ValueError, struct.error, LookupError, TypeError, AttributeError) as problem:
-        raise InvalidConfig(f"{file} is no safetensors file, or damaged ({problem}); copy or export it again") from None
+        raise InvalidConfig(
+            f"{file} is no safetensors file, or damaged ({problem}); copy or export it again"
+        ) from None
     if ends != size:
-        raise InvalidConfig(f"{file} has {size} bytes instead of {ends}: it was cut short or changed, copy or export it again")
+        raise InvalidConfig(
+            f"{file} has {size} bytes instead of {ends}: it was cut short or changed, copy or "
+            "export it again"
+        )
     return shapes
 
 
@@ -262,7 +343,10 @@ def digest_of_model(path: Path) -> str:
 def _adapter_digest(path: Path) -> str:
     weights = path / "adapter_model.safetensors"
     if not weights.exists() or not (path / _ADAPTER_CONFIG).exists():
-        raise InvalidConfig(f"{path} must contain {_ADAPTER_CONFIG} and {weights.name}. Copy the adapter to every machine.")
+        raise InvalidConfig(
+            f"{path} must contain {_ADAPTER_CONFIG} and {weights.name}. Copy the adapter to every "
+            "machine."
+        )
     _shapes(weights)
     return _digest_of_files([path / _ADAPTER_CONFIG, weights])
 
@@ -285,8 +369,13 @@ def _digest_of_file(file: str, _size: int, _changed_at: int) -> str:
 
 
 def _fetched(name: str, revision: str) -> Path:
-    """The files of a hub's model, as they were fetched; the layout of that cache is documented. Raises InvalidConfig."""
-    home = Path(os.environ.get("HF_HOME") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "huggingface")
+    """The files of a hub's model, as they were fetched; the layout of that cache is documented.
+    Raises InvalidConfig.
+    """
+    home = Path(
+        os.environ.get("HF_HOME")
+        or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "huggingface"
+    )
     cache = Path(os.environ.get("HF_HUB_CACHE") or home / "hub").expanduser()
     folder = cache / f"models--{name.replace('/', '--')}"
     reference = folder / "refs" / (revision or "main")
@@ -294,5 +383,8 @@ def _fetched(name: str, revision: str) -> Path:
     found = folder / "snapshots" / commit
     if not commit or not any((found / one).exists() for one in ("config.json", _ADAPTER_CONFIG)):
         command = f"hf download {name}{f' --revision {revision}' if revision else ''}"
-        raise InvalidConfig(f"{name} is no directory here, and was not fetched from a hub to {cache}; for the latter run: {command}")
+        raise InvalidConfig(
+            f"{name} is no directory here, and was not fetched from a hub to {cache}; for the "
+            f"latter run: {command}"
+        )
     return found

@@ -1,4 +1,6 @@
-"""A model behind a vLLM server, as verifiers use it: its files, its identity, and the route of its requests."""
+"""A model behind a vLLM server, as verifiers use it: its files, its identity, and the route of its
+requests.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,14 @@ from agentraft_ray.verifier.vllm._client import ServerClient
 from agentraft_ray.verifier.vllm._models import Kind, ModelFiles, label_of, open_model
 from agentraft_ray.verifier.vllm._prompts import form_of
 from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
-from agentraft_ray.verifier.vllm._settings import EngineOptions, Engines, EngineSettings, Input, Mode, Scores
+from agentraft_ray.verifier.vllm._settings import (
+    EngineOptions,
+    Engines,
+    EngineSettings,
+    Input,
+    Mode,
+    Scores,
+)
 
 __all__ = ["ServedModel", "VLLMPairClassifier"]
 
@@ -32,7 +41,8 @@ _SUM_TOLERANCE = 0.02
 
 
 class ServedModel:
-    """A model on a server that AgentRaft runs, or with `base_url` on the user's server. See `VLLMVerifier` for the arguments.
+    """A model on a server that AgentRaft runs, or with `base_url` on the user's server. See
+    `VLLMVerifier` for the arguments.
 
     Attributes:
         labels: The label of each probability in a response.
@@ -53,7 +63,9 @@ class ServedModel:
         self.form = form_of(os.fspath(model)) if base_url is not None and kind != "pairs" else None
         kind = "generate" if self.form else kind
         files = open_model(model, kind, options.get("revision", ""), is_remote=base_url is not None)
-        self._files = replace(files, labels=(PASS, self.form.error_type.value)) if self.form else files
+        self._files = (
+            replace(files, labels=(PASS, self.form.error_type.value)) if self.form else files
+        )
         self.labels = self._files.labels
         self.settings = _settings(self._files, kind, options)
         self._base_url = "" if base_url is None else _checked_url(base_url)
@@ -64,7 +76,9 @@ class ServedModel:
     @property
     def name(self) -> str:
         """The model's name, with the digests of its weights."""
-        digests = "+".join(digest[:12] for digest in (self.settings.digest, self.settings.adapter_digest) if digest)
+        digests = "+".join(
+            digest[:12] for digest in (self.settings.digest, self.settings.adapter_digest) if digest
+        )
         return f"vllm:{self._files.name}@{digests}" if digests else f"vllm:{self._files.name}"
 
     @property
@@ -82,7 +96,11 @@ class ServedModel:
             message = describe_missing(f"The verifier {self.name}", "vllm-client")
             return (message,) if message else ()
         message = describe_missing(f"The verifier {self.name}", "vllm")
-        return (f"{message} (for a machine without a GPU see docs/vllm.md), or pass base_url=",) if message else ()
+        return (
+            (f"{message} (for a machine without a GPU see docs/vllm.md), or pass base_url=",)
+            if message
+            else ()
+        )
 
     async def start(self) -> None:
         """Start the server in this process and wait for it, instead of at the first request.
@@ -96,7 +114,9 @@ class ServedModel:
                 raise InvalidConfig(result.message)
 
     def close(self) -> None:
-        """Stop the server of this process, for all models that share it. It also stops when the process ends."""
+        """Stop the server of this process, for all models that share it. It also stops when the
+        process ends.
+        """
         if not self._base_url:
             local_engines().close(self.settings)
 
@@ -104,11 +124,15 @@ class ServedModel:
         """Return valid probabilities for every input, or a fault."""
         visit = current_visit()
         with visit.waiting():
-            result = await (self._score_remotely if self._base_url else self._score_on_engines)(visit, inputs, timeout_s)
+            result = await (self._score_remotely if self._base_url else self._score_on_engines)(
+                visit, inputs, timeout_s
+            )
         flaw = self._flaw(result, len(inputs)) if isinstance(result, Scores) else ""
         return VerifierFault(FaultKind.MALFORMED, flaw, _SOURCE) if flaw else result
 
-    async def _score_on_engines(self, visit: Visit, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
+    async def _score_on_engines(
+        self, visit: Visit, inputs: Sequence[Input], timeout_s: float
+    ) -> Scores | VerifierFault:
         engines: Engines = visit.connections.engines or local_engines()
         try:
             async with asyncio.timeout(timeout_s) as timer:
@@ -118,13 +142,21 @@ class ServedModel:
                 raise
             return VerifierFault(FaultKind.TIMEOUT, f"no answer within {timeout_s:.3g} s", _SOURCE)
 
-    async def _score_remotely(self, visit: Visit, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
+    async def _score_remotely(
+        self, visit: Visit, inputs: Sequence[Input], timeout_s: float
+    ) -> Scores | VerifierFault:
         """Send the request through the rate limits and the breaker that every provider has."""
-        connections, started, endpoint = visit.connections, time.monotonic(), f"vllm:{self._served_name}@{self.host}"
+        connections, started, endpoint = (
+            visit.connections,
+            time.monotonic(),
+            f"vllm:{self._served_name}@{self.host}",
+        )
 
         async def connect() -> ServerClient:
             source, timeout_s = f"vllm:{self.host}", self._limits.connect_timeout_s
-            return await ServerClient.open(self._base_url, source, api_key=self._api_key, connect_timeout_s=timeout_s)
+            return await ServerClient.open(
+                self._base_url, source, api_key=self._api_key, connect_timeout_s=timeout_s
+            )
 
         try:
             client = await connections.client((_SOURCE, self._base_url, self._api_key), connect)
@@ -132,34 +164,51 @@ class ServedModel:
             return VerifierFault(FaultKind.UNAVAILABLE, str(error), endpoint)
         assert isinstance(client, ServerClient)
 
-        async def send(_timeout_s: float) -> Scores | VerifierFault:  # the endpoint enforces the timeout
-            return await client.score(self._served_name, self.settings.mode, inputs, f"vllm-at-{self.host}", self.form)
+        # The endpoint enforces the timeout.
+        async def send(_timeout_s: float) -> Scores | VerifierFault:
+            return await client.score(
+                self._served_name, self.settings.mode, inputs, f"vllm-at-{self.host}", self.form
+            )
 
-        names, left_s = model_names("vllm", self._served_name, self._base_url), max(0.0, timeout_s - (time.monotonic() - started))
-        return await connections.endpoint(endpoint, self._limits).ask(connections.guard, send, left_s, names)
+        names, left_s = (
+            model_names("vllm", self._served_name, self._base_url),
+            max(0.0, timeout_s - (time.monotonic() - started)),
+        )
+        return await connections.endpoint(endpoint, self._limits).ask(
+            connections.guard, send, left_s, names
+        )
 
     def _flaw(self, scores: Scores, count: int) -> str:
         if len(scores.probabilities) != count:
             return f"the server returned {len(scores.probabilities)} results for {count} inputs"
         for row in scores.probabilities:
-            if len(row) != len(self.labels) or not all(0.0 <= share < math.inf for share in row):  # NaN fails too
+            # NaN fails too.
+            if len(row) != len(self.labels) or not all(0.0 <= share < math.inf for share in row):
                 return f"the model must return {len(self.labels)} probabilities, got {row}"
             if len(row) > 1 and abs(sum(row) - 1) > _SUM_TOLERANCE:
-                return f"the model's probabilities must sum to 1, got {sum(row):.3f}. Use a head with a softmax."
+                return (
+                    f"the model's probabilities must sum to 1, got {sum(row):.3f}. Use a head "
+                    "with a softmax."
+                )
         for row, named in zip(scores.probabilities, scores.top_labels, strict=False):
             if label_of(named) != label_of(expected := self.labels[row.index(max(row))]):
-                return f"the server returned the label {named} instead of {expected}. Check that it serves this model."
+                return (
+                    f"the server returned the label {named} instead of {expected}. Check that it "
+                    "serves this model."
+                )
         return ""
 
 
 class VLLMPairClassifier(ServedModel):
     """A sequence classifier for pairs of texts, such as (evidence, sentence), served by vLLM.
 
-    vLLM passes token types only to models with a single label, whose probability is the sigmoid of the logit. A model with several labels
-    must not depend on token types: RoBERTa, ModernBERT, or a BERT whose tokenizer omits ``token_type_ids`` from ``model_input_names``.
+    vLLM passes token types only to models with a single label, whose probability is the sigmoid of
+    the logit. A model with several labels must not depend on token types: RoBERTa, ModernBERT, or a
+    BERT whose tokenizer omits ``token_type_ids`` from ``model_input_names``.
 
     Args:
-        model: A directory, or the id of a model in the local Hugging Face cache. The files are needed with `base_url` too.
+        model: A directory, or the id of a model in the local Hugging Face cache. The files are
+            needed with `base_url` too.
         base_url: The address of a server that you run. By default, AgentRaft runs the server.
         served_name: That server's name for the model. By default, `model`.
         api_key: That server's API key.
@@ -185,36 +234,57 @@ class VLLMPairClassifier(ServedModel):
     @property
     def identity(self) -> str:
         """The name and all settings that can change a score."""
-        return f"{self.name}({self.settings.flags}{f', served at {self.host}' if self.host else ''})"
+        return (
+            f"{self.name}({self.settings.flags}{f', served at {self.host}' if self.host else ''})"
+        )
 
-    async def classify(self, pairs: Sequence[tuple[str, str]], timeout_s: float) -> Scores | VerifierFault:
+    async def classify(
+        self, pairs: Sequence[tuple[str, str]], timeout_s: float
+    ) -> Scores | VerifierFault:
         """Classify pairs of texts in one request.
 
         Args:
-            pairs: The pairs. They are never truncated: a pair that is too long causes a fault of kind `TOO_LONG`.
+            pairs: The pairs. They are never truncated: a pair that is too long causes a fault of
+                kind `TOO_LONG`.
             timeout_s: The time limit, in seconds.
 
         Returns:
-            For each pair, the probability of each of `labels`. A fault if the server gave no valid response.
+            For each pair, the probability of each of `labels`. A fault if the server gave no valid
+            response.
         """
         if not pairs:
             return Scores([], 0, "")
         separator = self._files.separator
-        return await self.score([separator.join(pair) for pair in pairs] if separator else pairs, timeout_s)
+        return await self.score(
+            [separator.join(pair) for pair in pairs] if separator else pairs, timeout_s
+        )
 
 
 def _settings(files: ModelFiles, kind: Kind, options: EngineOptions) -> EngineSettings:
     if unknown := options.keys() - EngineOptions.__annotations__.keys():
-        raise InvalidConfig(f"options must be among {', '.join(EngineOptions.__annotations__)}, got {', '.join(sorted(unknown))}.")
+        raise InvalidConfig(
+            f"options must be among {', '.join(EngineOptions.__annotations__)}, got "
+            f"{', '.join(sorted(unknown))}."
+        )
     values: dict[str, Any] = {"max_prompt_tokens": files.max_prompt_tokens, **options}
     for name in {"command", "server_args"} & values.keys():
         if isinstance(values[name], str):
-            raise InvalidConfig(f"{name} must be a list of arguments, got the string {values[name]!r}.")
+            raise InvalidConfig(
+                f"{name} must be a list of arguments, got the string {values[name]!r}."
+            )
         values[name] = tuple(map(str, values[name]))
     if adapter := files.adapter:
-        values = {"adapter": adapter.path, "adapter_digest": adapter.digest, "max_lora_rank": _DEFAULT_MAX_LORA_RANK, **values}
+        values = {
+            "adapter": adapter.path,
+            "adapter_digest": adapter.digest,
+            "max_lora_rank": _DEFAULT_MAX_LORA_RANK,
+            **values,
+        }
         if values["max_lora_rank"] < adapter.rank:
-            raise InvalidConfig(f"max_lora_rank must be at least {adapter.rank} for {adapter.path}, got {values['max_lora_rank']}.")
+            raise InvalidConfig(
+                f"max_lora_rank must be at least {adapter.rank} for {adapter.path}, got "
+                f"{values['max_lora_rank']}."
+            )
     mode: Mode = kind if kind != "pairs" else "classify" if files.separator else "score"
     settings = EngineSettings(model=files.model, mode=mode, digest=files.digest, **values)
     settings.check()

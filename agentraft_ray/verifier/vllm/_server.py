@@ -1,6 +1,8 @@
-"""Supervision of ``vllm serve`` as a child process, used by a program without a cluster and by the engine actor.
+"""Supervision of ``vllm serve`` as a child process, used by a program without a cluster and by the
+engine actor.
 
-A server listens on a Unix socket in a private directory, because vLLM's ``--api-key`` does not protect ``/classify`` and ``/score``.
+A server listens on a Unix socket in a private directory, because vLLM's
+``--api-key`` does not protect ``/classify`` and ``/score``.
 """
 
 from __future__ import annotations
@@ -31,7 +33,12 @@ from agentraft_ray._providers.connections import connections_here
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier.vllm._client import ServerClient
-from agentraft_ray.verifier.vllm._command import BASE_MODEL, describe, serve_command, serve_environment
+from agentraft_ray.verifier.vllm._command import (
+    BASE_MODEL,
+    describe,
+    serve_command,
+    serve_environment,
+)
 from agentraft_ray.verifier.vllm._models import check_adapter, servable_path
 from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
 
@@ -47,11 +54,15 @@ _STABLE_S = 120.0  # a server that has run this long is restarted without a dela
 _PROBE_AFTER_S = 30.0  # without any response to requests
 _PROBE_TIMEOUT_S = 300.0
 _LOG_TAIL_BYTES = 64 * 1024
-_ERROR_LINE = re.compile(r"(?:\w*(?:Error|Exception): |Value error, |error: )(?!.*See root cause above).*")
+_ERROR_LINE = re.compile(
+    r"(?:\w*(?:Error|Exception): |Value error, |error: )(?!.*See root cause above).*"
+)
 _ADVICE = {
     "KV cache is needed": "Raise kv_bytes or gpus, or lower max_prompt_tokens.",
     "greater than the derived max_model_len": "Lower max_prompt_tokens.",
-    "Free memory on device": "Another process uses the GPU. Give each verifier its share with gpus=.",
+    "Free memory on device": (
+        "Another process uses the GPU. Give each verifier its share with gpus=."
+    ),
 }
 
 
@@ -77,11 +88,17 @@ class _ServerError(AgentRaftError):
 
 def probe_inputs(settings: EngineSettings) -> list[Input]:
     """Return a request that every working model can score."""
-    return [("Numbers: 3 and 8.", "8 is larger.") if settings.mode == "score" else "request: Numbers: 3 and 8. Larger: answer: 8"]
+    return [
+        ("Numbers: 3 and 8.", "8 is larger.")
+        if settings.mode == "score"
+        else "request: Numbers: 3 and 8. Larger: answer: 8"
+    ]
 
 
 class SupervisedServer:
-    """A vLLM server that starts immediately and is restarted until `close` is called. Usable from any thread and event loop."""
+    """A vLLM server that starts immediately and is restarted until `close` is called. Usable from
+    any thread and event loop.
+    """
 
     def __init__(self, settings: EngineSettings) -> None:
         self.settings = settings.server
@@ -92,7 +109,9 @@ class SupervisedServer:
         self._ready_at: float | None = None
         self._loop = asyncio.new_event_loop()
         self._task = self._loop.create_task(self._supervise())
-        self._thread = threading.Thread(target=self._run_loop, name=f"vllm {settings.key}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run_loop, name=f"vllm {settings.key}", daemon=True
+        )
         self._thread.start()
 
     async def ready(self) -> VerifierFault | None:
@@ -101,17 +120,24 @@ class SupervisedServer:
             await asyncio.sleep(_POLL_S)
         return state.fault
 
-    async def score(self, settings: EngineSettings, inputs: Sequence[Input]) -> Scores | VerifierFault:
-        """See `Engines.score`. Waits for a server that is starting, and loads the adapter that `settings` names."""
+    async def score(
+        self, settings: EngineSettings, inputs: Sequence[Input]
+    ) -> Scores | VerifierFault:
+        """See `Engines.score`. Waits for a server that is starting, and loads the adapter that
+        `settings` names.
+        """
         if (fault := await self.ready()) is not None:
             return fault
-        client = await connections_here().client((_SOURCE, self._socket), lambda: ServerClient.open(self._socket, _SOURCE))
+        client = await connections_here().client(
+            (_SOURCE, self._socket), lambda: ServerClient.open(self._socket, _SOURCE)
+        )
         assert isinstance(client, ServerClient)
         name, engine = settings.adapter_digest or BASE_MODEL, self.state.engine
         self._unanswered_since = min(self._unanswered_since, time.monotonic())
         result = await client.score(name, settings.mode, inputs, engine)
         if settings.adapter and isinstance(result, VerifierFault) and result.status == 404:
-            problem = await _load_adapter(client, settings)  # also fails if a concurrent request has loaded it
+            # Also fails if a concurrent request has loaded it.
+            problem = await _load_adapter(client, settings)
             result = await client.score(name, settings.mode, inputs, engine)
             if problem and isinstance(result, VerifierFault) and result.status == 404:
                 return problem
@@ -130,7 +156,11 @@ class SupervisedServer:
             try:
                 self._loop.run_until_complete(self._task)
             finally:
-                self.state = ServerState(fault=VerifierFault(FaultKind.CONNECTION, "the vLLM server was stopped", _SOURCE))
+                self.state = ServerState(
+                    fault=VerifierFault(
+                        FaultKind.CONNECTION, "the vLLM server was stopped", _SOURCE
+                    )
+                )
 
     async def _supervise(self) -> None:
         backoff_s, kind = 0.0, FaultKind.UNAVAILABLE
@@ -142,7 +172,8 @@ class SupervisedServer:
                 message = f"vLLM cannot serve {self.settings.model}: {error}"
                 _log.warning("%s", message)
             if self._ready_at is not None:
-                kind = FaultKind.SERVER_ERROR  # the configuration has worked, so runs should wait for a restart
+                # The configuration has worked, so runs should wait for a restart.
+                kind = FaultKind.SERVER_ERROR
                 backoff_s = 0.0 if time.monotonic() - self._ready_at > _STABLE_S else backoff_s
             fault = VerifierFault(kind, message, _SOURCE) if self._ready_at is None else None
             self.state = ServerState(fault=fault, restarts=self.state.restarts + 1)
@@ -156,11 +187,15 @@ class SupervisedServer:
             client = await ServerClient.open(self._socket, _SOURCE)
             stack.push_async_callback(client.close)
             async with _startup_lock(self.settings):
-                process = stack.enter_context(_spawn(self.settings, path, self._folder, self._socket))
+                process = stack.enter_context(
+                    _spawn(self.settings, path, self._folder, self._socket)
+                )
                 self.state = self.state._replace(pid=process.pid)
                 version = await self._wait_for_start(process, client)
             self._ready_at, self._unanswered_since = time.monotonic(), math.inf
-            self.state = self.state._replace(engine=describe(self.settings, path, version), fault=None)
+            self.state = self.state._replace(
+                engine=describe(self.settings, path, version), fault=None
+            )
             await self._watch(process, client)
 
     async def _wait_for_start(self, process: _Process, client: ServerClient) -> str:
@@ -171,7 +206,10 @@ class SupervisedServer:
                     await asyncio.sleep(_POLL_S)
                 await self._probe(client)
         except TimeoutError:
-            raise _ServerError(f"the server did not start within {self.settings.startup_timeout_s:g} s. {process.last_error()}") from None
+            raise _ServerError(
+                f"the server did not start within {self.settings.startup_timeout_s:g} s. "
+                f"{process.last_error()}"
+            ) from None
         return version
 
     async def _watch(self, process: _Process, client: ServerClient) -> None:
@@ -184,7 +222,9 @@ class SupervisedServer:
                     async with asyncio.timeout(_PROBE_TIMEOUT_S):
                         await self._probe(client)
                 except TimeoutError:
-                    raise _ServerError(f"the server did not respond within {_PROBE_TIMEOUT_S:g} s") from None
+                    raise _ServerError(
+                        f"the server did not respond within {_PROBE_TIMEOUT_S:g} s"
+                    ) from None
                 self._unanswered_since = math.inf
 
     async def _probe(self, client: ServerClient) -> None:
@@ -192,7 +232,9 @@ class SupervisedServer:
         if isinstance(result, VerifierFault):
             raise _ServerError(f"a test request failed: {result.message}")
         if not all(row and all(map(math.isfinite, row)) for row in result.probabilities):
-            raise _ServerError("the model returns invalid probabilities. Check that its head was trained.")
+            raise _ServerError(
+                "the model returns invalid probabilities. Check that its head was trained."
+            )
 
 
 async def _load_adapter(client: ServerClient, settings: EngineSettings) -> VerifierFault | None:
@@ -203,7 +245,11 @@ async def _load_adapter(client: ServerClient, settings: EngineSettings) -> Verif
     fault = await client.load_adapter(settings.adapter_digest, settings.adapter)
     if fault is None or not fault.status:
         return fault
-    return VerifierFault(FaultKind.UNAVAILABLE, f"vLLM cannot load the adapter {settings.adapter}: {fault.message}", _SOURCE)
+    return VerifierFault(
+        FaultKind.UNAVAILABLE,
+        f"vLLM cannot load the adapter {settings.adapter}: {fault.message}",
+        _SOURCE,
+    )
 
 
 class _Process:
@@ -222,7 +268,9 @@ class _Process:
     def last_error(self) -> str:
         """Return the last error in the output, with advice for known errors."""
         descriptor = self._output.fileno()
-        tail = os.pread(descriptor, _LOG_TAIL_BYTES, max(0, os.fstat(descriptor).st_size - _LOG_TAIL_BYTES)).decode(errors="replace")
+        tail = os.pread(
+            descriptor, _LOG_TAIL_BYTES, max(0, os.fstat(descriptor).st_size - _LOG_TAIL_BYTES)
+        ).decode(errors="replace")
         line = (_ERROR_LINE.findall(tail) or tail.strip().splitlines() or [""])[-1]
         return " ".join([line[:500], *(advice for text, advice in _ADVICE.items() if text in line)])
 
@@ -230,7 +278,13 @@ class _Process:
 @contextlib.contextmanager
 def _spawn(settings: EngineSettings, path: str, folder: Path, socket: str) -> Iterator[_Process]:
     """Run the server under the watchdog, and kill its process group at the end."""
-    command = [sys.executable, "-I", str(Path(__file__).with_name("_watchdog.py")), str(folder), *serve_command(settings, path)]
+    command = [
+        sys.executable,
+        "-I",
+        str(Path(__file__).with_name("_watchdog.py")),
+        str(folder),
+        *serve_command(settings, path),
+    ]
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, private_folder(folder), ignore_errors=True)
         output = stack.enter_context(tempfile.TemporaryFile())
@@ -255,7 +309,9 @@ def _kill_group(child: subprocess.Popen[bytes]) -> None:
 
 @contextlib.asynccontextmanager
 async def _startup_lock(settings: EngineSettings) -> AsyncIterator[None]:
-    """Start the servers of a shared GPU one at a time. vLLM measures free memory while it starts, and would count its neighbor's."""
+    """Start the servers of a shared GPU one at a time. vLLM measures free memory while it starts,
+    and would count its neighbor's.
+    """
     if settings.gpus >= 1:
         yield
         return
@@ -283,7 +339,9 @@ class LocalEngines:
         self._lock = threading.Lock()
         self._servers: dict[EngineSettings, SupervisedServer] = {}
 
-    async def score(self, settings: EngineSettings, inputs: Sequence[Input]) -> Scores | VerifierFault:
+    async def score(
+        self, settings: EngineSettings, inputs: Sequence[Input]
+    ) -> Scores | VerifierFault:
         """See `Engines.score`."""
         return await self.server(settings).score(settings, inputs)
 
@@ -297,7 +355,11 @@ class LocalEngines:
     def close(self, settings: EngineSettings | None = None) -> None:
         """Stop the server for these settings, or all servers."""
         with self._lock:
-            servers = [self._servers.pop(key) for key in list(self._servers) if settings is None or key == settings.server]
+            servers = [
+                self._servers.pop(key)
+                for key in list(self._servers)
+                if settings is None or key == settings.server
+            ]
         for server in servers:
             server.close()
 

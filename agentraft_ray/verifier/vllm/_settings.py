@@ -1,4 +1,6 @@
-"""The settings of a vLLM server that AgentRaft runs, and the interface through which verifiers reach such servers."""
+"""The settings of a vLLM server that AgentRaft runs, and the interface through which verifiers
+reach such servers.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +14,21 @@ import msgspec
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["MAX_PROMPT_TOKENS", "EngineOptions", "EngineSettings", "Engines", "Input", "Mode", "Scaling", "Scores"]
+__all__ = [
+    "MAX_PROMPT_TOKENS",
+    "EngineOptions",
+    "EngineSettings",
+    "Engines",
+    "Input",
+    "Mode",
+    "Scaling",
+    "Scores",
+]
 
 Mode = Literal["classify", "generate", "score"]
-"""The endpoint that is called: class probabilities, one generated letter, or the single score of a pair of texts."""
+"""The endpoint that is called: class probabilities, one generated letter, or the single score of a
+pair of texts.
+"""
 
 Input = str | tuple[str, str]
 """A text, or a pair of texts in mode "score"."""
@@ -30,11 +43,14 @@ class Scaling(msgspec.Struct, frozen=True, kw_only=True):
     """The rule for the number of replicas of a model on a cluster.
 
     Attributes:
-        min_replicas: The number of replicas without load. With 0, the first verdict waits for a server to start.
+        min_replicas: The number of replicas without load. With 0, the first verdict waits for a
+            server to start.
         max_replicas: The upper limit.
         target_queue_depth: The number of waiting and running requests that one replica should have.
-        scale_up_after_s: How long the queue must stay too deep before replicas are added, in seconds.
-        scale_down_after_s: How long a replica must stay unneeded before it is drained and stopped, in seconds.
+        scale_up_after_s: How long the queue must stay too deep before replicas are added, in
+            seconds.
+        scale_down_after_s: How long a replica must stay unneeded before it is drained and stopped,
+            in seconds.
 
     Raises:
         InvalidConfig: A value is out of range.
@@ -50,7 +66,9 @@ class Scaling(msgspec.Struct, frozen=True, kw_only=True):
         lowest = {"max_replicas": max(1, self.min_replicas), "target_queue_depth": 1}
         for name in self.__struct_fields__:
             if not getattr(self, name) >= lowest.get(name, 0):
-                raise InvalidConfig(f"{name} must be at least {lowest.get(name, 0)}, got {getattr(self, name)}.")
+                raise InvalidConfig(
+                    f"{name} must be at least {lowest.get(name, 0)}, got {getattr(self, name)}."
+                )
 
 
 class EngineOptions(TypedDict, total=False):
@@ -75,21 +93,27 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     """A model and the server that runs it. Settings with the same `key` share a server.
 
     Attributes:
-        model: A directory, or the id of a model in the local Hugging Face cache. For an adapter, its base model.
+        model: A directory, or the id of a model in the local Hugging Face cache. For an adapter,
+            its base model.
         mode: See `Mode`.
         revision: The revision of a model from the hub.
-        digest: The digest of the model's files. A server that finds other files does not start. "" accepts any.
+        digest: The digest of the model's files. A server that finds other files does not start. ""
+            accepts any.
         adapter: The directory of a LoRA adapter, or "" for the model itself.
         adapter_digest: The digest of the adapter's files.
         max_prompt_tokens: The maximum length of a prompt.
         dtype: As in vLLM. On a CPU, "auto" selects the fastest type that the processor supports.
         quantization: As in vLLM.
-        eager: Whether to skip compilation. The server starts in a third of the time, and runs somewhat slower.
+        eager: Whether to skip compilation. The server starts in a third of the time, and runs
+            somewhat slower.
         gpus: GPUs per replica: a fraction of one GPU, or a whole number of GPUs on one machine.
         max_requests: The maximum number of prompts in a batch.
-        kv_bytes: The size of the KV cache. By default, the rest of the GPU share, or 1 GiB on a CPU.
-        max_lora_rank: The highest rank of the adapters that the server accepts, or 0 for a server without adapters.
-        command: The `vllm` executable, with any leading arguments. By default, vLLM runs from this Python environment.
+        kv_bytes: The size of the KV cache. By default, the rest of the GPU share, or 1 GiB on a
+            CPU.
+        max_lora_rank: The highest rank of the adapters that the server accepts, or 0 for a server
+            without adapters.
+        command: The `vllm` executable, with any leading arguments. By default, vLLM runs from this
+            Python environment.
         server_args: Further arguments of ``vllm serve``.
         startup_timeout_s: The time limit for starting the server, in seconds.
         scaling: See `Scaling`. Ignored without a cluster.
@@ -120,9 +144,14 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
             if (value := getattr(self, name)) is not None and not value > 0:
                 raise InvalidConfig(f"{name} must be positive, got {value}.")
         if self.gpus > 1 and self.gpus != self.whole_gpus:
-            raise InvalidConfig(f"gpus must be a fraction of one GPU or a whole number, got {self.gpus}.")
+            raise InvalidConfig(
+                f"gpus must be a fraction of one GPU or a whole number, got {self.gpus}."
+            )
         if self.mode == "classify" and self.max_prompt_tokens < _MIN_PROMPT_TOKENS:
-            raise InvalidConfig(f"max_prompt_tokens must be at least {_MIN_PROMPT_TOKENS}, got {self.max_prompt_tokens}.")
+            raise InvalidConfig(
+                f"max_prompt_tokens must be at least {_MIN_PROMPT_TOKENS}, got "
+                f"{self.max_prompt_tokens}."
+            )
 
     @property
     def whole_gpus(self) -> int:
@@ -138,7 +167,12 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     def details(self) -> list[str]:
         """The parts of `flags` other than the mode and the dtype."""
         parallel = f"{self.whole_gpus} GPUs" if self.gpus > 1 else ""
-        parts = [f"{self.max_prompt_tokens} tokens", "eager" if self.eager else "compiled", self.quantization, parallel]
+        parts = [
+            f"{self.max_prompt_tokens} tokens",
+            "eager" if self.eager else "compiled",
+            self.quantization,
+            parallel,
+        ]
         return [part for part in (*parts, *self.server_args) if part]
 
     @property
@@ -149,7 +183,8 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         """A short name for the server."""
-        canonical = msgspec.convert(msgspec.to_builtins(self.server), EngineSettings)  # gpus=1 and gpus=1.0 are the same server
+        # Gpus=1 and gpus=1.0 are the same server.
+        canonical = msgspec.convert(msgspec.to_builtins(self.server), EngineSettings)
         return hashlib.sha256(msgspec.msgpack.encode(canonical)).hexdigest()[:12]
 
 
@@ -172,5 +207,9 @@ class Scores(msgspec.Struct, frozen=True, array_like=True):
 class Engines(Protocol):
     """The servers of a process or a cluster. A server starts when it is first needed."""
 
-    async def score(self, settings: EngineSettings, inputs: Sequence[Input]) -> Scores | VerifierFault:
-        """Score the inputs. The caller sets the timeout, and cancellation aborts the request in the server."""
+    async def score(
+        self, settings: EngineSettings, inputs: Sequence[Input]
+    ) -> Scores | VerifierFault:
+        """Score the inputs. The caller sets the timeout, and cancellation aborts the request in the
+        server.
+        """

@@ -1,4 +1,6 @@
-"""A verifier that runs on vLLM: a classifier over the error classes, or an instruct model that answers with one letter."""
+"""A verifier that runs on vLLM: a classifier over the error classes, or an instruct model that
+answers with one letter.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,13 @@ from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavail
 from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.taxonomy import Advice, Cost, ErrorType, VerificationResult, VerifierFault
 from agentraft_ray.verifier._content import render, windows
-from agentraft_ray.verifier._prompt import PASS, RENDERING_VERSION, classifier_texts, question, user_prompt
+from agentraft_ray.verifier._prompt import (
+    PASS,
+    RENDERING_VERSION,
+    classifier_texts,
+    question,
+    user_prompt,
+)
 from agentraft_ray.verifier._threshold import ThresholdVerifier
 from agentraft_ray.verifier._untrusted_text import visible
 from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
@@ -24,7 +32,8 @@ from agentraft_ray.verifier.vllm._settings import EngineOptions, EngineSettings,
 __all__ = ["VLLMVerifier"]
 
 _LIMITS = Limits()
-# In mode "generate", characters of a window and as many of its context: two for each token that the model reads besides its instructions.
+# In mode "generate", characters of a window and as many of its context: two for each token that the
+# model reads besides its instructions.
 _WINDOW_CHARS_MIN, _WINDOW_CHARS_MAX = 200, 6_000
 _INSTRUCTION_TOKENS = 600
 _LEAST_S = 0.001
@@ -38,8 +47,9 @@ class _Question(NamedTuple):
 
 
 class _Judged(NamedTuple):
-    """What the windows of an output say together: the probability that it is right, its likeliest class of errors, and the window that
-    decides, from 0."""
+    """What the windows of an output say together: the probability that it is right, its likeliest
+    class of errors, and the window that decides, from 0.
+    """
 
     right: float
     label: str
@@ -49,16 +59,20 @@ class _Judged(NamedTuple):
 class VLLMVerifier(ThresholdVerifier):
     """A verifier that scores each output with a model on vLLM's server.
 
-    The model gives a probability for each error class and for a pass. If the latter is below `pass_threshold`, the output is rejected with
-    the most probable class. Without `base_url`, AgentRaft runs ``vllm serve``: as a child of this process, or in engine actors on a
-    cluster. Verifiers with the same model and options share a server, and so do LoRA adapters of one base model.
+    The model gives a probability for each error class and for a pass. If the latter is below
+    `pass_threshold`, the output is rejected with the most probable class. Without `base_url`,
+    AgentRaft runs ``vllm serve``: as a child of this process, or in engine actors on a cluster.
+    Verifiers with the same model and options share a server, and so do LoRA adapters of one base
+    model.
 
     Args:
-        model: The directory of a model or LoRA adapter, or the id of one in the local Hugging Face cache. Defaults to
-            AGENTRAFT_VERIFIER_MODEL, unless AGENTRAFT_VERIFIER_PROVIDER names another provider.
-        mode: "classify" for a sequence classifier whose labels are ``PASS`` and error classes, or "generate" for an instruct model.
-        base_url: The address of a server that you run. There, MiniCheck, Granite Guardian 3 and Llama Guard are recognized by name and
-            prompted in their own formats.
+        model: The directory of a model or LoRA adapter, or the id of one in the local Hugging Face
+            cache. Defaults to AGENTRAFT_VERIFIER_MODEL, unless AGENTRAFT_VERIFIER_PROVIDER names
+            another provider.
+        mode: "classify" for a sequence classifier whose labels are ``PASS`` and error classes, or
+            "generate" for an instruct model.
+        base_url: The address of a server that you run. There, MiniCheck, Granite Guardian 3 and
+            Llama Guard are recognized by name and prompted in their own formats.
         served_name: That server's name for the model. Defaults to `model`.
         api_key: That server's API key.
         pass_threshold: The lowest probability that passes. Defaults to 0.5.
@@ -86,7 +100,9 @@ class VLLMVerifier(ThresholdVerifier):
     ) -> None:
         if mode not in ("classify", "generate"):
             raise InvalidConfig(f"mode must be 'classify' or 'generate', got {mode!r}.")
-        self._model = ServedModel(model or _named_by_environment(), mode, base_url, served_name, api_key, limits, options)
+        self._model = ServedModel(
+            model or _named_by_environment(), mode, base_url, served_name, api_key, limits, options
+        )
         self._settings, self._form = self._model.settings, self._model.form
         if max_windows < 1:
             raise InvalidConfig(f"max_windows={max_windows} must be at least 1")
@@ -99,7 +115,11 @@ class VLLMVerifier(ThresholdVerifier):
 
     @property
     def identity(self) -> str:
-        facts = [self._settings.flags, f"prompt={self._prompt_version}", f"pass_threshold={self._threshold:g}"]
+        facts = [
+            self._settings.flags,
+            f"prompt={self._prompt_version}",
+            f"pass_threshold={self._threshold:g}",
+        ]
         if self._model.host:
             facts.append(f"served at {self._model.host}")
         return f"{self.name}({', '.join(facts)})"
@@ -122,13 +142,20 @@ class VLLMVerifier(ThresholdVerifier):
         await self._model.start()
 
     def close(self) -> None:
-        """Stop the server of this process, for all verifiers that share it. It also stops when the process ends."""
+        """Stop the server of this process, for all verifiers that share it. It also stops when the
+        process ends.
+        """
         self._model.close()
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
-            return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)
+            return VerificationResult.fail(
+                ErrorType.INCOMPLETE,
+                reasoning="the output is empty",
+                verifier=self.name,
+                is_fact=True,
+            )
         started, spending = time.perf_counter(), request.spending.part()
         facts: dict[str, Any] = {
             "verifier": self.name,
@@ -136,54 +163,93 @@ class VLLMVerifier(ThresholdVerifier):
         }
         texts, notes = await in_thread(self._question, request)
         if len(texts) > self._max_windows:
-            reasoning = f"the output makes more windows than max_windows={self._max_windows}; split the step or raise it"
+            reasoning = (
+                f"the output makes more windows than max_windows={self._max_windows}; split the "
+                "step or raise it"
+            )
             return VerificationResult.abstain(reasoning, evidence=notes, **facts)
         try:
-            with spending.call(Cost(sum(min(len(text), self._settings.max_prompt_tokens) for text in texts))) as call:
+            with spending.call(
+                Cost(sum(min(len(text), self._settings.max_prompt_tokens) for text in texts))
+            ) as call:
                 answer = await self._model.score(texts, _left_s(request, started))
                 call.cost = Cost(answer.tokens if isinstance(answer, Scores) else 0)
         except BudgetExhausted as short:
-            return VerificationResult.fault(str(short), short_of=short.fields["resource"], evidence=notes, **facts)
+            return VerificationResult.fault(
+                str(short), short_of=short.fields["resource"], evidence=notes, **facts
+            )
         facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
         if isinstance(answer, VerifierFault):
-            unable = VerificationResult.abstain if answer.kind.advice is Advice.ASK_ANOTHER else VerificationResult.fault
-            return unable(f"the model gave no verdict ({answer.kind.value}): {answer.message}", failure=answer, evidence=notes, **facts)
+            unable = (
+                VerificationResult.abstain
+                if answer.kind.advice is Advice.ASK_ANOTHER
+                else VerificationResult.fault
+            )
+            return unable(
+                f"the model gave no verdict ({answer.kind.value}): {answer.message}",
+                failure=answer,
+                evidence=notes,
+                **facts,
+            )
         facts["prompt"] = f"{self._prompt_version}@{answer.engine}"
         return self._verdict(self._judged(answer), len(texts), notes, facts)
 
-    # --- what it is asked --------------------------------------------------------------------------------------------------------
+    # --- what it is asked ---
 
     @property
     def _prompt_version(self) -> str:
         if self._form is not None:
             return self._form.name
-        return f"classifier-{RENDERING_VERSION}" if self._settings.mode == "classify" else LABEL_PROMPT_VERSION
+        return (
+            f"classifier-{RENDERING_VERSION}"
+            if self._settings.mode == "classify"
+            else LABEL_PROMPT_VERSION
+        )
 
     def _question(self, request: VerifyInput) -> _Question:
         """May read earlier outputs from a store."""
         if self._form is not None:
             return _Question(self._form.texts(request))
         if self._settings.mode == "classify":
-            return _Question(classifier_texts(request, self._settings.max_prompt_tokens, self._max_windows))
-        size = min(max(self._settings.max_prompt_tokens - _INSTRUCTION_TOKENS, _WINDOW_CHARS_MIN), _WINDOW_CHARS_MAX)
+            return _Question(
+                classifier_texts(request, self._settings.max_prompt_tokens, self._max_windows)
+            )
+        size = min(
+            max(self._settings.max_prompt_tokens - _INSTRUCTION_TOKENS, _WINDOW_CHARS_MIN),
+            _WINDOW_CHARS_MAX,
+        )
         context = question(request, size)
         parts = list(windows(visible(render(request.output)), size, size // 12))
-        texts = [without_specials(user_prompt(context, part, number, len(parts), "one letter")) for number, part in enumerate(parts, 1)]
-        return _Question(texts, (f"not shown to the model: {context.left_out}",) * bool(context.left_out))
+        texts = [
+            without_specials(user_prompt(context, part, number, len(parts), "one letter"))
+            for number, part in enumerate(parts, 1)
+        ]
+        return _Question(
+            texts, (f"not shown to the model: {context.left_out}",) * bool(context.left_out)
+        )
 
-    # --- what it says ------------------------------------------------------------------------------------------------------------
+    # --- what it says ---
 
     def _judged(self, scores: Scores) -> _Judged:
         """Return the worst of the windows."""
         found = [dict(zip(self._model.labels, one, strict=True)) for one in scores.probabilities]
         where = min(range(len(found)), key=lambda at: found[at][PASS])
         wrong = {label: share for label, share in found[where].items() if label != PASS}
-        return _Judged(min(1.0, max(0.0, found[where][PASS])), max(wrong, key=wrong.__getitem__), where)
+        return _Judged(
+            min(1.0, max(0.0, found[where][PASS])), max(wrong, key=wrong.__getitem__), where
+        )
 
-    def _verdict(self, judged: _Judged, count: int, notes: tuple[str, ...], facts: dict[str, Any]) -> VerificationResult:
+    def _verdict(
+        self, judged: _Judged, count: int, notes: tuple[str, ...], facts: dict[str, Any]
+    ) -> VerificationResult:
         where = (f"window {judged.where + 1} of {count}",) * (count > 1)
         if (right := judged.right) >= self._threshold:
-            return VerificationResult.ok(confidence=right, reasoning=f"right with probability {right:.3f}", evidence=notes, **facts)
+            return VerificationResult.ok(
+                confidence=right,
+                reasoning=f"right with probability {right:.3f}",
+                evidence=notes,
+                **facts,
+            )
         return VerificationResult.fail(
             ErrorType(judged.label),
             confidence=1.0 - right,
@@ -194,12 +260,15 @@ class VLLMVerifier(ThresholdVerifier):
 
 
 def _named_by_environment() -> str:
-    """The model that the environment names, unless it is one of another provider. Raises VerifierUnavailable where it names none."""
+    """The model that the environment names, unless it is one of another provider. Raises
+    VerifierUnavailable where it names none.
+    """
     is_ours = os.environ.get(PROVIDER_VARIABLE, "").strip().casefold() in ("", LOCAL)
     found = os.environ.get(MODEL_VARIABLE, "").strip() if is_ours else ""
     if not found:
         raise VerifierUnavailable(
-            f"no model is named: pass VLLMVerifier(model), a directory or the id of a model on a hub, or set {MODEL_VARIABLE}",
+            "no model is named: pass VLLMVerifier(model), a directory or the id of a model on a "
+            f"hub, or set {MODEL_VARIABLE}",
             provider=LOCAL,
         )
     return found

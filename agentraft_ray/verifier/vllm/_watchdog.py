@@ -1,9 +1,12 @@
-"""Runs a command so that none of its processes outlives the owner: ``python -I _watchdog.py FOLDER COMMAND...``.
+"""Runs a command so that none of its processes outlives the owner:
+``python -I _watchdog.py FOLDER COMMAND...``.
 
-The owner starts this script in a new session, with a pipe as standard input. The script forks a watchdog and then becomes the command.
-When the pipe closes, or the owner or the command ends, the watchdog removes FOLDER and kills the process group.
+The owner starts this script in a new session, with a pipe as standard input. The script forks a
+watchdog and then becomes the command. When the pipe closes, or the owner or the command ends, the
+watchdog removes FOLDER and kills the process group.
 
-The watchdog is a grandchild of the owner because Ray kills the direct children of an actor that exits.
+The watchdog is a grandchild of the owner because Ray kills the direct children of an actor that
+exits.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ def _exists(pid: int) -> bool:
 def _watch(owner: int, server: int, folder: str) -> None:
     try:
         # A forked child of the owner keeps the pipe open, so the owner is polled too.
-        while os.getppid() == server and _exists(owner) and not select.select([0], [], [], _POLL_S)[0]:
+        while (
+            os.getppid() == server and _exists(owner) and not select.select([0], [], [], _POLL_S)[0]
+        ):
             pass
         shutil.rmtree(folder, ignore_errors=True)
     finally:

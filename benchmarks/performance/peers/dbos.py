@@ -35,9 +35,19 @@ async def _run(load: str, run_id: str) -> object:
 async def on_postgres(directory: Path) -> AsyncIterator[System]:
     """Run in this process, with the default settings."""
     with postgres(directory) as (url, database):
-        DBOS(config={"name": "performance", "system_database_url": url.replace("://", "+psycopg://", 1), "log_level": "ERROR"})
+        DBOS(
+            config={
+                "name": "performance",
+                "system_database_url": url.replace("://", "+psycopg://", 1),
+                "log_level": "ERROR",
+            }
+        )
         DBOS.launch()
         try:
-            yield System(f"DBOS {version('dbos')} in one process, {database}. Each step is fsynced before the next one starts.", _run)
+            yield System(
+                f"DBOS {version('dbos')} in one process, {database}. Each step is fsynced before "
+                "the next one starts.",
+                _run,
+            )
         finally:
             DBOS.destroy()

@@ -35,11 +35,24 @@ async def on_postgres(directory: Path) -> AsyncIterator[System]:
     with postgres(directory) as (url, database):
         async with AsyncPostgresSaver.from_conn_string(url) as saver:
             await saver.setup()
-            graph = StateGraph(State).add_sequence([_node(index) for index in range(STEPS)]).set_entry_point("step0").compile(saver)
+            graph = (
+                StateGraph(State)
+                .add_sequence([_node(index) for index in range(STEPS)])
+                .set_entry_point("step0")
+                .compile(saver)
+            )
 
             async def run(load: str, run_id: str) -> object:
-                state = State(load=load, run_id=run_id, document=LOADS[load].document(run_id), output=None)
-                return (await graph.ainvoke(state, {"configurable": {"thread_id": run_id}}, durability="sync"))["output"]
+                state = State(
+                    load=load, run_id=run_id, document=LOADS[load].document(run_id), output=None
+                )
+                return (
+                    await graph.ainvoke(
+                        state, {"configurable": {"thread_id": run_id}}, durability="sync"
+                    )
+                )["output"]
 
             durability = 'With durability="sync", each step is fsynced before the next one starts.'
-            yield System(f"LangGraph {version('langgraph')} in one process, {database}. {durability}", run)
+            yield System(
+                f"LangGraph {version('langgraph')} in one process, {database}. {durability}", run
+            )

@@ -41,7 +41,9 @@ async def _chain(ctx: Any, task: dict[str, str]) -> Any:
     load, output = task["load"], None
     options = restate.RunOptions(type_hint=LOADS[load].output_type)
     for index in range(STEPS):
-        output = await ctx.run_typed(f"step{index}", _step, options, load, ctx.key(), index, task["document"], output)
+        output = await ctx.run_typed(
+            f"step{index}", _step, options, load, ctx.key(), index, task["document"], output
+        )
     return output.model_dump() if load == "model" and output else output
 
 
@@ -51,25 +53,41 @@ app = restate.app([_workflow])
 @asynccontextmanager
 async def single_node(directory: Path) -> AsyncIterator[System]:
     """Run one server with the default settings, and one service process."""
-    program, ports = find_program("restate-server"), {name: free_port() for name in ("fabric", "admin", "ingress", "service")}
+    program, ports = (
+        find_program("restate-server"),
+        {name: free_port() for name in ("fabric", "admin", "ingress", "service")},
+    )
     (directory / "restate.toml").write_text(_CONFIG.format(**ports))
-    granian = f"-m granian --interface asgi --http 2 --host 127.0.0.1 --port {ports['service']} {__name__}:app"
+    granian = (
+        f"-m granian --interface asgi --http 2 --host 127.0.0.1 --port {ports['service']} "
+        f"{__name__}:app"
+    )
     with (
         server([program, "--config-file", "restate.toml"], directory, ports["admin"]),
         server([sys.executable, *granian.split()], directory, ports["service"]),
     ):
-        async with aiohttp.ClientSession(raise_for_status=True, connector=aiohttp.TCPConnector(limit=0)) as http:
+        async with aiohttp.ClientSession(
+            raise_for_status=True, connector=aiohttp.TCPConnector(limit=0)
+        ) as http:
 
             async def post(port: str, path: str, body: object) -> object:
-                async with http.post(f"http://127.0.0.1:{ports[port]}/{path}", json=body) as response:
+                async with http.post(
+                    f"http://127.0.0.1:{ports[port]}/{path}", json=body
+                ) as response:
                     return await response.json()
 
             async def run(load: str, run_id: str) -> object:
-                return await post("ingress", f"chain/{run_id}/run", {"load": load, "document": LOADS[load].document(run_id)})
+                return await post(
+                    "ingress",
+                    f"chain/{run_id}/run",
+                    {"load": load, "document": LOADS[load].document(run_id)},
+                )
 
             for attempt in range(1, _START_ATTEMPTS + 1):  # until the partitions have leaders
                 try:
-                    await post("admin", "deployments", {"uri": f"http://127.0.0.1:{ports['service']}"})
+                    await post(
+                        "admin", "deployments", {"uri": f"http://127.0.0.1:{ports['service']}"}
+                    )
                     await run("word", f"first-{attempt}")
                     break
                 except aiohttp.ClientError:
@@ -78,4 +96,8 @@ async def single_node(directory: Path) -> AsyncIterator[System]:
                     await asyncio.sleep(1)
             name = subprocess.check_output([program, "--version"], text=True).strip()  # noqa: S603, ASYNC221
             durability = "Each step is fsynced to its log before the next one starts."
-            yield System(f"{name}, one node with default settings, SDK {version('restate-sdk')} on Granian. {durability}", run)
+            yield System(
+                f"{name}, one node with default settings, SDK {version('restate-sdk')} on "
+                f"Granian. {durability}",
+                run,
+            )

@@ -18,7 +18,8 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 from benchmarks.performance.loads import LOADS, STEPS
 from benchmarks.performance.systems import System, find_program, free_port, server
 
-_TIMEOUT = timedelta(seconds=120)  # with the default of 10 s, a saturated machine repeats workflow tasks
+# With the default of 10 s, a saturated machine repeats workflow tasks.
+_TIMEOUT = timedelta(seconds=120)
 
 
 @activity.defn(name="step")
@@ -30,10 +31,18 @@ async def _step(load: str, run_id: str, index: int, _document: str, _previous: A
 class Chain:
     @workflow.run
     async def run(self, load: str, run_id: str, document: str, local: bool) -> Any:
-        execute, output = workflow.execute_local_activity if local else workflow.execute_activity, None
+        execute, output = (
+            workflow.execute_local_activity if local else workflow.execute_activity,
+            None,
+        )
         for index in range(STEPS):
             arguments = [load, run_id, index, document, output]
-            output = await execute("step", args=arguments, result_type=LOADS[load].output_type, start_to_close_timeout=_TIMEOUT)
+            output = await execute(
+                "step",
+                args=arguments,
+                result_type=LOADS[load].output_type,
+                start_to_close_timeout=_TIMEOUT,
+            )
         return output
 
 
@@ -43,17 +52,35 @@ async def _started(directory: Path, durability: str, *, local: bool) -> AsyncIte
     options = f"--headless --ip 127.0.0.1 --port {port} --log-level error --db-filename temporal.db"
     options += " --sqlite-pragma journal_mode=WAL --sqlite-pragma synchronous=FULL"
     environment = os.environ | {"TEMPORAL_VERSION_CHECK_DISABLED": "1"}
-    with server([find_program("temporal"), "server", "start-dev", *options.split()], directory, port, env=environment):
+    with server(
+        [find_program("temporal"), "server", "start-dev", *options.split()],
+        directory,
+        port,
+        env=environment,
+    ):
         client = await Client.connect(f"127.0.0.1:{port}", data_converter=pydantic_data_converter)
 
         async def run(load: str, run_id: str) -> object:
             arguments = [load, run_id, LOADS[load].document(run_id), local]
-            return await client.execute_workflow(Chain.run, args=arguments, id=run_id, task_queue="chain", task_timeout=_TIMEOUT)
+            return await client.execute_workflow(
+                Chain.run, args=arguments, id=run_id, task_queue="chain", task_timeout=_TIMEOUT
+            )
 
-        # Without the sandbox, which costs CPU, and without the deadlock detector, which a busy machine trips.
+        # Without the sandbox, which costs CPU, and without the deadlock detector, which a busy
+        # machine trips.
         runner = UnsandboxedWorkflowRunner()
-        async with Worker(client, task_queue="chain", workflows=[Chain], activities=[_step], workflow_runner=runner, debug_mode=True):
-            setup = "development server on SQLite with synchronous=FULL, which is not its production setup"
+        async with Worker(
+            client,
+            task_queue="chain",
+            workflows=[Chain],
+            activities=[_step],
+            workflow_runner=runner,
+            debug_mode=True,
+        ):
+            setup = (
+                "development server on SQLite with synchronous=FULL, which is not its production "
+                "setup"
+            )
             yield System(f"Temporal SDK {version('temporalio')}, {setup}. {durability}", run)
 
 
@@ -65,5 +92,8 @@ def activities(directory: Path) -> AbstractAsyncContextManager[System]:
 def local_activities(directory: Path) -> AbstractAsyncContextManager[System]:
     """Run each step as a local activity."""
     return _started(
-        directory, "Local activities are saved with their workflow task, so finished steps can repeat after a crash.", local=True
+        directory,
+        "Local activities are saved with their workflow task, so finished steps can repeat after "
+        "a crash.",
+        local=True,
     )

@@ -1,4 +1,6 @@
-"""Google ADK as a whole-agent step, in a separate environment: ADK needs older packages than the other frameworks."""
+"""Google ADK as a whole-agent step, in a separate environment: ADK needs older packages than the
+other frameworks.
+"""
 
 from __future__ import annotations
 
@@ -24,26 +26,45 @@ from agentraft_ray import Pipeline, Price, RulesVerifier, Step, Task, wrap
 from agentraft_ray.agents import adk
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from tests.agents.whole_agents import MODEL, TOOL_RESULT, Tool, Turn, WholeAgentSuite, assert_charged, run
+from tests.agents.whole_agents import (
+    MODEL,
+    TOOL_RESULT,
+    Tool,
+    Turn,
+    WholeAgentSuite,
+    assert_charged,
+    run,
+)
 
 pytestmark = pytest.mark.filterwarnings(  # about ADK's own code
-    r"ignore:\[EXPERIMENTAL\]:UserWarning", "ignore:The `plugins` argument is deprecated:DeprecationWarning"
+    r"ignore:\[EXPERIMENTAL\]:UserWarning",
+    "ignore:The `plugins` argument is deprecated:DeprecationWarning",
 )
 
 
 class ChatModel(BaseLlm):
-    """A model behind OpenAI's chat API. Like Gemini, it repeats the usage in every chunk of a stream."""
+    """A model behind OpenAI's chat API. Like Gemini, it repeats the usage in every chunk of a
+    stream.
+    """
 
     model: str = MODEL
     base_url: str
 
-    async def generate_content_async(self, request: LlmRequest, stream: bool = False) -> AsyncIterator[LlmResponse]:
-        messages: Any = [{"role": "user", "content": content.model_dump_json(exclude_none=True)} for content in request.contents]
+    async def generate_content_async(
+        self, request: LlmRequest, stream: bool = False
+    ) -> AsyncIterator[LlmResponse]:
+        messages: Any = [
+            {"role": "user", "content": content.model_dump_json(exclude_none=True)}
+            for content in request.contents
+        ]
         async with AsyncOpenAI(base_url=self.base_url, api_key="key") as client:
             answer = await client.chat.completions.create(model=self.model, messages=messages)
         choice, usage = answer.choices[0], answer.usage
         functions = [call.function for call in choice.message.tool_calls or ()]
-        parts = [types.Part.from_function_call(name=one.name, args=json.loads(one.arguments)) for one in functions]
+        parts = [
+            types.Part.from_function_call(name=one.name, args=json.loads(one.arguments))
+            for one in functions
+        ]
         content = types.ModelContent(parts or choice.message.content)
         used = types.GenerateContentResponseUsageMetadata(
             prompt_token_count=usage.prompt_tokens,
@@ -52,7 +73,11 @@ class ChatModel(BaseLlm):
         )
         if stream:
             yield LlmResponse(content=types.ModelContent("..."), usage_metadata=used, partial=True)
-        yield LlmResponse(content=content, usage_metadata=used, finish_reason="MAX_TOKENS" if choice.finish_reason == "length" else "STOP")
+        yield LlmResponse(
+            content=content,
+            usage_metadata=used,
+            finish_reason="MAX_TOKENS" if choice.finish_reason == "length" else "STOP",
+        )
 
 
 class Booking(BaseModel):
@@ -75,41 +100,67 @@ class TestADK(WholeAgentSuite):
 
     async def test_confirmation_is_rejected_before_the_tool_runs(self) -> None:
         bookings: list[str] = []
-        result = await run(self.step(lambda: bookings.append("room") or TOOL_RESULT, require_confirmation=True))
+        result = await run(
+            self.step(lambda: bookings.append("room") or TOOL_RESULT, require_confirmation=True)
+        )
         assert "needs confirmation" in str(result.error)
         assert bookings == []
 
     async def test_agent_tool_is_charged(self) -> None:
-        self.server.script = lambda body: Turn(tool="clerk", arguments={"request": "Go"}) if len(self.server.bodies) == 1 else Turn()
-        assert_charged(await run(adk(self.agent(tools=[AgentTool(self.agent("clerk"))]), config=self.config)), 3)
+        self.server.script = lambda body: (
+            Turn(tool="clerk", arguments={"request": "Go"})
+            if len(self.server.bodies) == 1
+            else Turn()
+        )
+        assert_charged(
+            await run(adk(self.agent(tools=[AgentTool(self.agent("clerk"))]), config=self.config)),
+            3,
+        )
 
     async def test_cut_off_response_in_an_agent_tool_fails_the_step(self) -> None:
-        turns = iter([Turn(tool="clerk", arguments={"request": "Go"}), Turn(finish_reason="length"), Turn()])
+        turns = iter(
+            [Turn(tool="clerk", arguments={"request": "Go"}), Turn(finish_reason="length"), Turn()]
+        )
         self.server.script = lambda body: next(turns)
-        result = await run(adk(self.agent(tools=[AgentTool(self.agent("clerk"))]), config=self.config))
+        result = await run(
+            adk(self.agent(tools=[AgentTool(self.agent("clerk"))]), config=self.config)
+        )
         assert "was cut off" in str(result.error)
 
     async def test_agent_tool_without_plugins_is_rejected(self) -> None:
         self.server.script = lambda body: Turn(tool="clerk", arguments={"request": "Go"})
-        result = await run(adk(self.agent(tools=[AgentTool(self.agent("clerk"), include_plugins=False)]), config=self.config))
+        result = await run(
+            adk(
+                self.agent(tools=[AgentTool(self.agent("clerk"), include_plugins=False)]),
+                config=self.config,
+            )
+        )
         assert "include_plugins=True" in str(result.error)
 
     async def test_output_has_the_declared_type(self) -> None:
         self.server.script = lambda body: Turn('{"room": 7}')
-        assert (await run(adk(self.agent(output_schema=Booking), config=self.config))).output == Booking(room=7)
+        assert (
+            await run(adk(self.agent(output_schema=Booking), config=self.config))
+        ).output == Booking(room=7)
 
 
 class TestADKStreaming(TestADK):
     config = RunConfig(max_llm_calls=3, streaming_mode=StreamingMode.SSE)
 
 
-@pytest.mark.parametrize(("prices", "usd"), [(None, None), ({"gemini-2.5-flash": Price(1e6, 1e6)}, 150)])
-async def test_gemini_behind_a_gateway_receives_files(prices: Any, usd: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("prices", "usd"), [(None, None), ({"gemini-2.5-flash": Price(1e6, 1e6)}, 150)]
+)
+async def test_gemini_behind_a_gateway_receives_files(
+    prices: Any, usd: float | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("GOOGLE_API_KEY", "key")
     async with ModelServer(lambda asked: Reply(text="Received.", tokens_reasoning=5)) as server:
         model = Gemini(model="gemini-2.5-flash", base_url=server.base_url("gemini"))
         pipeline = Pipeline([Step("agent", adk(LlmAgent(name="reader", model=model)))])
-        result = await wrap(pipeline, verifier=RulesVerifier(), store="memory", prices=prices).run(Task("Read", {"invoice": b"%PDF-1.4 "}))
+        result = await wrap(pipeline, verifier=RulesVerifier(), store="memory", prices=prices).run(
+            Task("Read", {"invoice": b"%PDF-1.4 "})
+        )
         await model.api_client.aio.aclose()
     assert (result.output, result.cost.usd) == ("Received.", usd), result.error
     assert base64.b64encode(b"%PDF-1.4 ").decode() in json.dumps(server.asked[0].body)

@@ -1,4 +1,6 @@
-"""The four programs of docs/coming-from.md are the same agent: each runs on its real system, and makes the same calls."""
+"""The four programs of docs/coming-from.md are the same agent: each runs on its real system, and
+makes the same calls.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,8 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "coming-from.md").read_text()
 SOON_S = 120
 
-# Between the common functions and the program. Temporal imports the program again, and calls nothing then.
+# Between the common functions and the program. Temporal imports the program again, and calls
+# nothing then.
 COUNTING = """
 import functools
 
@@ -36,7 +39,11 @@ model, quote, pay = map(counted, (model, quote, pay))
 
 
 def code_below(heading: str) -> str:
-    [code] = re.findall(r"^```python\n(.*?)^```", PAGE.partition(f"# {heading}\n")[2].partition("\n#")[0], re.MULTILINE | re.DOTALL)
+    [code] = re.findall(
+        r"^```python\n(.*?)^```",
+        PAGE.partition(f"# {heading}\n")[2].partition("\n#")[0],
+        re.MULTILINE | re.DOTALL,
+    )
     return str(code)
 
 
@@ -45,10 +52,23 @@ def check(code: str, place: Path) -> None:
     program.write_text("\n".join([code_below("One agent, four times"), COUNTING, code]))
     environment = {"PATH": "/usr/bin:/bin", "PYTHONPATH": LEAN_PATH}  # no keys, no REDIS_URL
     done = subprocess.run(
-        [sys.executable, program], cwd=place, env=environment, capture_output=True, text=True, timeout=SOON_S, check=False
+        [sys.executable, program],
+        cwd=place,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=SOON_S,
+        check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == ["model", "quote", "model", "pay", "model", "Done: paid 900 EUR"]
+    assert done.stdout.splitlines() == [
+        "model",
+        "quote",
+        "model",
+        "pay",
+        "model",
+        "Done: paid 900 EUR",
+    ]
 
 
 def need(package: str) -> None:
@@ -66,8 +86,20 @@ def temporal(tmp_path: Path) -> Iterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     log = tmp_path / "temporal.log"
-    command = [program, "server", "start-dev", "--headless", "--ip", "127.0.0.1", "--port", str(port)]
-    with log.open("w") as file, subprocess.Popen(command, stdout=file, stderr=file, env={"HOME": str(tmp_path)}) as server:
+    command = [
+        program,
+        "server",
+        "start-dev",
+        "--headless",
+        "--ip",
+        "127.0.0.1",
+        "--port",
+        str(port),
+    ]
+    with (
+        log.open("w") as file,
+        subprocess.Popen(command, stdout=file, stderr=file, env={"HOME": str(tmp_path)}) as server,
+    ):
         try:
             until = time.monotonic() + SOON_S
             while f":{port}" not in log.read_text():  # it prints its address when it is ready
@@ -80,12 +112,19 @@ def temporal(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    ("system", "package"), [("AgentRaft", "agentraft_ray"), ("LangGraph", "langgraph.checkpoint.sqlite"), ("DBOS", "dbos")]
+    ("system", "package"),
+    [
+        ("AgentRaft", "agentraft_ray"),
+        ("LangGraph", "langgraph.checkpoint.sqlite"),
+        ("DBOS", "dbos"),
+    ],
 )
 def test_the_agent_makes_each_call_once(system: str, package: str, tmp_path: Path) -> None:
     need(package)
     check(code_below(system), tmp_path)
 
 
-def test_the_agent_makes_each_call_once_on_a_server_of_temporal(temporal: str, tmp_path: Path) -> None:
+def test_the_agent_makes_each_call_once_on_a_server_of_temporal(
+    temporal: str, tmp_path: Path
+) -> None:
     check(code_below("Temporal").replace("127.0.0.1:7233", temporal), tmp_path)

@@ -1,4 +1,6 @@
-"""CrewAI as a whole-agent step, in a separate environment: CrewAI needs older packages than the other frameworks."""
+"""CrewAI as a whole-agent step, in a separate environment: CrewAI needs older packages than the
+other frameworks.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,8 @@ from typing import Any
 
 import pytest
 
-os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}  # CrewAI reads them on import
+# CrewAI reads them on import.
+os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}
 pytest.importorskip("crewai", reason="CrewAI is tested by `make test-agents`")
 
 from crewai import LLM, Agent, Crew, Process
@@ -36,8 +39,17 @@ class TestCrewAI(WholeAgentSuite):
             """Book a room."""
             return book()
 
-        agent = Agent(role="clerk", goal="book rooms", backstory="careful", tools=[book_room], llm=self.model(), max_iter=3)
-        task = CrewTask(description="{task}", expected_output="a text", agent=agent, human_input=human_input)
+        agent = Agent(
+            role="clerk",
+            goal="book rooms",
+            backstory="careful",
+            tools=[book_room],
+            llm=self.model(),
+            max_iter=3,
+        )
+        task = CrewTask(
+            description="{task}", expected_output="a text", agent=agent, human_input=human_input
+        )
         return Crew(agents=[agent], tasks=[task], **options)
 
     def step(self, book: Tool) -> StepFunction:
@@ -48,9 +60,17 @@ class TestCrewAI(WholeAgentSuite):
             crewai(self.crew(str, human_input=True))
 
     async def test_manager_and_delegate_are_charged(self) -> None:
-        delegate = Turn(tool="delegate_work_to_coworker", arguments={"task": "Book", "context": "None", "coworker": "clerk"})
+        delegate = Turn(
+            tool="delegate_work_to_coworker",
+            arguments={"task": "Book", "context": "None", "coworker": "clerk"},
+        )
         self.server.script = lambda body: delegate if len(self.server.bodies) == 1 else Turn()
-        assert_charged(await run(crewai(self.crew(str, process=Process.hierarchical, manager_llm=self.model()))), 3)
+        assert_charged(
+            await run(
+                crewai(self.crew(str, process=Process.hierarchical, manager_llm=self.model()))
+            ),
+            3,
+        )
 
 
 class TestCrewAIStreaming(TestCrewAI):

@@ -19,7 +19,8 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import StepFunction
 from tests.agents.whole_agents import MODEL, Tool, Turn, WholeAgentSuite, assert_charged, run
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # LlamaIndex reads every attribute of its agents
+# LlamaIndex reads every attribute of its agents.
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 class TestLlamaIndex(WholeAgentSuite):
@@ -31,15 +32,24 @@ class TestLlamaIndex(WholeAgentSuite):
         return OpenAI(MODEL, api_key="key", api_base=self.server.url, async_openai_client=client)
 
     def agent(self, name: str = "booker", **options: Any) -> FunctionAgent:
-        return FunctionAgent(name=name, description=name, llm=self.model(), streaming=self.streams, **options)
+        return FunctionAgent(
+            name=name, description=name, llm=self.model(), streaming=self.streams, **options
+        )
 
     def step(self, book: Tool) -> StepFunction:
-        return llama_index(self.agent(tools=[FunctionTool.from_defaults(book, "book", "Book a room.")]), max_iterations=3)
+        return llama_index(
+            self.agent(tools=[FunctionTool.from_defaults(book, "book", "Book a room.")]),
+            max_iterations=3,
+        )
 
     async def test_agents_that_hand_off_are_charged(self) -> None:
         handoff = Turn(tool="handoff", arguments={"to_agent": "clerk", "reason": "a booking"})
         self.server.script = lambda body: handoff if len(self.server.bodies) == 1 else Turn()
-        result = await run(llama_index(AgentWorkflow([self.agent("triage"), self.agent("clerk")], root_agent="triage")))
+        result = await run(
+            llama_index(
+                AgentWorkflow([self.agent("triage"), self.agent("clerk")], root_agent="triage")
+            )
+        )
         assert result.output == "Booked.", result.error
         assert_charged(result, 2)
 
@@ -55,7 +65,9 @@ class TestLlamaIndex(WholeAgentSuite):
         assert result.output == {"text": "Booked."}, result.error
         assert_charged(result, 1)
 
-    @pytest.mark.parametrize("options", [{"early_stopping_method": "generate"}, {"memory": object()}])
+    @pytest.mark.parametrize(
+        "options", [{"early_stopping_method": "generate"}, {"memory": object()}]
+    )
     def test_unsupported_option_is_rejected(self, options: dict[str, Any]) -> None:
         with pytest.raises(InvalidConfig, match=next(iter(options))):
             llama_index(self.agent(), **options)

@@ -24,7 +24,9 @@ def make_tool(kit: Kit, name: str) -> StructuredTool:
         except ToolError as error:
             raise ToolException(str(error)) from error
 
-    return StructuredTool.from_function(coroutine=use, name=name, description="Use a service.", handle_tool_error=True)
+    return StructuredTool.from_function(
+        coroutine=use, name=name, description="Use a service.", handle_tool_error=True
+    )
 
 
 def make_agent(kit: Kit, depth: int = 0, checkpointer: InMemorySaver | None = None) -> Any:
@@ -34,21 +36,37 @@ def make_agent(kit: Kit, depth: int = 0, checkpointer: InMemorySaver | None = No
 
     async def delegate(input: str, runtime: ToolRuntime[Any, Any]) -> str:
         """Run a sub-agent."""
-        return (await inner.ainvoke({"messages": [("user", input)]}, context=runtime.context))["messages"][-1].text
+        return (await inner.ainvoke({"messages": [("user", input)]}, context=runtime.context))[
+            "messages"
+        ][-1].text
 
     tools, middleware = [make_tool(kit, name) for name in kit.tools(depth)], [instructions]
     if kit.delegates(depth):
         inner = make_agent(kit, depth + 1)
         tools.append(StructuredTool.from_function(coroutine=delegate))
-    if reviewed := {name: {"allowed_decisions": ["approve", "reject"]} for name in kit.tools(depth) if kit.needs_approval(name)}:
+    if reviewed := {
+        name: {"allowed_decisions": ["approve", "reject"]}
+        for name in kit.tools(depth)
+        if kit.needs_approval(name)
+    }:
         middleware.append(HumanInTheLoopMiddleware(interrupt_on=reviewed))
-    model = ChatOpenAI(model="any", api_key="key", root_async_client=kit.client, async_client=kit.client.chat.completions)
+    model = ChatOpenAI(
+        model="any",
+        api_key="key",
+        root_async_client=kit.client,
+        async_client=kit.client.chat.completions,
+    )
     return create_agent(model, tools, middleware=middleware, checkpointer=checkpointer)
 
 
 async def run_bare(kit: Kit) -> str:
     async def review(actions: list[dict[str, Any]]) -> dict[str, Any]:
-        return {"decisions": [{"type": "approve" if await kit.approve(one["name"], one["args"]) else "reject"} for one in actions]}
+        return {
+            "decisions": [
+                {"type": "approve" if await kit.approve(one["name"], one["args"]) else "reject"}
+                for one in actions
+            ]
+        }
 
     graph = make_agent(kit, checkpointer=InMemorySaver())
     config, context = {"configurable": {"thread_id": "bare"}}, State() if kit.stateful else None
@@ -61,4 +79,6 @@ async def run_bare(kit: Kit) -> str:
 
 def step(kit: Kit) -> StepFunction:
     context = (lambda ctx: State()) if kit.stateful else None
-    return langgraph(make_agent(kit), context=context, effects=kit.effects, repeatable=kit.repeatable)
+    return langgraph(
+        make_agent(kit), context=context, effects=kit.effects, repeatable=kit.repeatable
+    )

@@ -24,20 +24,31 @@ def make_agent(kit: Kit, depth: int = 0) -> Agent[Any]:
     if kit.delegates(depth):
         tools.append(make_agent(kit, depth + 1).as_tool("delegate", "Run a sub-agent."))
     model = OpenAIChatCompletionsModel("any", kit.client)
-    return Agent(f"agent{depth}", instructions=lambda ctx, agent: kit.instructions(depth, ctx.context), model=model, tools=tools)
+    return Agent(
+        f"agent{depth}",
+        instructions=lambda ctx, agent: kit.instructions(depth, ctx.context),
+        model=model,
+        tools=tools,
+    )
 
 
 async def run_bare(kit: Kit) -> str:
     agent, config = make_agent(kit), RunConfig(tracing_disabled=True)
-    result = await Runner.run(agent, kit.prompt, context=State() if kit.stateful else None, run_config=config)
+    result = await Runner.run(
+        agent, kit.prompt, context=State() if kit.stateful else None, run_config=config
+    )
     while result.interruptions:
         state = result.to_state()
         for call in result.interruptions:
-            (state.approve if await kit.approve(call.tool_name, call.arguments) else state.reject)(call)
+            (state.approve if await kit.approve(call.tool_name, call.arguments) else state.reject)(
+                call
+            )
         result = await Runner.run(agent, state, run_config=config)
     return result.final_output
 
 
 def step(kit: Kit) -> StepFunction:
     context = (lambda ctx: State()) if kit.stateful else None
-    return openai_agents(make_agent(kit), context=context, effects=kit.effects, repeatable=kit.repeatable)
+    return openai_agents(
+        make_agent(kit), context=context, effects=kit.effects, repeatable=kit.repeatable
+    )

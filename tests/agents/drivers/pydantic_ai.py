@@ -40,12 +40,24 @@ def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent
     if inner:
         tools.append(Tool(delegate))
     model = OpenAIChatModel("any", provider=OpenAIProvider(openai_client=kit.client))
-    return [Agent(model, name=f"agent{depth}", instructions=instructions, tools=tools, capabilities=capabilities), *inner]
+    return [
+        Agent(
+            model,
+            name=f"agent{depth}",
+            instructions=instructions,
+            tools=tools,
+            capabilities=capabilities,
+        ),
+        *inner,
+    ]
 
 
 async def run_bare(kit: Kit) -> str:
     async def review(ctx: RunContext[Any], requests: DeferredToolRequests) -> DeferredToolResults:
-        approvals = {call.tool_call_id: await kit.approve(call.tool_name, call.args) for call in requests.approvals}
+        approvals = {
+            call.tool_call_id: await kit.approve(call.tool_name, call.args)
+            for call in requests.approvals
+        }
         return requests.build_results(approvals=approvals)
 
     agent = make_agents(kit, [HandleDeferredToolCalls(review)])[0]
@@ -55,4 +67,6 @@ async def run_bare(kit: Kit) -> str:
 def step(kit: Kit) -> StepFunction:
     deps = (lambda ctx: State()) if kit.stateful else None
     agent, *sub_agents = make_agents(kit, [])
-    return pydantic_ai(agent, deps=deps, effects=kit.effects, repeatable=kit.repeatable, sub_agents=sub_agents)
+    return pydantic_ai(
+        agent, deps=deps, effects=kit.effects, repeatable=kit.repeatable, sub_agents=sub_agents
+    )

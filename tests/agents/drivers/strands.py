@@ -30,13 +30,19 @@ def make_tool(kit: Kit, name: str) -> Any:
 
 def make_agent(kit: Kit, depth: int = 0) -> Agent:
     def instruct(event: BeforeModelCallEvent) -> None:
-        event.agent.system_prompt = kit.instructions(depth, State(event.agent.state.get("notes") or []))
+        event.agent.system_prompt = kit.instructions(
+            depth, State(event.agent.state.get("notes") or [])
+        )
 
     tools = [make_tool(kit, name) for name in kit.tools(depth)]
     tools += [make_agent(kit, depth + 1).as_tool(name=name) for name in kit.delegates(depth)]
-    approvals = HumanInTheLoop(allowed_tools=[one.tool_name for one in tools if not kit.needs_approval(one.tool_name)])
+    approvals = HumanInTheLoop(
+        allowed_tools=[one.tool_name for one in tools if not kit.needs_approval(one.tool_name)]
+    )
     model = OpenAIModel(client=kit.client, model_id="any")
-    agent = Agent(model, name=f"agent{depth}", tools=tools, interventions=[approvals], callback_handler=None)
+    agent = Agent(
+        model, name=f"agent{depth}", tools=tools, interventions=[approvals], callback_handler=None
+    )
     agent.hooks.add_callback(BeforeModelCallEvent, instruct)
     return agent
 
@@ -46,9 +52,16 @@ async def run_bare(kit: Kit) -> str:
     result = await agent.invoke_async(kit.prompt)
     while result.stop_reason == "interrupt":
         answers = {one.id: await kit.approve("a tool", one.reason) for one in result.interrupts}
-        result = await agent.invoke_async([{"interruptResponse": {"interruptId": key, "response": one}} for key, one in answers.items()])
+        result = await agent.invoke_async(
+            [
+                {"interruptResponse": {"interruptId": key, "response": one}}
+                for key, one in answers.items()
+            ]
+        )
     return str(result).removesuffix("\n")
 
 
 def step(kit: Kit) -> StepFunction:
-    return agents.strands(lambda ctx: make_agent(kit), effects=kit.effects, repeatable=kit.repeatable)
+    return agents.strands(
+        lambda ctx: make_agent(kit), effects=kit.effects, repeatable=kit.repeatable
+    )

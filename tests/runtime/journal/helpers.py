@@ -7,7 +7,18 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from agentraft_ray import Coordinator, ErrorType, Limits, Pipeline, RulesVerifier, RunResult, Step, Task, VerificationResult, wrap
+from agentraft_ray import (
+    Coordinator,
+    ErrorType,
+    Limits,
+    Pipeline,
+    RulesVerifier,
+    RunResult,
+    Step,
+    Task,
+    VerificationResult,
+    wrap,
+)
 from agentraft_ray.verifier import CallableVerifier
 
 LIMITS = Limits(replay_idle_s=0.2)
@@ -22,9 +33,15 @@ class HttpError(Exception):
         self.status_code = status_code
 
 
-def coordinator_for(*steps: Step | Callable[..., Any], limits: dict[str, Any] | None = None, **options: Any) -> Coordinator:
+def coordinator_for(
+    *steps: Step | Callable[..., Any], limits: dict[str, Any] | None = None, **options: Any
+) -> Coordinator:
     """Return a coordinator with a memory store and short waits."""
-    options = {"store": "memory", "verifier": RulesVerifier(), "limits": replace(LIMITS, **limits or {})} | options
+    options = {
+        "store": "memory",
+        "verifier": RulesVerifier(),
+        "limits": replace(LIMITS, **limits or {}),
+    } | options
     return wrap(Pipeline(list(steps), "journal"), **options)
 
 
@@ -42,11 +59,15 @@ async def run_with_answers(coordinator: Coordinator, *answers: str) -> RunResult
 def rejects_drafts() -> CallableVerifier:
     """Return a verifier that rejects outputs that contain "draft"."""
     rejection = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Finish it.")
-    return CallableVerifier(lambda request: rejection if "draft" in str(request.output) else VerificationResult.ok())
+    return CallableVerifier(
+        lambda request: rejection if "draft" in str(request.output) else VerificationResult.ok()
+    )
 
 
 class Service:
-    """Counts its calls, returns a different value each time, and raises the errors that are planned for an argument."""
+    """Counts its calls, returns a different value each time, and raises the errors that are planned
+    for an argument.
+    """
 
     def __init__(self, **errors: list[Exception]) -> None:
         self.calls: list[str] = []

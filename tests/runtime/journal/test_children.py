@@ -10,11 +10,27 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import AgentRaftError, Coordinator, InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    AgentRaftError,
+    Coordinator,
+    InMemoryCheckpointStore,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.client import Client
 from agentraft_ray.errors import NonRetryableError, StoreUnavailable
-from tests.runtime.journal.helpers import TASK, Service, coordinator_for, rejects_drafts, run_with_answers
+from tests.runtime.journal.helpers import (
+    TASK,
+    Service,
+    coordinator_for,
+    rejects_drafts,
+    run_with_answers,
+)
 
 
 async def buy(ctx: StepContext) -> str:
@@ -39,7 +55,9 @@ async def waiting_child(coordinator: Coordinator) -> str:
 async def test_parent_reports_and_forwards_the_question() -> None:
     async with coordinator_for(Step("furnish", furnish, max_retries=0)) as coordinator:
         result = await coordinator.run(TASK)
-        assert re.fullmatch(r"answer:furnish: child run r\.1\.\w+: buy: Which desk\?", result.waiting_for[0])
+        assert re.fullmatch(
+            r"answer:furnish: child run r\.1\.\w+: buy: Which desk\?", result.waiting_for[0]
+        )
         await coordinator.answer(TASK.id, "oak")
         assert (await coordinator.resume(TASK.id)).output == "bought oak"
 
@@ -47,15 +65,22 @@ async def test_parent_reports_and_forwards_the_question() -> None:
 @pytest.mark.parametrize("depth", [1, 2])
 async def test_answer_to_the_child_wakes_the_parent(depth: int) -> None:
     store, middle = InMemoryCheckpointStore(), Pipeline([furnish], "middle")
-    async with coordinator_for(furnish if depth == 1 else lambda ctx: ctx.run(middle, Task("Furnish")), store=store) as coordinator:
+    async with coordinator_for(
+        furnish if depth == 1 else lambda ctx: ctx.run(middle, Task("Furnish")), store=store
+    ) as coordinator:
         handle = await coordinator.submit(TASK)
         await Client(store).answer(await waiting_child(coordinator), "oak")
         assert (await asyncio.wait_for(handle.result(), 60)).output == "bought oak"
 
 
 async def test_approval_of_the_child_wakes_the_parent() -> None:
-    store, child = InMemoryCheckpointStore(), Pipeline([Step("write", lambda ctx: "the letter", needs_approval=True)])
-    async with coordinator_for(lambda ctx: ctx.run(child, Task("Write")), store=store) as coordinator:
+    store, child = (
+        InMemoryCheckpointStore(),
+        Pipeline([Step("write", lambda ctx: "the letter", needs_approval=True)]),
+    )
+    async with coordinator_for(
+        lambda ctx: ctx.run(child, Task("Write")), store=store
+    ) as coordinator:
         handle = await coordinator.submit(TASK)
         await Client(store).approve(await waiting_child(coordinator), "write")
         assert (await asyncio.wait_for(handle.result(), 60)).output == "the letter"
@@ -83,7 +108,10 @@ async def test_cancellation_by_the_parent_is_a_field_and_not_a_name() -> None:
         for run_id, options in (("named", {"by": "its parent"}), ("marked", {"by_parent": True})):
             await coordinator.run(TASK, run_id=run_id)
             await coordinator.cancel(run_id, **options)
-        assert [(await coordinator.result(run_id)).error_fields.get("by_parent") for run_id in ("named", "marked")] == [None, True]
+        assert [
+            (await coordinator.result(run_id)).error_fields.get("by_parent")
+            for run_id in ("named", "marked")
+        ] == [None, True]
 
 
 async def test_waiting_child_ends_when_the_owner_of_its_parent_takes_the_cancellation() -> None:
@@ -111,7 +139,11 @@ async def test_default_answer_of_the_child_resumes_the_parent() -> None:
 
 async def test_several_waiting_children() -> None:
     async def step(ctx: StepContext) -> list[str]:
-        return list(await asyncio.gather(*(ctx.run(PURCHASE, Task(goal)) for goal in ("Which desk", "Which lamp"))))
+        return list(
+            await asyncio.gather(
+                *(ctx.run(PURCHASE, Task(goal)) for goal in ("Which desk", "Which lamp"))
+            )
+        )
 
     async with coordinator_for(step) as coordinator:
         assert len((await coordinator.run(TASK)).waiting_for) == 2
@@ -136,10 +168,14 @@ async def test_pipelines_with_one_name_are_different_children() -> None:
         return "exactly 104"
 
     async def step(ctx: StepContext) -> str:
-        count = await ctx.run(Pipeline([Step("count", thorough if ctx.hint else cheap)]), Task("Count the desks"))
+        count = await ctx.run(
+            Pipeline([Step("count", thorough if ctx.hint else cheap)]), Task("Count the desks")
+        )
         return count if ctx.hint else f"draft: {count}"
 
-    assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))).output == "exactly 104"
+    assert (
+        await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))
+    ).output == "exactly 104"
 
 
 def counting_with(model: str) -> Pipeline:
@@ -149,11 +185,16 @@ def counting_with(model: str) -> Pipeline:
 @pytest.mark.parametrize(
     ("first", "second"),
     [
-        (Pipeline([Step("count", lambda ctx: "about 100")]), Pipeline([Step("count", lambda ctx: "exactly 104")])),
+        (
+            Pipeline([Step("count", lambda ctx: "about 100")]),
+            Pipeline([Step("count", lambda ctx: "exactly 104")]),
+        ),
         (counting_with("small"), counting_with("large")),
     ],
 )
-async def test_pipelines_with_one_fingerprint_are_rejected(first: Pipeline, second: Pipeline) -> None:
+async def test_pipelines_with_one_fingerprint_are_rejected(
+    first: Pipeline, second: Pipeline
+) -> None:
     async def step(ctx: StepContext) -> str:
         count = await ctx.run(second if ctx.hint else first, Task("Count the desks"))
         return count if ctx.hint else f"draft: {count}"
@@ -182,7 +223,11 @@ async def test_pipelines_built_in_a_step_are_released() -> None:
 
 async def test_invalid_child_does_not_break_closing() -> None:
     async def step(ctx: StepContext) -> str:
-        return await ctx.run(Pipeline([Step("write", lambda _: "a summary", isolate="process")]), Task("Summarize"), returns=str)
+        return await ctx.run(
+            Pipeline([Step("write", lambda _: "a summary", isolate="process")]),
+            Task("Summarize"),
+            returns=str,
+        )
 
     assert "isolate=" in str((await run_with_answers(coordinator_for(step))).error)
 
@@ -194,7 +239,9 @@ async def test_child_cannot_use_the_context_of_its_parent() -> None:
 
         return await ctx.run(Pipeline([ask]), Task("Buy"), returns=str)
 
-    assert "used the context of its parent" in str((await run_with_answers(coordinator_for(step))).error)
+    assert "used the context of its parent" in str(
+        (await run_with_answers(coordinator_for(step))).error
+    )
 
 
 class LosesWake(InMemoryCheckpointStore):
@@ -212,7 +259,10 @@ class LosesWake(InMemoryCheckpointStore):
 @pytest.mark.parametrize("repair", ["repeat", "repeat at the parent", "owner of the child"])
 async def test_parent_continues_after_its_wake_was_lost(repair: str) -> None:
     store = LosesWake()
-    async with coordinator_for(furnish, store=store) as coordinator, wrap(PURCHASE, store=store, verifier=RulesVerifier()) as owner:
+    async with (
+        coordinator_for(furnish, store=store) as coordinator,
+        wrap(PURCHASE, store=store, verifier=RulesVerifier()) as owner,
+    ):
         handle = await coordinator.submit(TASK)
         child = await waiting_child(coordinator)
         target = TASK.id if repair == "repeat at the parent" else child
@@ -261,7 +311,9 @@ async def test_children_that_start_together_get_their_own_replies() -> None:
 
     async def fan_out(ctx: StepContext) -> list[str]:
         goals = ["done", "flaky", "new"][: 2 + ctx.attempt]
-        results = await asyncio.gather(*(ctx.run(child, Task(goal)) for goal in goals), return_exceptions=True)
+        results = await asyncio.gather(
+            *(ctx.run(child, Task(goal)) for goal in goals), return_exceptions=True
+        )
         if isinstance(results[1], Exception):
             raise RuntimeError("a child has failed") from results[1]
         return list(map(str, results))
@@ -294,8 +346,12 @@ def running(*children: Pipeline, name: str = "parent") -> Step:
 @pytest.mark.parametrize("name", ["parent", "renamed"])
 async def test_fork_asks_before_a_changed_child_repeats_an_effect(ending: str, name: str) -> None:
     store, service, first = InMemoryCheckpointStore(), Service(), Step("first", lambda _: "done")
-    await run_with_answers(coordinator_for(first, running(refunding(service, "1", ending)), store=store))
-    async with coordinator_for(first, running(refunding(service, "2"), name=name), store=store) as coordinator:
+    await run_with_answers(
+        coordinator_for(first, running(refunding(service, "1", ending)), store=store)
+    )
+    async with coordinator_for(
+        first, running(refunding(service, "2"), name=name), store=store
+    ) as coordinator:
         fork = await coordinator.fork(await coordinator.fork(TASK.id, "first"), "first")
         result = await coordinator.resume(fork)
         assert service.calls == ["order"]
@@ -307,7 +363,9 @@ async def test_fork_asks_before_a_changed_child_repeats_an_effect(ending: str, n
 
 
 @pytest.mark.parametrize(("answer", "refunds"), [("fail", 1), ("continue", 2)])
-async def test_retry_asks_before_a_child_with_another_task_repeats_an_effect(answer: str, refunds: int) -> None:
+async def test_retry_asks_before_a_child_with_another_task_repeats_an_effect(
+    answer: str, refunds: int
+) -> None:
     service = Service()
     child = refunding(service)
 
@@ -322,7 +380,9 @@ async def test_retry_asks_before_a_child_with_another_task_repeats_an_effect(ans
 async def test_fork_replaces_a_child_without_effects_and_adds_another() -> None:
     store, service = InMemoryCheckpointStore(), Service()
     kept = refunding(service)
-    await run_with_answers(coordinator_for(running(kept, refunding(service, "1", "has no effect")), store=store))
+    await run_with_answers(
+        coordinator_for(running(kept, refunding(service, "1", "has no effect")), store=store)
+    )
     async with coordinator_for(running(kept, refunding(service, "2")), store=store) as coordinator:
         assert (await coordinator.resume(await coordinator.fork(TASK.id, "parent"))).success
     assert len(service.calls) == 2
@@ -330,7 +390,9 @@ async def test_fork_replaces_a_child_without_effects_and_adds_another() -> None:
 
 @pytest.mark.parametrize("depth", [1, 2])
 @pytest.mark.parametrize("is_origin_cancelled", [False, True])
-async def test_answer_to_an_inherited_child_wakes_the_fork(depth: int, is_origin_cancelled: bool) -> None:
+async def test_answer_to_an_inherited_child_wakes_the_fork(
+    depth: int, is_origin_cancelled: bool
+) -> None:
     store, middle = InMemoryCheckpointStore(), Pipeline([furnish], "middle")
     step = Step("furnish", furnish if depth == 1 else lambda ctx: ctx.run(middle, Task("Furnish")))
     async with coordinator_for(step, store=store) as coordinator:
@@ -343,5 +405,7 @@ async def test_answer_to_an_inherited_child_wakes_the_fork(depth: int, is_origin
         assert not await store.inbox(fork)
         await Client(store).answer(child, "oak")
         assert await store.inbox(fork)
-        assert (await Client(store).ancestors(child))[-1] == (fork if is_origin_cancelled else TASK.id)
+        assert (await Client(store).ancestors(child))[-1] == (
+            fork if is_origin_cancelled else TASK.id
+        )
         assert (await coordinator.resume(fork)).output == "bought oak"

@@ -1,4 +1,6 @@
-"""An effect runs once, its result is never dropped, and a human decides when its outcome is unknown."""
+"""An effect runs once, its result is never dropped, and a human decides when its outcome is
+unknown.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,14 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Step, StepContext
 from agentraft_ray.errors import CallFailed
-from tests.runtime.journal.helpers import TASK, HttpError, Service, coordinator_for, rejects_drafts, run_with_answers
+from tests.runtime.journal.helpers import (
+    TASK,
+    HttpError,
+    Service,
+    coordinator_for,
+    rejects_drafts,
+    run_with_answers,
+)
 
 
 class SlowPayment:
@@ -53,7 +62,9 @@ async def test_effect_outlives_its_attempt(ending: str) -> None:
 
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize("ending", ["close", "cancel", "failure"])
-async def test_run_waits_for_an_effect_before_it_ends(ending: str, is_async: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_waits_for_an_effect_before_it_ends(
+    ending: str, is_async: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.scheduler._DRAIN_S", 60.0)
     pay, store = SlowPayment(), InMemoryCheckpointStore()
 
@@ -67,7 +78,10 @@ async def test_run_waits_for_an_effect_before_it_ends(ending: str, is_async: boo
             raise ValueError("unrelated")
         return "done"
 
-    steps = Step("other", other, max_retries=0), Step("pay", async_step if is_async else lambda ctx: ctx.once("pay", pay), after=())
+    steps = (
+        Step("other", other, max_retries=0),
+        Step("pay", async_step if is_async else lambda ctx: ctx.once("pay", pay), after=()),
+    )
     async with coordinator_for(*steps, store=store) as coordinator:
         handle = await coordinator.submit(TASK)
         await pay.started.wait()
@@ -76,7 +90,9 @@ async def test_run_waits_for_an_effect_before_it_ends(ending: str, is_async: boo
         if ending != "failure":
             pay.finish()
         if ending != "close":
-            assert (await handle.result()).status == {"cancel": "cancelled", "failure": "failed"}[ending]
+            assert (await handle.result()).status == {"cancel": "cancelled", "failure": "failed"}[
+                ending
+            ]
     async with coordinator_for(*steps, store=store) as coordinator:
         result = await (coordinator.resume if ending == "close" else coordinator.retry)(TASK.id)
     assert (result.output, pay.count) == ("receipt", 1)
@@ -93,26 +109,39 @@ async def test_second_step_waits_for_a_running_effect() -> None:
         pay.finish()
         return await ctx.once("pay", pay)
 
-    result = await run_with_answers(coordinator_for(first, Step("second", second, after=(), max_retries=0)))
+    result = await run_with_answers(
+        coordinator_for(first, Step("second", second, after=(), max_retries=0))
+    )
     assert (result.output, pay.count) == ("receipt", 1)
 
 
 @pytest.mark.parametrize("error", [ConnectionRefusedError(111, "refused"), HttpError(429)])
 async def test_unsent_effect_is_retried_in_place(error: Exception) -> None:
     service = Service(pay=[error, error])
-    result = await run_with_answers(coordinator_for(lambda ctx: ctx.once("pay", service, "pay"), max_retries=0))
+    result = await run_with_answers(
+        coordinator_for(lambda ctx: ctx.once("pay", service, "pay"), max_retries=0)
+    )
     assert result.output == "pay 3"
 
 
-@pytest.mark.parametrize("error", [TimeoutError(), ConnectionResetError(), HttpError(500), HttpError(503)])
-@pytest.mark.parametrize(("keyed", "answers", "output"), [(True, (), "pay 2"), (False, ("no",), "pay 2"), (False, ("yes",), "None")])
-async def test_ambiguous_failure(error: Exception, keyed: bool, answers: tuple[str, ...], output: str) -> None:
+@pytest.mark.parametrize(
+    "error", [TimeoutError(), ConnectionResetError(), HttpError(500), HttpError(503)]
+)
+@pytest.mark.parametrize(
+    ("keyed", "answers", "output"),
+    [(True, (), "pay 2"), (False, ("no",), "pay 2"), (False, ("yes",), "None")],
+)
+async def test_ambiguous_failure(
+    error: Exception, keyed: bool, answers: tuple[str, ...], output: str
+) -> None:
     service = Service(pay=[error])
 
     async def step(ctx: StepContext) -> str:
         return f"result: {await ctx.once('pay', service, 'pay', keyed=keyed)}"
 
-    assert (await run_with_answers(coordinator_for(step, max_retries=0), *answers)).output == f"result: {output}"
+    assert (
+        await run_with_answers(coordinator_for(step, max_retries=0), *answers)
+    ).output == f"result: {output}"
 
 
 async def test_keyed_effect_keeps_its_arguments_after_a_failure() -> None:
@@ -149,7 +178,11 @@ async def test_skipped_effect_waits_for_a_human(replacement: str, answer: str) -
     async def step(ctx: StepContext) -> str:
         if not ctx.hint:
             return f"draft {await ctx.once('book Astoria', service, 'Astoria')}"
-        return await ctx.once("book Carlton", service, "Carlton") if replacement == "effect" else "no booking"
+        return (
+            await ctx.once("book Carlton", service, "Carlton")
+            if replacement == "effect"
+            else "no booking"
+        )
 
     async with coordinator_for(step, verifier=rejects_drafts()) as coordinator:
         assert "'book Astoria' earlier" in (await coordinator.run(TASK)).waiting_for[0]
@@ -167,7 +200,9 @@ async def test_effect_requested_twice_is_not_skipped_by_a_retry_that_requests_it
         receipt = await ctx.once("book", service, "Astoria")
         return receipt if ctx.hint else f"draft {await ctx.once('book', service, 'Astoria')}"
 
-    assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))).output == "Astoria 1"
+    assert (
+        await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))
+    ).output == "Astoria 1"
 
 
 async def test_equal_effect_waits_for_a_question_inside_the_first() -> None:
@@ -184,7 +219,10 @@ async def test_parallel_requests_share_one_confirmation() -> None:
     service = Service(pay=[ConnectionResetError()])
 
     async def step(ctx: StepContext) -> list[str]:
-        return [f"receipt {one}" for one in await asyncio.gather(*(ctx.once("pay", service, "pay") for _ in range(2)))]
+        return [
+            f"receipt {one}"
+            for one in await asyncio.gather(*(ctx.once("pay", service, "pay") for _ in range(2)))
+        ]
 
     assert (await run_with_answers(coordinator_for(step), "yes")).output == ["receipt None"] * 2
     assert service.calls == ["pay"]

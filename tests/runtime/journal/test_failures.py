@@ -50,7 +50,11 @@ def rebuilt(error: Exception) -> Exception:
         ExceptionGroup("two", [KeyError("a"), ValueError("b")]),
         CallFailed("inner", call="fetch", kind="KeyError"),
         Declined(object(), amount=5),
-        openai.BadRequestError("bad", response=httpx.Response(400, request=httpx.Request("GET", "http://127.0.0.1")), body={"code": "x"}),
+        openai.BadRequestError(
+            "bad",
+            response=httpx.Response(400, request=httpx.Request("GET", "http://127.0.0.1")),
+            body={"code": "x"},
+        ),
     ],
     ids=lambda error: type(error).__name__,
 )
@@ -61,11 +65,17 @@ def test_class_and_text_survive(error: Exception) -> None:
 
 
 def test_attributes_members_and_cause_survive() -> None:
-    error = ExceptionGroup("all", [Declined(object(), amount=5), FileNotFoundError(2, "No such file")])
+    error = ExceptionGroup(
+        "all", [Declined(object(), amount=5), FileNotFoundError(2, "No such file")]
+    )
     error.__cause__ = KeyError("card")
     copy = rebuilt(error)
     assert isinstance(copy, ExceptionGroup)
-    assert (copy.exceptions[0].amount, copy.exceptions[1].errno, repr(copy.__cause__)) == (5, 2, "KeyError('card')")
+    assert (copy.exceptions[0].amount, copy.exceptions[1].errno, repr(copy.__cause__)) == (
+        5,
+        2,
+        "KeyError('card')",
+    )
 
 
 def test_validation_error_keeps_its_class() -> None:
@@ -79,17 +89,26 @@ def test_validation_error_keeps_its_class() -> None:
 
 
 def test_class_that_is_not_loaded_falls_back_to_its_base() -> None:
-    data = encode_failure(json.JSONDecodeError("Expecting value", "x", 0), None).replace(b"json.decoder", b"gone.decoder")
+    data = encode_failure(json.JSONDecodeError("Expecting value", "x", 0), None).replace(
+        b"json.decoder", b"gone.decoder"
+    )
     copy = decode_failure(data)[0]
     assert isinstance(copy, ValueError)
-    assert (type(copy).__name__, str(copy)) == ("JSONDecodeError", "Expecting value: line 1 column 1 (char 0)")
+    assert (type(copy).__name__, str(copy)) == (
+        "JSONDecodeError",
+        "Expecting value: line 1 column 1 (char 0)",
+    )
 
 
 class Reason(enum.Enum):
     EXPIRED = "expired"
 
 
-@pytest.mark.parametrize("value", [Reason.EXPIRED, HTTPStatus.PAYMENT_REQUIRED, Decimal("1.50"), date(2026, 1, 1), UUID(int=1)], ids=repr)
+@pytest.mark.parametrize(
+    "value",
+    [Reason.EXPIRED, HTTPStatus.PAYMENT_REQUIRED, Decimal("1.50"), date(2026, 1, 1), UUID(int=1)],
+    ids=repr,
+)
 def test_enums_and_standard_values_survive_as_attributes(value: object) -> None:
     rebuilt, _ = decode_failure(encode_failure(Declined(value, amount=1), None))
     assert type(rebuilt) is Declined

@@ -34,7 +34,13 @@ from agentraft_ray.taxonomy import Cost, FaultKind, VerifierFault
 from agentraft_ray.telemetry import metrics
 from agentraft_ray.testing import check_replay
 from agentraft_ray.verifier import CallableVerifier
-from tests.runtime.journal.helpers import TASK, HttpError, coordinator_for, rejects_drafts, run_with_answers
+from tests.runtime.journal.helpers import (
+    TASK,
+    HttpError,
+    coordinator_for,
+    rejects_drafts,
+    run_with_answers,
+)
 
 
 class Shop:
@@ -64,9 +70,13 @@ class Shop:
         self.paid.append(amount)
         return f"paid {amount}"
 
-    async def request(self, ctx: StepContext, amount: int, name: str = "first", *, keyed: bool = False) -> str:
+    async def request(
+        self, ctx: StepContext, amount: int, name: str = "first", *, keyed: bool = False
+    ) -> str:
         try:
-            return await ctx.once(name, self.refund, amount, kwargs={}, keyed=keyed, guard=self.guard)
+            return await ctx.once(
+                name, self.refund, amount, kwargs={}, keyed=keyed, guard=self.guard
+            )
         except ActionBlocked as blocked:
             return f"{blocked.rule}: {blocked.hint}"
 
@@ -79,7 +89,10 @@ class Shop:
     def add_judge(self, *verdicts: VerificationResult) -> None:
         """Add a verifier that returns these verdicts, and then repeats the last one."""
         pending = list(verdicts)
-        self.guard.before(self.refund, CallableVerifier(lambda _: pending.pop(0) if len(pending) > 1 else pending[0], "judge"))
+        self.guard.before(
+            self.refund,
+            CallableVerifier(lambda _: pending.pop(0) if len(pending) > 1 else pending[0], "judge"),
+        )
 
 
 BLOCKED = "within_total: Refund at most the total."
@@ -93,7 +106,11 @@ async def records_of(store: InMemoryCheckpointStore) -> list[Any]:
 
 async def test_block_is_replayed_and_allows_corrected_arguments() -> None:
     shop = Shop()
-    run = await check_replay(lambda store: coordinator_for(shop.step(150, 100, 100), store=store), TASK, side_effects=shop.paid)
+    run = await check_replay(
+        lambda store: coordinator_for(shop.step(150, 100, 100), store=store),
+        TASK,
+        side_effects=shop.paid,
+    )
     assert run.result.output == [BLOCKED, "paid 100", "paid 100"]
     assert (run.result.steps[0].attempts, shop.paid) == (1, [100])
 
@@ -101,20 +118,34 @@ async def test_block_is_replayed_and_allows_corrected_arguments() -> None:
 async def test_reads_and_verdicts_are_recorded_before_the_effect() -> None:
     shop, store = Shop(), InMemoryCheckpointStore()
     await run_with_answers(coordinator_for(shop.step(100), store=store))
-    read, began, _ = [record for record in await records_of(store) if isinstance(record, CallRecorded)]
+    read, began, _ = [
+        record for record in await records_of(store) if isinstance(record, CallRecorded)
+    ]
     assert (read.name, read.is_delivered, began.stage) == ("balance", False, "began")
     assert began.check is not None
-    assert [(one.rule, one.outcome, one.arguments) for one in began.check.verdicts] == [("within_total", "pass", began.arguments)]
+    assert [(one.rule, one.outcome, one.arguments) for one in began.check.verdicts] == [
+        ("within_total", "pass", began.arguments)
+    ]
 
 
-@pytest.mark.parametrize("change", [{"arguments": b"other"}, {"outcome": "abstain"}, {"rule": "other"}, None])
-async def test_fold_rejects_a_start_without_a_matching_verdict(change: dict[str, Any] | None) -> None:
+@pytest.mark.parametrize(
+    "change", [{"arguments": b"other"}, {"outcome": "abstain"}, {"rule": "other"}, None]
+)
+async def test_fold_rejects_a_start_without_a_matching_verdict(
+    change: dict[str, Any] | None,
+) -> None:
     store = InMemoryCheckpointStore()
     await run_with_answers(coordinator_for(Shop().step(100), store=store))
 
     def forged(record: Any) -> bytes:
         if isinstance(check := getattr(record, "check", None), GuardCheck):
-            record = replace(record, check=replace(check, verdicts=() if change is None else (replace(check.verdicts[0], **change),)))
+            record = replace(
+                record,
+                check=replace(
+                    check,
+                    verdicts=() if change is None else (replace(check.verdicts[0], **change),),
+                ),
+            )
         return encode_record(record)
 
     with pytest.raises(LogCorrupted, match="without a passing verdict"):
@@ -179,7 +210,9 @@ async def test_rule_sees_the_trace_and_cannot_change_the_arguments() -> None:
 
     @guard.before(send)
     def rule(trace: SyncGuardTrace, items: list[int]) -> bool:
-        seen.append((trace.task.id, [(call.name, call.status) for call in trace.calls], trace.results(send)))
+        seen.append(
+            (trace.task.id, [(call.name, call.status) for call in trace.calls], trace.results(send))
+        )
         return items.pop() == 1
 
     async def step(ctx: StepContext) -> list[int]:
@@ -196,8 +229,13 @@ async def test_rule_sees_the_trace_and_cannot_change_the_arguments() -> None:
     assert seen[-1] == (TASK.id, [("send", "succeeded"), ("send", "blocked")], [[1]])
 
 
-@pytest.mark.parametrize(("total", "answer", "expected"), [(100, "yes", "paid 80"), (50, "yes", BLOCKED), (100, "no", REFUSED)])
-async def test_abstention_asks_a_human_and_rules_run_again(total: int, answer: str, expected: str) -> None:
+@pytest.mark.parametrize(
+    ("total", "answer", "expected"),
+    [(100, "yes", "paid 80"), (50, "yes", BLOCKED), (100, "no", REFUSED)],
+)
+async def test_abstention_asks_a_human_and_rules_run_again(
+    total: int, answer: str, expected: str
+) -> None:
     shop = Shop()
     shop.add_judge(UNSURE, UNSURE if answer == "yes" else VerificationResult.ok())
     async with coordinator_for(shop.step(80)) as coordinator:
@@ -243,14 +281,17 @@ async def test_refusal_stands_after_a_rejection() -> None:
     async def step(ctx: StepContext) -> str:
         return await shop.request(ctx, 80) + ("" if ctx.hint else " draft")
 
-    assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), "no")).output == REFUSED
+    assert (
+        await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), "no")
+    ).output == REFUSED
 
 
 async def test_refusal_of_a_second_execution_stands() -> None:
     shop = Shop()
     shop.errors = [ConnectionResetError()]
     shop.add_judge(UNSURE)
-    result = await run_with_answers(coordinator_for(shop.step(80, 80)), "yes", "no", "no")  # allow it; it has not happened; refuse it
+    # Allow it; it has not happened; refuse it.
+    result = await run_with_answers(coordinator_for(shop.step(80, 80)), "yes", "no", "no")
     assert (result.output, shop.paid) == ([REFUSED, REFUSED], [])
 
 
@@ -263,13 +304,22 @@ async def test_verifier_outage_waits_and_never_passes() -> None:
         waiting = await coordinator.run(TASK)
         assert ([wait.kind for wait in waiting.waits], shop.paid) == (["outage"], [])
         result = await coordinator.resume(TASK.id)
-    assert (result.output, result.steps[0].attempts, result.cost.tokens, shop.reads) == (["paid 80"], 1, 7, 3)
+    assert (result.output, result.steps[0].attempts, result.cost.tokens, shop.reads) == (
+        ["paid 80"],
+        1,
+        7,
+        3,
+    )
 
 
 async def test_tokens_of_a_verifier_do_not_make_the_receipt_generated() -> None:
     shop, requests = Shop(), list[VerifyInput]()
     shop.add_judge(VerificationResult.ok(cost=Cost(7)))
-    await run_with_answers(coordinator_for(shop.step(80), verifier=CallableVerifier(lambda one: not requests.append(one))))  # type: ignore[func-returns-value]
+    await run_with_answers(
+        coordinator_for(
+            shop.step(80), verifier=CallableVerifier(lambda one: not requests.append(one))
+        )
+    )  # type: ignore[func-returns-value]
     assert [(call.name, call.is_source) for call in requests[0].calls] == [("refund", True)]
 
 
@@ -277,13 +327,17 @@ async def test_rules_run_again_after_the_service_of_the_effect_was_unavailable()
     shop = Shop()
     shop.errors = [HttpError(429)]
     shop.guard.before(shop.refund, lambda: bool(shop.errors), name="is_open")
-    assert (await run_with_answers(coordinator_for(shop.step(80)))).output == ["is_open: The rule is_open does not allow it."]
+    assert (await run_with_answers(coordinator_for(shop.step(80)))).output == [
+        "is_open: The rule is_open does not allow it."
+    ]
 
 
 async def test_keyed_effect_resumes_with_its_verdicts() -> None:
     shop = Shop()
     shop.errors = [ConnectionResetError()]
-    assert (await run_with_answers(coordinator_for(shop.step(80, keyed=True)))).output == ["paid 80"]
+    assert (await run_with_answers(coordinator_for(shop.step(80, keyed=True)))).output == [
+        "paid 80"
+    ]
     assert shop.reads == 1
 
 
@@ -303,7 +357,9 @@ async def test_blocks_are_limited_across_attempts() -> None:
     async def step(ctx: StepContext) -> str:
         return f"draft {ctx.attempt} {await shop.request(ctx, 200)} {await shop.request(ctx, 300)}"
 
-    async with coordinator_for(step, verifier=rejects_drafts(), limits={"max_step_blocks": 3}, max_retries=5) as coordinator:
+    async with coordinator_for(
+        step, verifier=rejects_drafts(), limits={"max_step_blocks": 3}, max_retries=5
+    ) as coordinator:
         result = await coordinator.run(TASK)
         assert "more than 3 blocked or refused calls" in str(result.error)
         assert (result.steps[0].attempts, shop.reads) == (2, 4)
@@ -315,8 +371,13 @@ async def test_shadow_mode_blocks_nothing() -> None:
     shop = Shop(shadow=True)
     shop.add_judge(UNSURE)
     result = await run_with_answers(coordinator_for(shop.step(150)))
-    assert (result.output, [effect.status for effect in result.effects]) == (["paid 150"], ["succeeded"])
-    assert [(call.arguments, call.rule, call.is_shadow) for call in result.blocked] == [({"amount": 150}, "judge", True)]
+    assert (result.output, [effect.status for effect in result.effects]) == (
+        ["paid 150"],
+        ["succeeded"],
+    )
+    assert [(call.arguments, call.rule, call.is_shadow) for call in result.blocked] == [
+        ({"amount": 150}, "judge", True)
+    ]
 
 
 @pytest.mark.parametrize("status", ["succeeded", "failed", "waiting", "cancelled"])
@@ -337,12 +398,20 @@ async def test_result_view_and_audit_list_blocked_calls(status: str) -> None:
         view, report = await Client(store).view(TASK.id), await Client(store).audit(TASK.id)
     [entry] = result.to_dict()["blocked"]
     assert result.status == status
-    assert (entry["name"], entry["arguments"], f"{entry['rule']}: {entry['hint']}") == ("refund", {"amount": 150}, BLOCKED)
-    assert (
-        describe_block(view.blocked[0], TASK.id)
-        == 'refund {"amount": 150} in step step: blocked: Refund at most the total. [rule within_total]'
+    assert (entry["name"], entry["arguments"], f"{entry['rule']}: {entry['hint']}") == (
+        "refund",
+        {"amount": 150},
+        BLOCKED,
     )
-    assert (report.is_sound, report.blocked, report.guarded_effects) == (True, 1, status == "succeeded")
+    assert describe_block(view.blocked[0], TASK.id) == (
+        'refund {"amount": 150} in step step: blocked: Refund at most the total. [rule '
+        "within_total]"
+    )
+    assert (report.is_sound, report.blocked, report.guarded_effects) == (
+        True,
+        1,
+        status == "succeeded",
+    )
 
 
 async def test_result_lists_the_blocked_calls_of_a_child_run() -> None:
@@ -351,26 +420,35 @@ async def test_result_lists_the_blocked_calls_of_a_child_run() -> None:
     async def step(ctx: StepContext) -> Any:
         return await ctx.run(child, Task("Refund"))
 
-    assert [call.step for call in (await run_with_answers(coordinator_for(step))).blocked] == ["support"]
+    assert [call.step for call in (await run_with_answers(coordinator_for(step))).blocked] == [
+        "support"
+    ]
 
 
 @pytest.mark.parametrize("shadow", [False, True])
 async def test_block_emits_an_event_and_a_metric_without_arguments(shadow: bool) -> None:
     events, meter = list[Any](), metrics.collect()
     try:
-        await run_with_answers(coordinator_for(Shop(shadow=shadow).step(98765), on_event=events.append))
+        await run_with_answers(
+            coordinator_for(Shop(shadow=shadow).step(98765), on_event=events.append)
+        )
     finally:
         metrics.stop_collecting()
     details = [event.detail for event in events if event.type is EventType.ACTION_BLOCKED]
     assert details == [f"refund {'would have been' if shadow else 'was'} blocked by within_total"]
-    assert f'step="support",tool="refund",rule="within_total",outcome="{"shadow" if shadow else "block"}"}} 1' in meter.text()
+    assert (
+        f'step="support",tool="refund",rule="within_total",outcome="{"shadow" if shadow else "block"}"}} '
+        "1"
+    ) in meter.text()
 
 
 async def test_rule_cannot_perform_an_effect() -> None:
     shop = Shop()
 
     async def step(ctx: StepContext) -> str:
-        shop.guard.before(shop.refund, lambda: bool(ctx.once("other", shop.refund, 1)), name="writes")
+        shop.guard.before(
+            shop.refund, lambda: bool(ctx.once("other", shop.refund, 1)), name="writes"
+        )
         return await shop.request(ctx, 1)
 
     assert "must only read" in (await run_with_answers(coordinator_for(step))).output
@@ -402,7 +480,9 @@ async def test_step_that_is_called_directly_checks_its_guard() -> None:
 
 @pytest.mark.parametrize("by_name", [False, True])
 @pytest.mark.parametrize("wrapper", ["partial", "lambda"])
-async def test_function_that_hides_a_checked_argument_is_rejected(wrapper: str, by_name: bool) -> None:
+async def test_function_that_hides_a_checked_argument_is_rejected(
+    wrapper: str, by_name: bool
+) -> None:
     paid: list[int] = []
 
     def refund(amount: int = 5) -> None:
@@ -412,16 +492,24 @@ async def test_function_that_hides_a_checked_argument_is_rejected(wrapper: str, 
     guard.before("refund", lambda amount=5: amount <= 100)
 
     async def support(ctx: StepContext) -> str:
-        await ctx.once("refund", partial(refund, 150) if wrapper == "partial" else lambda: refund(150), guard=guard)
+        await ctx.once(
+            "refund",
+            partial(refund, 150) if wrapper == "partial" else lambda: refund(150),
+            guard=guard,
+        )
         return "done"
 
     result = await coordinator_for(Step("support", support)).run(TASK)
     assert paid == []
-    assert "must receive the arguments that its rules check, got none for ['amount']" in str(result.error)
+    assert "must receive the arguments that its rules check, got none for ['amount']" in str(
+        result.error
+    )
 
 
 @pytest.mark.parametrize("course", ["skips", "cancels", "overflows"])
-async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(course: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(
+    course: str, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")
     store, has_started, may_end = InMemoryCheckpointStore(), asyncio.Event(), asyncio.Event()
 
@@ -433,7 +521,11 @@ async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(course: 
 
     async def support(ctx: StepContext) -> str:
         if not has_started.is_set():
-            call = asyncio.ensure_future(AgentRun(ctx, "agent", effects=["refund"]).next_turn().tool(0, "refund", {"to": "Quine"}, refund))
+            call = asyncio.ensure_future(
+                AgentRun(ctx, "agent", effects=["refund"])
+                .next_turn()
+                .tool(0, "refund", {"to": "Quine"}, refund)
+            )
             await has_started.wait()
             if course == "cancels":
                 call.cancel()
@@ -441,12 +533,18 @@ async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(course: 
             may_end.set()
         return await ctx.ask("Continue?")
 
-    async with coordinator_for(Step("support", support), store=store, limits={"max_payload_bytes": 4_096}) as runs:
+    async with coordinator_for(
+        Step("support", support), store=store, limits={"max_payload_bytes": 4_096}
+    ) as runs:
         result = await runs.run(TASK)
         while result.is_parked:
             await runs.answer(TASK.id, "fail")
             result = await runs.resume(TASK.id)
-    named_in_spans = [record.name for record in await records_of(store) if isinstance(record, CallRecorded) and record.kind == "call"]
+    named_in_spans = [
+        record.name
+        for record in await records_of(store)
+        if isinstance(record, CallRecorded) and record.kind == "call"
+    ]
     assert "'refund'" in caplog.text
     assert "Quine" not in f"{caplog.text} {named_in_spans}"
 
@@ -466,13 +564,24 @@ async def test_parents_verifier_sees_the_actions_of_a_child_run(receipt_chars: i
         return "Done."
 
     def verify(request: VerifyInput) -> bool:
-        traces.append([(call.name, call.depth, call.status, call.arguments.get("amount")) for call in request.calls])
+        traces.append(
+            [
+                (call.name, call.depth, call.status, call.arguments.get("amount"))
+                for call in request.calls
+            ]
+        )
         return len(traces) > 1
 
-    async with coordinator_for(Step("parent", parent, verifier=CallableVerifier(verify))) as coordinator:
+    async with coordinator_for(
+        Step("parent", parent, verifier=CallableVerifier(verify))
+    ) as coordinator:
         await coordinator.run(TASK)
         fork = await coordinator.resume(await coordinator.fork(TASK.id, "parent"))
-    inner = [("refund", 1, "blocked", 150), ("refund", 1, "succeeded", 100), ("mail", 1, "succeeded", None)]
+    inner = [
+        ("refund", 1, "blocked", 150),
+        ("refund", 1, "succeeded", 100),
+        ("mail", 1, "succeeded", None),
+    ]
     assert traces[0] == traces[-1] == [("refunds", 0, "succeeded", None), *inner]
     assert (fork.success, shop.paid, len(fork.effects)) == (True, [100], 2)
 
@@ -496,19 +605,27 @@ async def test_encryption_covers_verdicts_hints_and_the_actions_of_children() ->
     def redact(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         return {key: "***" if key == "card" else value for key, value in arguments.items()}
 
-    async with coordinator_for(parent, store=store, redact=redact, encryption_key=bytes(range(32))) as coordinator:
+    async with coordinator_for(
+        parent, store=store, redact=redact, encryption_key=bytes(range(32))
+    ) as coordinator:
         result = await coordinator.run(TASK)
         calls = await coordinator.client.trace(TASK.id, "parent")
-    assert [call.arguments["card"] for call in (*result.blocked, *result.effects, *calls[1:])] == ["***"] * 4
+    assert [call.arguments["card"] for call in (*result.blocked, *result.effects, *calls[1:])] == [
+        "***"
+    ] * 4
     stored = pickle.dumps(store.table)
     assert [text for text in (b"Quine", b"Tarski", b"4111-1111") if text in stored] == []
 
 
 @pytest.mark.parametrize(("new_keys", "expected"), [(False, "paid 60"), (True, BLOCKED)])
-async def test_fork_of_an_interrupted_keyed_effect_keeps_its_verdicts_only_with_its_key(new_keys: bool, expected: str) -> None:
+async def test_fork_of_an_interrupted_keyed_effect_keeps_its_verdicts_only_with_its_key(
+    new_keys: bool, expected: str
+) -> None:
     shop = Shop()
     shop.errors = [HttpError(504) for _ in range(100)]
-    async with coordinator_for(shop.step(60, keyed=True), limits={"outage_retry_s": 0.01}, outage_timeout_s=0) as coordinator:
+    async with coordinator_for(
+        shop.step(60, keyed=True), limits={"outage_retry_s": 0.01}, outage_timeout_s=0
+    ) as coordinator:
         assert not (await coordinator.run(TASK)).success
         shop.errors, shop.total = [], 0
         fork_id = await coordinator.fork(TASK.id, "support", new_keys=new_keys)

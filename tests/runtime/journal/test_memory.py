@@ -56,7 +56,9 @@ async def test_context_is_released_without_garbage_collection(kind: str) -> None
             "call": lambda: ctx.call(shout, "text"),
             "nested function": lambda: ctx.call(goal, name="goal"),
             "effect": lambda: ctx.once("send", shout, "text"),
-            "child run": lambda: ctx.run(Pipeline([Step("child", lambda _: "Done.")]), Task("Help")),
+            "child run": lambda: ctx.run(
+                Pipeline([Step("child", lambda _: "Done.")]), Task("Help")
+            ),
         }
         return await calls[kind]()
 

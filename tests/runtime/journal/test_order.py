@@ -13,7 +13,14 @@ from agentraft_ray._blocking import is_async
 from agentraft_ray._protocol.records import CallRecorded, decode_record
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.errors import CallFailed
-from tests.runtime.journal.helpers import TASK, HttpError, Service, coordinator_for, rejects_drafts, run_with_answers
+from tests.runtime.journal.helpers import (
+    TASK,
+    HttpError,
+    Service,
+    coordinator_for,
+    rejects_drafts,
+    run_with_answers,
+)
 
 PATIENT = {"replay_idle_s": 30}
 
@@ -29,7 +36,11 @@ async def test_cancellation_is_recorded_before_the_step_sees_it() -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(0.01):
                 await ctx.call(hang, name="hang")
-        return [record.stage for record in map(decode_record, store.table.read(TASK.id)) if isinstance(record, CallRecorded)]
+        return [
+            record.stage
+            for record in map(decode_record, store.table.read(TASK.id))
+            if isinstance(record, CallRecorded)
+        ]
 
     assert (await run_with_answers(coordinator_for(step, store=store))).output == ["cancelled"]
 
@@ -50,7 +61,11 @@ async def test_replayed_cancellation_keeps_its_position() -> None:
         await asyncio.gather(give_up(), ask())
         return [*order, await ctx.ask("Second?")]
 
-    assert (await run_with_answers(coordinator_for(step, limits=PATIENT), "a", "b")).output == ["timeout", "a", "b"]
+    assert (await run_with_answers(coordinator_for(step, limits=PATIENT), "a", "b")).output == [
+        "timeout",
+        "a",
+        "b",
+    ]
 
 
 @pytest.mark.parametrize("then_hangs", [False, True])
@@ -92,7 +107,9 @@ async def test_replay_waits_for_a_timer_that_covers_several_calls() -> None:
                 await ctx.call(last, name="last")
         return await ctx.ask("Continue?")
 
-    assert (await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}), "yes")).success
+    assert (
+        await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}), "yes")
+    ).success
     assert starts == ["slow", "last"]
 
 
@@ -100,7 +117,10 @@ async def test_outage_keeps_a_handled_failure() -> None:
     service = Service(card=[ValueError("declined")], model=[HttpError(429)])
 
     async def step(ctx: StepContext) -> list[str]:
-        results = await asyncio.gather(*(ctx.call(service, what, name="service") for what in ("card", "model")), return_exceptions=True)
+        results = await asyncio.gather(
+            *(ctx.call(service, what, name="service") for what in ("card", "model")),
+            return_exceptions=True,
+        )
         return [type(result).__name__ for result in results]
 
     result = await run_with_answers(coordinator_for(step, limits={"outage_retry_s": 0}))
@@ -156,7 +176,9 @@ async def test_retry_replays_an_overtaken_effect_at_its_new_position() -> None:
         await asyncio.gather(pay(), notify())
         return [*order, await ctx.ask("Send?") if ctx.hint else "draft"]
 
-    result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts(), limits=PATIENT), "yes")
+    result = await run_with_answers(
+        coordinator_for(step, verifier=rejects_drafts(), limits=PATIENT), "yes"
+    )
     assert result.output == ["pay", "notify", "yes"]
     assert service.calls.count("pay") == 1
 
@@ -165,7 +187,9 @@ async def test_async_callable_object_needs_no_thread() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> list[str]:
-        return await asyncio.gather(*(ctx.call(service, what, name="service") for what in "abcdefgh"))
+        return await asyncio.gather(
+            *(ctx.call(service, what, name="service") for what in "abcdefgh")
+        )
 
     assert is_async(functools.partial(service, "a"))
     assert (await run_with_answers(coordinator_for(step))).success
@@ -197,11 +221,15 @@ async def test_result_that_is_being_recorded_wins_over_a_cancellation(is_effect:
             return await super().append(entry)
 
     async def step(ctx: StepContext) -> str:
-        call = asyncio.ensure_future(ctx.once("pay", service, "pay") if is_effect else ctx.call(service, "pay", name="pay"))
+        call = asyncio.ensure_future(
+            ctx.once("pay", service, "pay") if is_effect else ctx.call(service, "pay", name="pay")
+        )
         calls.append(call)
         return await call
 
-    assert (await run_with_answers(coordinator_for(step, store=CancellingStore(), max_retries=0))).output == "pay 1"
+    assert (
+        await run_with_answers(coordinator_for(step, store=CancellingStore(), max_retries=0))
+    ).output == "pay 1"
     assert not calls
 
 
@@ -218,4 +246,6 @@ async def test_retry_repeats_the_inner_cause_of_a_replayed_failure() -> None:
             await ctx.ask("Give up?")
             raise
 
-    assert (await run_with_answers(coordinator_for(step, max_retries=1, limits=PATIENT), "yes")).output == "inner 2"
+    assert (
+        await run_with_answers(coordinator_for(step, max_retries=1, limits=PATIENT), "yes")
+    ).output == "inner 2"

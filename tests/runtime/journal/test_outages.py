@@ -1,4 +1,6 @@
-"""An outage is not an outcome, some errors are final, and errors that affect every run open the breaker."""
+"""An outage is not an outcome, some errors are final, and errors that affect every run open the
+breaker.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,13 @@ from botocore.exceptions import ClientError
 
 from agentraft_ray import NonRetryableError, Step, StepContext, Task
 from agentraft_ray.errors import CallFailed
-from tests.runtime.journal.helpers import TASK, HttpError, Service, coordinator_for, run_with_answers
+from tests.runtime.journal.helpers import (
+    TASK,
+    HttpError,
+    Service,
+    coordinator_for,
+    run_with_answers,
+)
 
 
 def client_error(kind: Any, status: int, message: str) -> Exception:
@@ -22,10 +30,19 @@ def client_error(kind: Any, status: int, message: str) -> Exception:
 
 
 def aws_error(operation: str, status: int, code: str, message: str) -> Exception:
-    return ClientError({"Error": {"Code": code, "Message": message}, "ResponseMetadata": {"HTTPStatusCode": status}}, operation)
+    return ClientError(
+        {
+            "Error": {"Code": code, "Message": message},
+            "ResponseMetadata": {"HTTPStatusCode": status},
+        },
+        operation,
+    )
 
 
-@pytest.mark.parametrize("error", [ConnectionRefusedError(111, "refused"), HttpError(429), HttpError(503), HttpError(529)])
+@pytest.mark.parametrize(
+    "error",
+    [ConnectionRefusedError(111, "refused"), HttpError(429), HttpError(503), HttpError(529)],
+)
 async def test_innermost_call_retries_in_place(error: Exception) -> None:
     service, entered = Service(model=[error, error]), []
 
@@ -46,11 +63,19 @@ async def test_call_that_retries_does_not_repeat_its_inner_calls() -> None:
 
     def step(ctx: StepContext) -> list[str]:
         def tool() -> list[str]:
-            return [ctx.call(service, "inner", name="inner"), ctx.call(service, "inner", name="inner"), asyncio.run(service("request"))]
+            return [
+                ctx.call(service, "inner", name="inner"),
+                ctx.call(service, "inner", name="inner"),
+                asyncio.run(service("request")),
+            ]
 
         return ctx.call(tool, name="tool")
 
-    assert (await run_with_answers(coordinator_for(step, max_retries=0))).output == ["inner 1", "inner 2", "request 4"]
+    assert (await run_with_answers(coordinator_for(step, max_retries=0))).output == [
+        "inner 1",
+        "inner 2",
+        "request 4",
+    ]
 
 
 async def test_outage_stops_the_timeout_clock() -> None:
@@ -61,7 +86,9 @@ async def test_outage_stops_the_timeout_clock() -> None:
     async def step(ctx: StepContext) -> str:
         return await ctx.call(service, "model", name="model")
 
-    assert (await run_with_answers(coordinator_for(Step("step", step, timeout_s=2, max_retries=0)))).output == "model 2"
+    assert (
+        await run_with_answers(coordinator_for(Step("step", step, timeout_s=2, max_retries=0)))
+    ).output == "model 2"
 
 
 async def test_long_outage_suspends_the_step_after_its_other_calls() -> None:
@@ -75,7 +102,9 @@ async def test_long_outage_suspends_the_step_after_its_other_calls() -> None:
         calls = ctx.call(service, "model", name="model"), ctx.call(slow, name="slow")
         return [str(result) for result in await asyncio.gather(*calls, return_exceptions=True)]
 
-    result = await run_with_answers(coordinator_for(step, max_retries=0, limits={"outage_retry_s": 0}))
+    result = await run_with_answers(
+        coordinator_for(step, max_retries=0, limits={"outage_retry_s": 0})
+    )
     assert result.output == ["model 3", "slow 2"]
 
 
@@ -86,10 +115,15 @@ async def test_on_outage_raise_records_the_error() -> None:
         try:
             text = await ctx.call(service, "primary", name="model", on_outage="raise")
         except CallFailed as failed:
-            text = f"{await ctx.call(service, 'fallback', name='model')} after {failed.__cause__.status_code}"  # type: ignore[union-attr]
+            text = (
+                f"{await ctx.call(service, 'fallback', name='model')} after "
+                f"{failed.__cause__.status_code}"
+            )  # type: ignore[union-attr]
         return f"{text} {await ctx.ask('Continue?')}"
 
-    assert (await run_with_answers(coordinator_for(step), "yes")).output == "fallback 2 after 429 yes"
+    assert (
+        await run_with_answers(coordinator_for(step), "yes")
+    ).output == "fallback 2 after 429 yes"
 
 
 async def test_outage_that_escapes_the_step_is_forgotten() -> None:
@@ -109,9 +143,15 @@ async def test_outage_that_escapes_the_step_is_forgotten() -> None:
     "error",
     [
         NonRetryableError("the account is closed"),
-        client_error(openai.BadRequestError, 400, "This model's maximum context length is 8192 tokens."),
-        client_error(anthropic.BadRequestError, 400, "prompt is too long: 210000 tokens > 200000 maximum"),
-        aws_error("ConverseStream", 400, "ValidationException", "Input is too long for requested model."),
+        client_error(
+            openai.BadRequestError, 400, "This model's maximum context length is 8192 tokens."
+        ),
+        client_error(
+            anthropic.BadRequestError, 400, "prompt is too long: 210000 tokens > 200000 maximum"
+        ),
+        aws_error(
+            "ConverseStream", 400, "ValidationException", "Input is too long for requested model."
+        ),
     ],
 )
 @pytest.mark.parametrize("in_call", [True, False])
@@ -130,8 +170,15 @@ async def test_final_error_is_not_retried(error: Exception, in_call: bool) -> No
     [
         client_error(openai.AuthenticationError, 401, "Incorrect API key provided."),
         client_error(anthropic.NotFoundError, 404, "model: misspelled"),
-        aws_error("Converse", 403, "ExpiredTokenException", "The security token included in the request is expired"),
-        aws_error("Converse", 400, "ValidationException", "The provided model identifier is invalid."),
+        aws_error(
+            "Converse",
+            403,
+            "ExpiredTokenException",
+            "The security token included in the request is expired",
+        ),
+        aws_error(
+            "Converse", 400, "ValidationException", "The provided model identifier is invalid."
+        ),
     ],
 )
 @pytest.mark.parametrize("in_call", [True, False])
@@ -149,18 +196,28 @@ async def test_misconfiguration_makes_the_run_wait(error: Exception, in_call: bo
 
 @pytest.mark.parametrize(
     "error",
-    [HttpError(401), client_error(openai.NotFoundError, 404, "No such file"), aws_error("GetObject", 403, "AccessDenied", "Access Denied")],
+    [
+        HttpError(401),
+        client_error(openai.NotFoundError, 404, "No such file"),
+        aws_error("GetObject", 403, "AccessDenied", "Access Denied"),
+    ],
 )
 async def test_error_of_one_row_fails_only_that_run(error: Exception) -> None:
     service = Service(fetch=[error])
-    result = await run_with_answers(coordinator_for(lambda ctx: ctx.call(service, "fetch", name="fetch"), max_retries=0))
+    result = await run_with_answers(
+        coordinator_for(lambda ctx: ctx.call(service, "fetch", name="fetch"), max_retries=0)
+    )
     assert result.error_kind == "MaxRetriesExceeded"
 
 
 async def test_invalid_key_opens_the_breaker() -> None:
-    service = Service(model=[client_error(openai.AuthenticationError, 401, "Incorrect API key provided.")] * 10)
+    service = Service(
+        model=[client_error(openai.AuthenticationError, 401, "Incorrect API key provided.")] * 10
+    )
     async with coordinator_for(
-        lambda ctx: ctx.call(service, "model", name="model"), on_breaker_open="fail", cooldown_seconds=600
+        lambda ctx: ctx.call(service, "model", name="model"),
+        on_breaker_open="fail",
+        cooldown_seconds=600,
     ) as coordinator:
         results = [await coordinator.run(Task(f"row {number}")) for number in range(10)]
     assert [result.status for result in results[:5]] == ["waiting"] * 5

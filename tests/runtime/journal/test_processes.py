@@ -63,7 +63,9 @@ def test_run_of_a_script_is_resumed_by_importing_it(tmp_path: Path) -> None:
     env = os.environ | {"PYTHONPATH": str(Path(agentraft_ray.__file__).parent.parent)}
 
     def python(*arguments: str) -> list[str]:
-        return subprocess.check_output([sys.executable, *arguments], cwd=tmp_path, env=env, text=True, timeout=120).splitlines()
+        return subprocess.check_output(
+            [sys.executable, *arguments], cwd=tmp_path, env=env, text=True, timeout=120
+        ).splitlines()
 
     assert python("shop.py") == ["quote", "charge"]
     assert python("-c", "import shop") == ["900, declined: True, give up"]

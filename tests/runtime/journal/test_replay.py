@@ -11,7 +11,13 @@ import pytest
 from agentraft_ray import Budget, Step, StepContext
 from agentraft_ray.errors import CallFailed
 from agentraft_ray.verifier import SchemaVerifier
-from tests.runtime.journal.helpers import TASK, Service, coordinator_for, rejects_drafts, run_with_answers
+from tests.runtime.journal.helpers import (
+    TASK,
+    Service,
+    coordinator_for,
+    rejects_drafts,
+    run_with_answers,
+)
 
 
 async def test_equal_inner_calls_belong_to_their_outer_call() -> None:
@@ -56,7 +62,10 @@ async def test_outcomes_replay_in_log_order() -> None:
             await turns[number].wait()
             return number
 
-        pending, order = {asyncio.ensure_future(ctx.call(offer, number, name="offer")) for number in range(5)}, []
+        pending, order = (
+            {asyncio.ensure_future(ctx.call(offer, number, name="offer")) for number in range(5)},
+            [],
+        )
         for number in (3, 0, 4, 2, 1):
             turns[number].set()
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
@@ -83,7 +92,9 @@ async def test_cancelled_call_is_not_run_again() -> None:
             source = "fallback"
         return f"{source} {await ctx.ask('Continue?')}"
 
-    assert (await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 30}), "yes")).output == "fallback yes"
+    assert (
+        await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 30}), "yes")
+    ).output == "fallback yes"
     assert starts == ["slow"]
 
 
@@ -110,7 +121,9 @@ async def test_timeout_replays_the_whole_journal_and_keeps_the_hint() -> None:
             await asyncio.Event().wait()
         return mail
 
-    assert (await run_with_answers(coordinator_for(Step("step", step, timeout_s=60)))).output == "mail None 1"
+    assert (
+        await run_with_answers(coordinator_for(Step("step", step, timeout_s=60)))
+    ).output == "mail None 1"
 
 
 async def test_first_exception_repeats_only_the_failed_call() -> None:
@@ -119,7 +132,9 @@ async def test_first_exception_repeats_only_the_failed_call() -> None:
     async def step(ctx: StepContext) -> list[Any]:
         with contextlib.suppress(CallFailed):
             await ctx.call(service, "fallback", name="service")
-        results = await asyncio.gather(*(ctx.call(service, what, name="service") for what in "abc"), return_exceptions=True)
+        results = await asyncio.gather(
+            *(ctx.call(service, what, name="service") for what in "abc"), return_exceptions=True
+        )
         await ctx.call(service, "log", name="service")
         if isinstance(results[1], Exception):
             raise results[1]
@@ -150,7 +165,9 @@ async def test_rejection_without_an_effect_replays_nothing() -> None:
     async def step(ctx: StepContext) -> str:
         return f"{await ctx.call(service, 'plan', name='service')} {await ctx.ask('Which title?')}"
 
-    result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), "draft", "final")
+    result = await run_with_answers(
+        coordinator_for(step, verifier=rejects_drafts()), "draft", "final"
+    )
     assert result.output == "plan 2 final"
 
 
@@ -172,18 +189,24 @@ async def test_rejection_keeps_the_calls_up_to_and_beside_the_last_effect() -> N
         await parallel
         return "final" if ctx.hint else "draft"
 
-    assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))).output == "final"
+    assert (
+        await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))
+    ).output == "final"
     assert service.calls == ["plan", "pay", "reply", "beside", "reply"]
 
 
-async def test_changed_call_before_an_effect_runs_live_after_a_rejection(caplog: pytest.LogCaptureFixture) -> None:
+async def test_changed_call_before_an_effect_runs_live_after_a_rejection(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:
         text = await ctx.call(service, "final" if ctx.hint else "draft", name="write")
         return f"{text}, {await ctx.once('pay', service, 'pay')}"
 
-    assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))).output == "final 3, pay 2"
+    assert (
+        await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))
+    ).output == "final 3, pay 2"
     assert "not exact" not in caplog.text
 
 
@@ -198,7 +221,8 @@ async def test_retry_without_a_live_call_waits_for_a_human() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fresh", "calls"), [(False, ["plan", "pay", "reply", "reply"]), (True, ["plan", "pay", "reply", "plan", "reply"])]
+    ("fresh", "calls"),
+    [(False, ["plan", "pay", "reply", "reply"]), (True, ["plan", "pay", "reply", "plan", "reply"])],
 )
 async def test_manual_retry(fresh: bool, calls: list[str]) -> None:
     service = Service()
@@ -223,13 +247,26 @@ async def test_keyword_arguments_reach_the_function_and_identify_the_call() -> N
     async def step(ctx: StepContext) -> list[str]:
         names = ["a", "b"] if len(executions) else ["b", "a"]
         executions.append(ctx)
-        calls = {name: ctx.call(get, "host", 1, kwargs={"verify": False, "name": name}, verify=SchemaVerifier(str)) for name in names}
-        results = [await calls["a"], await calls["b"], await ctx.once("get", get, "host", 2, kwargs={"verify": True, "name": "c"})]
+        calls = {
+            name: ctx.call(
+                get, "host", 1, kwargs={"verify": False, "name": name}, verify=SchemaVerifier(str)
+            )
+            for name in names
+        }
+        results = [
+            await calls["a"],
+            await calls["b"],
+            await ctx.once("get", get, "host", 2, kwargs={"verify": True, "name": "c"}),
+        ]
         await ctx.ask("Continue?")
         return results
 
     executions: list[StepContext] = []
-    assert (await run_with_answers(coordinator_for(step), "yes")).output == ["host:1 False a", "host:1 False b", "host:2 True c"]
+    assert (await run_with_answers(coordinator_for(step), "yes")).output == [
+        "host:1 False a",
+        "host:1 False b",
+        "host:2 True c",
+    ]
 
 
 async def test_answer_is_bound_to_the_whole_question() -> None:
@@ -277,7 +314,9 @@ async def test_cancelled_call_that_runs_again_replays_its_completed_calls() -> N
         await ctx.call(service, "other", name="fetch")
         raise ValueError("the step broke")
 
-    assert (await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}))).output == "page 1"
+    assert (
+        await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}))
+    ).output == "page 1"
     assert service.calls == ["page", "other"]
 
 

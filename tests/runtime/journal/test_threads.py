@@ -27,7 +27,8 @@ async def test_effect_outlives_the_event_loop_of_its_step() -> None:
         payment = asyncio.create_task(ctx.once("pay", pay))
         await asyncio.to_thread(started.wait, 60)
         if not ctx.attempt:
-            payment.add_done_callback(lambda _: may_finish.set())  # `asyncio.run` has cancelled all tasks by then
+            # `asyncio.run` has cancelled all tasks by then.
+            payment.add_done_callback(lambda _: may_finish.set())
             raise KeyError("address")
         return await payment
 
@@ -40,7 +41,9 @@ async def test_effect_outlives_the_event_loop_of_its_step() -> None:
 
 async def test_suspension_is_not_the_failure_of_a_sync_effect() -> None:
     async def step(ctx: Any) -> str:
-        return await ctx.once("pay", lambda idempotency_key: f"paid to {ctx.ask('To whom?')}", keyed=True)
+        return await ctx.once(
+            "pay", lambda idempotency_key: f"paid to {ctx.ask('To whom?')}", keyed=True
+        )
 
     async def unkeyed(ctx: Any) -> str:
         return await ctx.once("pay", lambda: f"paid to {ctx.ask('To whom?')}")
@@ -60,9 +63,13 @@ async def test_nested_sync_calls_share_a_thread_slot() -> None:
     assert result.output == "the result"
 
 
-@pytest.mark.parametrize("error", [StopIteration(), concurrent.futures.CancelledError(), SystemExit(2)], ids=repr)
+@pytest.mark.parametrize(
+    "error", [StopIteration(), concurrent.futures.CancelledError(), SystemExit(2)], ids=repr
+)
 @pytest.mark.parametrize("caller", ["async", "sync", "own loop"])
-async def test_special_exception_in_a_thread_fails_the_call(caller: str, error: BaseException) -> None:
+async def test_special_exception_in_a_thread_fails_the_call(
+    caller: str, error: BaseException
+) -> None:
     def fail() -> str:
         raise error
 
@@ -83,13 +90,19 @@ async def test_special_exception_in_a_thread_fails_the_call(caller: str, error: 
     assert (await run_with_answers(coordinator_for(step))).output == "handled"
 
 
-async def test_warning_names_a_step_that_cannot_be_suspended(caplog: pytest.LogCaptureFixture) -> None:
+async def test_warning_names_a_step_that_cannot_be_suspended(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def is_blocked_until_the_warning() -> None:
         while "step 'step' cannot be suspended yet" not in caplog.text:
             await asyncio.sleep(0.01)
 
     async def step(ctx: StepContext) -> str:
-        return (await asyncio.gather(ctx.ask("Which desk?"), ctx.call(is_blocked_until_the_warning, name="blocked")))[0]
+        return (
+            await asyncio.gather(
+                ctx.ask("Which desk?"), ctx.call(is_blocked_until_the_warning, name="blocked")
+            )
+        )[0]
 
     result = await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.01}))
     assert result.status == "waiting"

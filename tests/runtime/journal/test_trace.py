@@ -52,7 +52,10 @@ REJECTION = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Finish it.")
 class Recording(Verifier):
     """Keeps its requests, and rejects those for which `rejects` returns True."""
 
-    def __init__(self, rejects: Callable[[VerifyInput], bool] = lambda request: "draft" in str(request.output)) -> None:
+    def __init__(
+        self,
+        rejects: Callable[[VerifyInput], bool] = lambda request: "draft" in str(request.output),
+    ) -> None:
         self.requests: list[VerifyInput] = []
         self._rejects = rejects
 
@@ -91,16 +94,38 @@ async def test_trace_lists_every_kind_of_call() -> None:
             await ctx.call(fail, "frozen")
         await ctx.once("pay", echo, 98)
         await ctx.ask("Ship it?")
-        await ctx.run(Pipeline([Step("inner", lambda ctx: "shipped")], "shipping"), Task("Ship", {"to": "Lyon"}))
+        await ctx.run(
+            Pipeline([Step("inner", lambda ctx: "shipped")], "shipping"),
+            Task("Ship", {"to": "Lyon"}),
+        )
         return "done"
 
-    assert (await run_with_answers(coordinator_for(Step("step", step, verifier=verifier)), "yes")).success
-    assert [(call.kind, call.name, call.arguments, call.result, call.status, call.error) for call in verifier.requests[0].calls] == [
-        ("tool", "echo", {"text": "a", "more": [{"number": 7}], "limit": 2}, "a", "succeeded", None),
+    assert (
+        await run_with_answers(coordinator_for(Step("step", step, verifier=verifier)), "yes")
+    ).success
+    assert [
+        (call.kind, call.name, call.arguments, call.result, call.status, call.error)
+        for call in verifier.requests[0].calls
+    ] == [
+        (
+            "tool",
+            "echo",
+            {"text": "a", "more": [{"number": 7}], "limit": 2},
+            "a",
+            "succeeded",
+            None,
+        ),
         ("tool", "fail", {"reason": "frozen"}, None, "failed", "ValueError: frozen"),
         ("effect", "pay", {"text": 98}, 98, "succeeded", None),
         ("question", "ask", {"question": "Ship it?"}, "yes", "succeeded", None),
-        ("child_run", "shipping", {"goal": "Ship", "inputs": {"to": "Lyon"}}, "shipped", "succeeded", None),
+        (
+            "child_run",
+            "shipping",
+            {"goal": "Ship", "inputs": {"to": "Lyon"}},
+            "shipped",
+            "succeeded",
+            None,
+        ),
     ]
 
 
@@ -118,13 +143,18 @@ async def test_generated_results_are_not_sources() -> None:
             await ctx.call(echo, "text", name="model", kind="model")
             await ctx.ask("Continue?")  # the model call is replayed afterwards
 
-        await asyncio.gather(ctx.call(spend, 5, name="tokens"), ctx.call(spend, 0, name="paid search"))
+        await asyncio.gather(
+            ctx.call(spend, 5, name="tokens"), ctx.call(spend, 0, name="paid search")
+        )
         await ctx.call(enclosing, name="enclosing")
         await ctx.run(Pipeline([writer], "child"), Task("Write"))
         return "done"
 
     await run_with_answers(coordinator_for(Step("step", step, verifier=verifier)), "yes")
-    assert [(call.name, call.depth, call.is_source, call.cost.tokens) for call in verifier.requests[0].calls] == [
+    assert [
+        (call.name, call.depth, call.is_source, call.cost.tokens)
+        for call in verifier.requests[0].calls
+    ] == [
         ("tokens", 0, False, 5),
         ("paid search", 0, True, 0),
         ("enclosing", 0, False, 0),
@@ -135,7 +165,11 @@ async def test_generated_results_are_not_sources() -> None:
 
 
 async def test_trace_of_each_attempt() -> None:
-    verifier, store, service = Recording(), InMemoryCheckpointStore(), Service(after=[ValueError("broken")])
+    verifier, store, service = (
+        Recording(),
+        InMemoryCheckpointStore(),
+        Service(after=[ValueError("broken")]),
+    )
 
     async def step(ctx: StepContext) -> str:
         await ctx.call(service, "before", name="before")
@@ -143,10 +177,14 @@ async def test_trace_of_each_attempt() -> None:
         await ctx.call(service, "after", name="after")
         return "done" if ctx.hint else "draft"
 
-    assert (await run_with_answers(coordinator_for(Step("step", step), verifier=verifier, store=store))).success
+    assert (
+        await run_with_answers(coordinator_for(Step("step", step), verifier=verifier, store=store))
+    ).success
     client, kept = Client(store), [("before", "before 1"), ("pay", "pay 2")]
     traces = [await client.trace(TASK.id, "step", attempt) for attempt in (0, 1, 2, None)]
-    assert [summary(trace) for trace in traces[:3]] == [[*kept, ("after", result)] for result in (None, "after 4", "after 5")]
+    assert [summary(trace) for trace in traces[:3]] == [
+        [*kept, ("after", result)] for result in (None, "after 4", "after 5")
+    ]
     assert [request.calls for request in verifier.requests] == traces[1:3]
     assert traces[3] == traces[2]
     with pytest.raises(AgentRaftError, match="must be 0 to 2, got 3"):
@@ -159,10 +197,17 @@ async def test_client_reads_the_latest_attempt_of_a_failed_or_waiting_run() -> N
         return await ctx.ask("Text?") if ctx.task.inputs else f"draft {ctx.attempt}"
 
     store = InMemoryCheckpointStore()
-    async with coordinator_for(step, verifier=Recording(), store=store, max_retries=1) as coordinator:
+    async with coordinator_for(
+        step, verifier=Recording(), store=store, max_retries=1
+    ) as coordinator:
         assert (await coordinator.run(Task("Write", id="failed"))).status == "failed"
-        assert (await coordinator.run(Task("Write", {"asks": True}, id="waiting"))).status == "waiting"
-    assert [summary(await Client(store).trace(run, "step")) for run in ("failed", "waiting")] == [[("echo", 1)], [("echo", 0)]]
+        assert (
+            await coordinator.run(Task("Write", {"asks": True}, id="waiting"))
+        ).status == "waiting"
+    assert [summary(await Client(store).trace(run, "step")) for run in ("failed", "waiting")] == [
+        [("echo", 1)],
+        [("echo", 0)],
+    ]
 
 
 async def test_suspect_is_verified_with_its_trace_and_effects_stand_after_a_rollback() -> None:
@@ -172,7 +217,9 @@ async def test_suspect_is_verified_with_its_trace_and_effects_stand_after_a_roll
         async def verify(self, request: VerifyInput) -> VerificationResult:
             requests.append(request)
             if request.is_suspect or request.output == "based on 0":
-                return VerificationResult.fail(ErrorType.CONTRADICTION, blame=None if request.is_suspect else "first")
+                return VerificationResult.fail(
+                    ErrorType.CONTRADICTION, blame=None if request.is_suspect else "first"
+                )
             return VerificationResult.ok()
 
     async def first(ctx: StepContext) -> int:
@@ -182,26 +229,41 @@ async def test_suspect_is_verified_with_its_trace_and_effects_stand_after_a_roll
             await ctx.once("not requested again", echo, "b")
         return ctx.lineage
 
-    coordinator = coordinator_for(first, Step("second", lambda ctx: f"based on {ctx.outputs['first']}"), verifier=Blaming())
+    coordinator = coordinator_for(
+        first, Step("second", lambda ctx: f"based on {ctx.outputs['first']}"), verifier=Blaming()
+    )
     assert (await run_with_answers(coordinator)).success
     original, suspect, redone = (request for request in requests if request.step.name == "first")
     assert suspect.is_suspect
     assert suspect.calls == original.calls
-    assert summary(redone.calls) == [("not requested again", "b"), ("echo", 1), ("requested again", "a")]
+    assert summary(redone.calls) == [
+        ("not requested again", "b"),
+        ("echo", 1),
+        ("requested again", "a"),
+    ]
     assert not any(call.is_repeat for call in redone.calls)
 
 
-async def test_repeated_output_is_verified_again_if_its_evidence_has_changed(tmp_path: Path) -> None:
+async def test_repeated_output_is_verified_again_if_its_evidence_has_changed(
+    tmp_path: Path,
+) -> None:
     async def step(ctx: StepContext) -> str:
         if ctx.hint:
             await ctx.once("pay", echo, 98)
         return "The bill is paid."
 
     store, verifier = InMemoryCheckpointStore(), Recording(lambda request: not request.calls)
-    assert (await run_with_answers(coordinator_for(step, verifier=verifier, store=store, keep_rejected=True))).success
+    assert (
+        await run_with_answers(
+            coordinator_for(step, verifier=verifier, store=store, keep_rejected=True)
+        )
+    ).success
     write_cases(tmp_path / "cases.jsonl", await cases_of_run(RunLogs(store, NoCipher()), TASK.id))
     cases = read_cases(tmp_path / "cases.jsonl")
-    assert [(case.is_right, case.request.calls) for case in cases] == [(False, ()), (True, verifier.requests[1].calls)]
+    assert [(case.is_right, case.request.calls) for case in cases] == [
+        (False, ()),
+        (True, verifier.requests[1].calls),
+    ]
 
 
 async def test_repeated_output_with_the_same_evidence_waits_for_a_human() -> None:
@@ -211,7 +273,10 @@ async def test_repeated_output_with_the_same_evidence_waits_for_a_human() -> Non
         return "draft"
 
     verifier = Recording()
-    assert ((await run_with_answers(coordinator_for(step, verifier=verifier))).status, len(verifier.requests)) == ("waiting", 1)
+    assert (
+        (await run_with_answers(coordinator_for(step, verifier=verifier))).status,
+        len(verifier.requests),
+    ) == ("waiting", 1)
 
 
 async def test_vote_is_verified_with_the_calls_of_a_winning_sample() -> None:
@@ -220,7 +285,9 @@ async def test_vote_is_verified_with_the_calls_of_a_winning_sample() -> None:
         return "minority" if ctx.sample == 0 else "majority"
 
     verifier, store = Recording(), InMemoryCheckpointStore()
-    await run_with_answers(coordinator_for(Step("step", step, vote=Vote(margin=2)), verifier=verifier, store=store))
+    await run_with_answers(
+        coordinator_for(Step("step", step, vote=Vote(margin=2)), verifier=verifier, store=store)
+    )
     [call] = verifier.requests[0].calls
     assert call.result != 0
     assert await Client(store).trace(TASK.id, "step") == (call,)
@@ -252,7 +319,9 @@ async def test_effect_that_finishes_during_verification_is_verified_too() -> Non
         if event.detail == "effect pay succeeded":
             finished.set()
 
-    assert (await run_with_answers(coordinator_for(step, verifier=Slow(), on_event=on_event))).success
+    assert (
+        await run_with_answers(coordinator_for(step, verifier=Slow(), on_event=on_event))
+    ).success
     assert statuses == ["unknown", "succeeded"]
 
 
@@ -264,7 +333,12 @@ async def test_fold_rejects_a_commit_whose_calls_were_altered() -> None:
 
     await run_with_answers(coordinator_for(step, store=store))
     records = [record for record, _ in await RunLogs(store, NoCipher()).records(TASK.id)]
-    altered = [replace(one, details=replace(one.details, name="other")) if isinstance(one, CallRecorded) else one for one in records]
+    altered = [
+        replace(one, details=replace(one.details, name="other"))
+        if isinstance(one, CallRecorded)
+        else one
+        for one in records
+    ]
     with pytest.raises(LogCorrupted, match="other calls"):
         fold(TASK.id, map(encode_record, altered))
 
@@ -279,7 +353,11 @@ async def test_large_arguments_are_encrypted_blobs_that_forks_and_audits_keep() 
         await asyncio.sleep(0)
         return await ctx.call(echo, 1)
 
-    steps = (Step("measure", measure), Step("forked", other, after=["measure"]), Step("branch", other, after=["measure"]))
+    steps = (
+        Step("measure", measure),
+        Step("forked", other, after=["measure"]),
+        Step("branch", other, after=["measure"]),
+    )
     await run_with_answers(coordinator_for(*steps, store=store, encryption_key=key))
     client = Client(store, EncryptingCipher(key))
     await client.fork(TASK.id, "forked", new_id="fork")
@@ -314,13 +392,19 @@ async def test_redaction_masks_the_tool_arguments_of_an_agent() -> None:
 
     async def step(ctx: StepContext) -> str:
         turn = AgentRun(ctx, "agent").next_turn()
-        await turn.model("model", lambda: echo(arguments), ModelView([], [], lambda response: ("", [("charge", response)])))
+        await turn.model(
+            "model",
+            lambda: echo(arguments),
+            ModelView([], [], lambda response: ("", [("charge", response)])),
+        )
         await turn.approve(0, "charge", arguments)
         return await turn.tool(0, "charge", arguments, lambda: echo("ok"))
 
     verifier = Recording()
     await run_with_answers(coordinator_for(step, verifier=verifier, redact=mask_cards), "yes")
-    calls = [json.dumps([call.name, call.arguments, call.result]) for call in verifier.requests[0].calls]
+    calls = [
+        json.dumps([call.name, call.arguments, call.result]) for call in verifier.requests[0].calls
+    ]
     assert [("***" in call, "4111" in call) for call in calls] == [(True, False)] * 3
 
 
@@ -337,14 +421,20 @@ async def test_run_with_redaction_cannot_resume_without_it() -> None:
 
 @pytest.mark.parametrize("redact", [mask_cards, lambda name, arguments: {"card": "***"}])
 def test_redaction_hook_reaches_workers(redact: Any) -> None:
-    definition = definition_of(Pipeline([Step("step", str)]), RulesVerifier(), RunSettings(redact=redact))
+    definition = definition_of(
+        Pipeline([Step("step", str)]), RulesVerifier(), RunSettings(redact=redact)
+    )
     hook = load_compiled(encode(definition)).child_settings.redact
     assert hook("charge", {"card": "4111"}) == {"card": "***"}
 
 
-@pytest.mark.parametrize("redact", [lambda name, arguments: arguments[arguments["card"]], lambda name, arguments: None])
+@pytest.mark.parametrize(
+    "redact", [lambda name, arguments: arguments[arguments["card"]], lambda name, arguments: None]
+)
 def test_failing_redaction_masks_everything(redact: Any, caplog: pytest.LogCaptureFixture) -> None:
-    assert ArgumentEncoder(redact, 1_000).masked("charge", {"card": "4111"}) == {"card": "[redacted]"}
+    assert ArgumentEncoder(redact, 1_000).masked("charge", {"card": "4111"}) == {
+        "card": "[redacted]"
+    }
     assert "redaction hook" in caplog.text
     assert "4111" not in caplog.text
 
@@ -352,7 +442,9 @@ def test_failing_redaction_masks_everything(redact: Any, caplog: pytest.LogCaptu
 def test_arguments_that_cannot_be_stored_are_replaced() -> None:
     cycle: list[Any] = [1]
     cycle.append(cycle)
-    payload = ArgumentEncoder(None, 200).encode("tool", {"client": {"pool": object()}, "cycle": cycle, "long": "x" * 500, "text": "\ud800"})
+    payload = ArgumentEncoder(None, 200).encode(
+        "tool", {"client": {"pool": object()}, "cycle": cycle, "long": "x" * 500, "text": "\ud800"}
+    )
     assert payload is not None
     assert decode_output(payload.data or b"") == {
         "client": {"pool": "<object>"},
@@ -364,21 +456,32 @@ def test_arguments_that_cannot_be_stored_are_replaced() -> None:
 
 def test_view_does_not_store_the_text_of_its_result_again() -> None:
     text = "A long response. " * 100
-    output, view = encode_output({"parts": [{"kind": "text", "content": text}]}), {"content": text, "tool_calls": []}
+    output, view = (
+        encode_output({"parts": [{"kind": "text", "content": text}]}),
+        {"content": text, "tool_calls": []},
+    )
     payload = encode_view(view, output)
     assert payload is not None
     assert payload.size < 50
     assert decode_view(payload.data or b"", output) == view
 
 
-async def test_call_succeeds_if_its_adapter_cannot_describe_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_call_succeeds_if_its_adapter_cannot_describe_it(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def step(ctx: StepContext) -> str:
-        view = ModelView([], (("user", message["text"]) for message in [{}]), lambda response: (response["text"], []))
+        view = ModelView(
+            [],
+            (("user", message["text"]) for message in [{}]),
+            lambda response: (response["text"], []),
+        )
         return await AgentRun(ctx, "agent").next_turn().model("model", lambda: echo("done"), view)
 
     verifier = Recording()
     assert (await run_with_answers(coordinator_for(step, verifier=verifier))).output == "done"
-    assert [(call.arguments, call.result) for call in verifier.requests[0].calls] == [({"messages": []}, None)]
+    assert [(call.arguments, call.result) for call in verifier.requests[0].calls] == [
+        ({"messages": []}, None)
+    ]
     assert caplog.text.count("is incomplete") == 2
 
 
@@ -399,7 +502,9 @@ async def test_verifier_of_a_call_sees_its_arguments_and_earlier_work() -> None:
 
 
 async def test_arguments_of_a_verified_call_reach_grounding_and_prompts() -> None:
-    request = VerifyInput(TASK, Step("draft", str), "The desk costs 934 EUR.", arguments={"price": 934})
+    request = VerifyInput(
+        TASK, Step("draft", str), "The desk costs 934 EUR.", arguments={"price": 934}
+    )
     assert (await GroundingVerifier().verify(request)).passed
     assert "934" in question(request).inputs
     assert "934" in request_text(request)
@@ -409,12 +514,22 @@ async def test_cached_verdict_depends_on_the_trace() -> None:
     verifier = Recording()
     cached = CachedVerifier(verifier)
     for status, seconds in (("succeeded", 1.0), ("succeeded", 2.0), ("failed", 1.0)):
-        call = TracedCall.from_dict({"kind": "effect", "name": "pay", "status": status, "seconds": seconds})
+        call = TracedCall.from_dict(
+            {"kind": "effect", "name": "pay", "status": status, "seconds": seconds}
+        )
         await cached.verify(VerifyInput(TASK, Step("step", str), "paid", calls=[call]))
     assert [request.calls[0].status for request in verifier.requests] == ["succeeded", "failed"]
 
 
-@pytest.mark.parametrize("data", [[], {"name": "pay"}, {"kind": "write", "name": "pay"}, {"kind": "tool", "name": "a", "arguments": []}])
+@pytest.mark.parametrize(
+    "data",
+    [
+        [],
+        {"name": "pay"},
+        {"kind": "write", "name": "pay"},
+        {"kind": "tool", "name": "a", "arguments": []},
+    ],
+)
 def test_invalid_call_in_a_file_is_rejected(data: Any) -> None:
     with pytest.raises((TypeError, ValueError)):
         TracedCall.from_dict(data)
@@ -439,12 +554,22 @@ async def test_result_lists_effects(status: str) -> None:
             await coordinator.cancel(TASK.id)
             result = await coordinator.result(TASK.id)
     view = await Client(store).view(TASK.id)
-    expected = [("step", "mail", {"text": "ann"}, "ann", "succeeded"), ("refund", "refund", {"text": 5}, 5, "succeeded")]
+    expected = [
+        ("step", "mail", {"text": "ann"}, "ann", "succeeded"),
+        ("refund", "refund", {"text": 5}, 5, "succeeded"),
+    ]
     assert result.status == status
     for effects in (result.effects, view.effects):
-        assert [(one.step, one.name, one.arguments, one.result, one.status) for one in effects] == expected
-    assert [one["name"] for one in json.loads(json.dumps(result.to_dict()))["effects"]] == ["mail", "refund"]
-    assert ("not undone: 'mail', 'refund'" in (result.summary()["error"] or "")) == (status in ("failed", "cancelled"))
+        assert [
+            (one.step, one.name, one.arguments, one.result, one.status) for one in effects
+        ] == expected
+    assert [one["name"] for one in json.loads(json.dumps(result.to_dict()))["effects"]] == [
+        "mail",
+        "refund",
+    ]
+    assert ("not undone: 'mail', 'refund'" in (result.summary()["error"] or "")) == (
+        status in ("failed", "cancelled")
+    )
 
 
 async def test_events_report_calls_without_values() -> None:

@@ -1,4 +1,6 @@
-"""The guard of a simulation's effects, and the checks of invariant 10 from the simulation's own account of its verdicts."""
+"""The guard of a simulation's effects, and the checks of invariant 10 from the simulation's own
+account of its verdicts.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ _MAX_OBJECTIONS = 6  # then the rule always passes, so that the run can succeed
 
 @dataclass(slots=True)
 class _Verdict:
-    """The latest verdict on an effect. `changes` counts the effects of the run that had ended before the rule read the state."""
+    """The latest verdict on an effect. `changes` counts the effects of the run that had ended
+    before the rule read the state.
+    """
 
     step: Interpreter
     outcome: str
@@ -55,20 +59,30 @@ class Verdicts:
         world, run, name = self._world, step.ctx.run_id, trace.call.name
         changes = self._changes[run]
         await trace.read(partial(self._read, step, name))
-        outcome = "pass" if self._objections >= _MAX_OBJECTIONS else world.rng.choice(("pass", "pass", "block", "error", "abstain"))
+        outcome = (
+            "pass"
+            if self._objections >= _MAX_OBJECTIONS
+            else world.rng.choice(("pass", "pass", "block", "error", "abstain"))
+        )
         self._objections += outcome != "pass"
         if step.is_live:
             self._latest[run, name] = _Verdict(step, outcome, changes)
             world.seen[f"verdict {outcome}"] += 1
         if outcome == "error":
             raise LookupError(world.services.token("g"))
-        return {"pass": True, "block": world.services.token("g"), "abstain": VerificationResult.abstain()}[outcome]
+        return {
+            "pass": True,
+            "block": world.services.token("g"),
+            "abstain": VerificationResult.abstain(),
+        }[outcome]
 
     async def _read(self, step: Interpreter, name: str) -> None:
         await self._world.services.read(step, name)
 
     def answer(self, run: str, text: str) -> str | None:
-        """Return a human's answer to the question after an abstention, or None for any other question."""
+        """Return a human's answer to the question after an abstention, or None for any other
+        question.
+        """
         if not (found := _QUESTION.match(text)):
             return None
         answer = self._world.rng.choice(("yes", "yes", "no"))
@@ -81,29 +95,43 @@ class Verdicts:
             self._refused = {key for key in self._refused if key[0] != run}
         if not isinstance(record, CallRecorded):
             return
-        if record.question is not None and (found := _QUESTION.match(record.question.text)) and (run, found[1]) in self._refused:
+        if (
+            record.question is not None
+            and (found := _QUESTION.match(record.question.text))
+            and (run, found[1]) in self._refused
+        ):
             self._world.fail("a refusal stands in later attempts", record.question.text)
         check = record.check
         if check is None or (verdict := self._latest.get((run, check.tool))) is None:
             return
-        verdict.is_recorded |= record.stage == "began" and [one.arguments for one in check.verdicts] == [record.arguments]
+        verdict.is_recorded |= record.stage == "began" and [
+            one.arguments for one in check.verdicts
+        ] == [record.arguments]
         if check.is_blocked and check.objections[0].question:
             self._refused.add((run, check.tool))
             self._world.seen["verdict refused"] += 1
 
     def starting(self, step: Interpreter, name: str, *, is_keyed: bool, running: list[str]) -> None:
-        """Check that an effect may send its request. A keyed effect that has started before resumes with its verdict."""
+        """Check that an effect may send its request. A keyed effect that has started before resumes
+        with its verdict.
+        """
         run, fail = step.ctx.run_id, self._world.fail
         verdict = self._latest.get((run, name))
         if running:
             fail("guarded effects run one at a time", f"{name} starts while {running} is running")
         if verdict is None or not (
-            verdict.outcome == "pass" or (verdict.outcome == "abstain" and "yes" in self._answers.get((run, name), ()))
+            verdict.outcome == "pass"
+            or (verdict.outcome == "abstain" and "yes" in self._answers.get((run, name), ()))
         ):
-            fail("an effect starts only with a passing verdict", f"{name}: {verdict and verdict.outcome}")
+            fail(
+                "an effect starts only with a passing verdict",
+                f"{name}: {verdict and verdict.outcome}",
+            )
         elif not verdict.is_recorded:
             fail("a verdict is recorded before its effect starts", name)
-        elif not is_keyed and (verdict.is_used or verdict.step is not step or verdict.changes != self._changes[run]):
+        elif not is_keyed and (
+            verdict.is_used or verdict.step is not step or verdict.changes != self._changes[run]
+        ):
             fail("a guard runs again after every wait", name)
         else:
             verdict.is_used = True

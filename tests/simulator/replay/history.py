@@ -1,7 +1,8 @@
-"""The simulation's own account of one step, and the checks of invariant 9 and of the table of what a retry replays.
+"""The simulation's own account of one step, and the checks of invariant 9 and of the table of what
+a retry replays.
 
-It sees what step code requests and receives, which functions really run, and the records that end an attempt. It identifies an entry by
-a `Key` of its own, and never reads the product's journal.
+It sees what step code requests and receives, which functions really run, and the records that end
+an attempt. It identifies an entry by a `Key` of its own, and never reads the product's journal.
 """
 
 from __future__ import annotations
@@ -11,7 +12,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
-from agentraft_ray._protocol.records import AttemptFailed, AttemptRejected, Record, RolledBack, RunReopened, StepCommitted
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    Record,
+    RolledBack,
+    RunReopened,
+    StepCommitted,
+)
 from agentraft_ray.taxonomy import FailureCause
 
 __all__ = ["CANCELLED", "TOKEN", "History", "Key", "Request", "Trace"]
@@ -33,14 +41,17 @@ class Trace:
     received: dict[Key, int] = field(default_factory=dict)
     effects: set[str] = field(default_factory=set)
     running: set[Key] = field(default_factory=set)
-    overtaken: dict[Key, Key] = field(default_factory=dict)  # outcomes that may no longer be received, with the later one that was
+    # Outcomes that may no longer be received, with the later one that was.
+    overtaken: dict[Key, Key] = field(default_factory=dict)
     replayed_up_to: int = -1
     may_time_out: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A call of step code. `context` is its place in the program and a digest of everything that the code has received before."""
+    """A call of step code. `context` is its place in the program and a digest of everything that
+    the code has received before.
+    """
 
     trace: Trace
     key: Key
@@ -84,16 +95,18 @@ class History:
         self._ticks = count()
         self._entries: dict[Key, _Entry] = {}
         self._discarded: dict[Key, str] = {}  # outcomes that must not be replayed
-        self._produced: dict[Key, str] = {}  # the latest token of each function since the last retry
+        # The latest token of each function since the last retry.
+        self._produced: dict[Key, str] = {}
         self._effects: dict[Key, str] = {}  # the name of each requested effect or child run
         self._performed: set[str] = set()
-        self._standing: set[str] = set()  # effects from before a rollback or fresh retry, until they are requested again
+        # Effects from before a rollback or fresh retry, until they are requested again.
+        self._standing: set[str] = set()
         self._hint = ""
         self._output: str | None = None
         self._last_error: str | None = None
         self._is_final = False
 
-    # --- step code -----------------------------------------------------------------------------------------------------------
+    # --- step code ---
 
     def start(self) -> Trace:
         """Begin an execution."""
@@ -115,14 +128,27 @@ class History:
         self._discarded.pop(key, None)
         self.trace.running.add(key)
         if key in self._entries:
-            self._fail("no completed call is repeated", f"{key} runs again after the step received {self._entries[key].outcome}")
+            self._fail(
+                "no completed call is repeated",
+                f"{key} runs again after the step received {self._entries[key].outcome}",
+            )
         if self._produced.get(key) in self._durable:
-            self._fail("no completed call is repeated", f"{key} runs again after {self._produced[key]} was recorded")
+            self._fail(
+                "no completed call is repeated",
+                f"{key} runs again after {self._produced[key]} was recorded",
+            )
 
     def prompting(self, messages: str) -> None:
-        """Check that a live model call of an agent knows the latest hint and the effects that stand."""
-        if missing := [text for text in (self._hint, *sorted(self._standing)) if text not in messages]:
-            self._fail("an agent is told about hints and earlier effects", f"{missing} is not in {messages!r}")
+        """Check that a live model call of an agent knows the latest hint and the effects that
+        stand.
+        """
+        if missing := [
+            text for text in (self._hint, *sorted(self._standing)) if text not in messages
+        ]:
+            self._fail(
+                "an agent is told about hints and earlier effects",
+                f"{missing} is not in {messages!r}",
+            )
 
     def produced(self, key: Key, token: str) -> None:
         """Note the result of a function."""
@@ -140,7 +166,10 @@ class History:
         if self._discarded.pop(key, None) == outcome:
             self._fail("a retry repeats the discarded calls", f"{key} is replayed: {outcome}")
         if key in request.trace.overtaken:
-            self._fail("replay keeps the order of outcomes", f"{request.trace.overtaken[key]} is delivered before the earlier {key}")
+            self._fail(
+                "replay keeps the order of outcomes",
+                f"{request.trace.overtaken[key]} is delivered before the earlier {key}",
+            )
         entry = self._entries.get(key)
         if entry is not None and entry.outcome != outcome:
             self._fail("replay gives the same outcomes", f"{key}: {entry.outcome}, then {outcome}")
@@ -159,28 +188,45 @@ class History:
     def _add(self, entry: _Entry) -> None:
         key, trace = entry.request.key, entry.request.trace
         self._entries[key] = entry
-        due = [other for other, one in self._entries.items() if one.order is not None and other != key and other not in trace.received]
+        due = [
+            other
+            for other, one in self._entries.items()
+            if one.order is not None and other != key and other not in trace.received
+        ]
         for other in (other for other in due if self._outermost(other) == other):
-            # An enclosing call that is not running may have an outcome that was recorded just before a crash, and is replayed whole.
-            if not any(other[:end] in trace.requested and other[:end] not in trace.running for end in range(1, len(other))):
-                self._fail("replay keeps the order of outcomes", f"{key} is delivered before the earlier {other}")
+            # An enclosing call that is not running may have an outcome that was recorded just
+            # before a crash, and is replayed whole.
+            if not any(
+                other[:end] in trace.requested and other[:end] not in trace.running
+                for end in range(1, len(other))
+            ):
+                self._fail(
+                    "replay keeps the order of outcomes",
+                    f"{key} is delivered before the earlier {other}",
+                )
             trace.overtaken[other] = key
 
     def _check_replayed(self, request: Request, entry: _Entry) -> None:
         key, trace = request.key, request.trace
         if entry.request.context != request.context:
-            self._fail("replay takes the same course", f"{key}: {entry.request.context}, then {request.context}")
+            self._fail(
+                "replay takes the same course",
+                f"{key}: {entry.request.context}, then {request.context}",
+            )
         if key not in trace.received:
             assert entry.order is not None
             if entry.order < trace.replayed_up_to:
-                self._fail("replay keeps the order of outcomes", f"{key} is delivered after a later outcome")
+                self._fail(
+                    "replay keeps the order of outcomes",
+                    f"{key} is delivered after a later outcome",
+                )
             trace.replayed_up_to = entry.order
 
     def _outermost(self, key: Key) -> Key:
         """Return the outermost entry with an outcome that encloses `key`, or else `key`."""
         return next((key[:end] for end in range(1, len(key)) if key[:end] in self._entries), key)
 
-    # --- the end of an attempt -----------------------------------------------------------------------------------------------
+    # --- the end of an attempt ---
 
     def take(self, record: Record) -> None:
         """Apply the rule for the way in which an attempt has ended."""
@@ -193,12 +239,18 @@ class History:
                 self._failed(record)
             case RolledBack() | RunReopened(is_fresh=True):
                 self._retry(keep=lambda _: False, discard=lambda _: True)
-                self._effects, self._performed, self._standing = {}, set(), self._standing | self._performed
+                self._effects, self._performed, self._standing = (
+                    {},
+                    set(),
+                    self._standing | self._performed,
+                )
             case AttemptRejected() | RunReopened(steps=(_, *_)):
                 self._rewind()
             case StepCommitted() if self._output is not None:
                 self._check_effects()
-        if isinstance(record, RolledBack | AttemptRejected) or (isinstance(record, RunReopened) and record.steps):
+        if isinstance(record, RolledBack | AttemptRejected) or (
+            isinstance(record, RunReopened) and record.steps
+        ):
             self._last_error, self._is_final = None, False
         if isinstance(record, RolledBack | AttemptRejected):
             self._hint = record.hint if isinstance(record, AttemptRejected) else ""
@@ -214,16 +266,30 @@ class History:
 
         def lineage(entry: _Entry) -> list[_Entry]:
             key = entry.request.key
-            return [self._entries[key[:end]] for end in range(1, len(key) + 1) if key[:end] in self._entries]
+            return [
+                self._entries[key[:end]]
+                for end in range(1, len(key) + 1)
+                if key[:end] in self._entries
+            ]
 
         def is_cause(entry: _Entry) -> bool:
             return all(is_mentioned(one) and not one.request.is_caught for one in lineage(entry))
 
         def is_innocent(entry: _Entry) -> bool:
             own = set(TOKEN.findall(entry.outcome))
-            raised_through = [one for one in lineage(entry) if own <= set(TOKEN.findall(one.outcome))]
-            was_handled = all(self.trace.received.get(one.request.key, last_request) < last_request for one in raised_through)
-            return not entry.has_failed or (was_handled and bool(tokens) and bool(TOKEN.search(entry.outcome)) and not is_mentioned(entry))
+            raised_through = [
+                one for one in lineage(entry) if own <= set(TOKEN.findall(one.outcome))
+            ]
+            was_handled = all(
+                self.trace.received.get(one.request.key, last_request) < last_request
+                for one in raised_through
+            )
+            return not entry.has_failed or (
+                was_handled
+                and bool(tokens)
+                and bool(TOKEN.search(entry.outcome))
+                and not is_mentioned(entry)
+            )
 
         if previous == record.message:
             self._rewind()
@@ -231,19 +297,31 @@ class History:
             self._retry(keep=is_innocent, discard=is_cause)
         else:  # a different error counts as repeated unless the attempt made progress
             is_protected = self._protected()
-            self._retry(keep=lambda entry: is_protected(entry) and is_innocent(entry), discard=is_cause)
+            self._retry(
+                keep=lambda entry: is_protected(entry) and is_innocent(entry), discard=is_cause
+            )
 
     def _rewind(self) -> None:
         is_protected = self._protected()
-        self._retry(keep=lambda entry: is_protected(entry) and not entry.has_failed, discard=self._follows_all_effects)
+        self._retry(
+            keep=lambda entry: is_protected(entry) and not entry.has_failed,
+            discard=self._follows_all_effects,
+        )
 
     def _protected(self) -> Callable[[_Entry], bool]:
         """Return a test for the entries up to the end of the turn of the last effect."""
-        done = [key for key, one in self._entries.items() if one.request.runs_once and not one.has_failed and not self.waived]
+        done = [
+            key
+            for key, one in self._entries.items()
+            if one.request.runs_once and not one.has_failed and not self.waived
+        ]
         ends = [self._entries[end] for key in done for end in (key, self._outermost(key))]
         first = max((entry.tick for entry in ends if not entry.has_failed), default=-1)
         latest = max((entry.latest for entry in ends if not entry.has_failed), default=-1)
-        return lambda one: (one.tick <= first and one.latest <= latest) or any(_share_a_turn(one.request.key, key) for key in done)
+        return lambda one: (
+            (one.tick <= first and one.latest <= latest)
+            or any(_share_a_turn(one.request.key, key) for key in done)
+        )
 
     def _follows_all_effects(self, entry: _Entry) -> bool:
         trace = entry.request.trace
@@ -257,10 +335,17 @@ class History:
         return True
 
     def _retry(self, keep: Callable[[_Entry], bool], discard: Callable[[_Entry], bool]) -> None:
-        """Start a retry. The rules leave open whether it replays the entries that pass neither test."""
+        """Start a retry. The rules leave open whether it replays the entries that pass neither
+        test.
+        """
         kept = {key: entry for key, entry in self._entries.items() if keep(entry)}
         for key, entry in self._entries.items():
-            if key not in kept and discard(entry) and not entry.request.runs_once and TOKEN.search(entry.outcome):
+            if (
+                key not in kept
+                and discard(entry)
+                and not entry.request.runs_once
+                and TOKEN.search(entry.outcome)
+            ):
                 self._discarded[key] = entry.outcome
         for entry in kept.values():
             entry.order = None
@@ -268,11 +353,22 @@ class History:
 
     def _check_effects(self) -> None:
         requested = self.trace.requested
-        covered = {name for key, name in self._effects.items() if any(key[:end] in requested for end in range(1, len(key)))}
-        skipped = [name for name in sorted(self._performed - covered - self.trace.effects) if name not in self.waived]
+        covered = {
+            name
+            for key, name in self._effects.items()
+            if any(key[:end] in requested for end in range(1, len(key)))
+        }
+        skipped = [
+            name
+            for name in sorted(self._performed - covered - self.trace.effects)
+            if name not in self.waived
+        ]
         if skipped:
             self._fail("a skipped effect needs a human", f"the step commits without {skipped}")
 
 
 def _share_a_turn(one: Key, other: Key) -> bool:
-    return any(segment.startswith("turn") and one[: end + 1] == other[: end + 1] for end, segment in enumerate(one))
+    return any(
+        segment.startswith("turn") and one[: end + 1] == other[: end + 1]
+        for end, segment in enumerate(one)
+    )

@@ -1,4 +1,6 @@
-"""Runs a program as step code. The code is deterministic given its outcomes, and each function returns a new value whenever it runs."""
+"""Runs a program as step code. The code is deterministic given its outcomes, and each function
+returns a new value whenever it runs.
+"""
 
 from __future__ import annotations
 
@@ -45,11 +47,15 @@ def _is_sequential(node: Node) -> bool:
 
 def _describe(error: BaseException) -> str:
     """Return the types and texts of an exception and its cause."""
-    return "error " + " from ".join(f"{type(one).__name__}: {one}" for one in (error, error.__cause__) if one is not None)
+    return "error " + " from ".join(
+        f"{type(one).__name__}: {one}" for one in (error, error.__cause__) if one is not None
+    )
 
 
 class Interpreter:
-    """One execution of a step. Each method takes and returns `seen`, a digest of all outcomes that the branch has received."""
+    """One execution of a step. Each method takes and returns `seen`, a digest of all outcomes that
+    the branch has received.
+    """
 
     def __init__(self, process: Process, ctx: StepContext) -> None:
         self.process = process
@@ -75,7 +81,7 @@ class Interpreter:
                 raise ValueError("the step broke")
         return seen
 
-    # --- control flow --------------------------------------------------------------------------------------------------------
+    # --- control flow ---
 
     async def _block(self, block: Block, frame: _Frame, seen: str) -> str:
         for node in block:
@@ -83,12 +89,18 @@ class Interpreter:
         return seen
 
     async def _gather(self, node: Node, frame: _Frame, seen: str) -> str:
-        return await self._together([partial(self._block, block, frame, seen) for block in node.blocks], cancels=False)
+        return await self._together(
+            [partial(self._block, block, frame, seen) for block in node.blocks], cancels=False
+        )
 
     async def _group(self, node: Node, frame: _Frame, seen: str) -> str:
-        return await self._together([partial(self._block, block, frame, seen) for block in node.blocks], cancels=True)
+        return await self._together(
+            [partial(self._block, block, frame, seen) for block in node.blocks], cancels=True
+        )
 
-    async def _together(self, branches: list[Callable[[], Awaitable[str]]], *, cancels: bool) -> str:
+    async def _together(
+        self, branches: list[Callable[[], Awaitable[str]]], *, cancels: bool
+    ) -> str:
         """Run branches in parallel. The result depends on the order in which they finish."""
         finished: list[tuple[int, str]] = []
 
@@ -133,7 +145,7 @@ class Interpreter:
     async def _branch(self, node: Node, frame: _Frame, seen: str) -> str:
         return await self._block(node.blocks[int(seen, 16) >> 7 & 1], frame, seen)
 
-    # --- journal entries -----------------------------------------------------------------------------------------------------
+    # --- journal entries ---
 
     async def _call(self, node: Node, frame: _Frame, seen: str) -> str:
         argument = seen if node.varies else ""
@@ -142,7 +154,9 @@ class Interpreter:
         async def function(_: str) -> str:
             return await self._function(node, key, argument)
 
-        return await self._entry(node, key, seen, lambda: self.ctx.call(function, argument, name=node.name))
+        return await self._entry(
+            node, key, seen, lambda: self.ctx.call(function, argument, name=node.name)
+        )
 
     async def _effect(self, node: Node, frame: _Frame, seen: str) -> str:
         key, is_keyed = frame.next_key(node.name), int(node.name[-1]) % 3 == 0
@@ -150,26 +164,44 @@ class Interpreter:
         async def function(idempotency_key: str | None = None) -> str:
             return await self.world.services.perform(self, node.name, idempotency_key)
 
-        return await self._entry(node, key, seen, lambda: self.ctx.once(node.name, function, keyed=is_keyed, guard=self._guard))
+        return await self._entry(
+            node,
+            key,
+            seen,
+            lambda: self.ctx.once(node.name, function, keyed=is_keyed, guard=self._guard),
+        )
 
     async def _question(self, node: Node, frame: _Frame, seen: str) -> str:
         text = f"{node.name}({seen if node.varies else ''})"
         return await self._entry(node, frame.next_key(text), seen, lambda: self.ctx.ask(text))
 
     async def _child(self, node: Node, frame: _Frame, seen: str) -> str:
-        return await self._entry(node, frame.next_key(node.name), seen, lambda: self.ctx.run(self.process.child, Task(node.name)))
+        return await self._entry(
+            node,
+            frame.next_key(node.name),
+            seen,
+            lambda: self.ctx.run(self.process.child, Task(node.name)),
+        )
 
     async def _function(self, node: Node, key: Key, argument: str = "") -> str:
         """Run the body of a call, and then its own work."""
         if self.is_live:
             self.history.running(key)
-        inner = await self._block(node.blocks[0], _Frame(key), _mix(argument)) if node.blocks else ""
-        return inner + await self.world.services.work(self, key, is_sequential=all(map(_is_sequential, chain(*node.blocks))))
+        inner = (
+            await self._block(node.blocks[0], _Frame(key), _mix(argument)) if node.blocks else ""
+        )
+        return inner + await self.world.services.work(
+            self, key, is_sequential=all(map(_is_sequential, chain(*node.blocks)))
+        )
 
-    async def _entry(self, node: Node, key: Key, seen: str, call: Callable[[], Awaitable[Any]]) -> str:
+    async def _entry(
+        self, node: Node, key: Key, seen: str, call: Callable[[], Awaitable[Any]]
+    ) -> str:
         return _mix(seen, await self._outcome(node, key, seen, call))
 
-    async def _outcome(self, node: Node, key: Key, seen: str, call: Callable[[], Awaitable[Any]]) -> str:
+    async def _outcome(
+        self, node: Node, key: Key, seen: str, call: Callable[[], Awaitable[Any]]
+    ) -> str:
         request = Request(self.trace, key, node.kind, f"#{node.number} after {seen}", node.catches)
         if self.is_live:
             self.history.requested(request, node.name)
@@ -191,23 +223,44 @@ class Interpreter:
         if not self.is_live:
             return
         self.world.note("receive", self.ctx.run_id, request.context, request.key, outcome)
-        self.world.seen["cancellation" if outcome == CANCELLED else f"outcome of {request.kind}"] += 1
-        if outcome.startswith("error") and not TOKEN.search(outcome) and "'run.1." not in outcome and "refused it" not in outcome:
-            self.world.fail("an outage is not an outcome" if "unavailable" in outcome else "only functions fail", outcome)
+        self.world.seen[
+            "cancellation" if outcome == CANCELLED else f"outcome of {request.kind}"
+        ] += 1
+        if (
+            outcome.startswith("error")
+            and not TOKEN.search(outcome)
+            and "'run.1." not in outcome
+            and "refused it" not in outcome
+        ):
+            self.world.fail(
+                "an outage is not an outcome"
+                if "unavailable" in outcome
+                else "only functions fail",
+                outcome,
+            )
         self.history.received(request, outcome)
 
-    # --- agents --------------------------------------------------------------------------------------------------------------
+    # --- agents ---
 
     async def _agent(self, node: Node, frame: _Frame, seen: str) -> str:
-        run, key, failures = AgentRun(self.ctx, node.name, guard=self._guard), frame.next_key(node.name), list[Key]()
+        run, key, failures = (
+            AgentRun(self.ctx, node.name, guard=self._guard),
+            frame.next_key(node.name),
+            list[Key](),
+        )
         messages = ""
         for number, tools in enumerate((*node.blocks, ())):
             turn, turn_key = run.next_turn(), (*key, f"turn {number} {_mix(sorted(failures))}")
             messages += await turn.hint() or ""
             model, model_key = Node("model", node.number), (*turn_key, "model")
             request = partial(self._model, model, model_key, messages)
-            seen = await self._entry(model, model_key, _mix(seen, messages), partial(turn.model, "model", request))
-            calls = [partial(self._tool, tool, turn, index, turn_key, failures, seen) for index, tool in enumerate(tools)]
+            seen = await self._entry(
+                model, model_key, _mix(seen, messages), partial(turn.model, "model", request)
+            )
+            calls = [
+                partial(self._tool, tool, turn, index, turn_key, failures, seen)
+                for index, tool in enumerate(tools)
+            ]
             seen = await self._together(calls, cancels=True) if calls else seen
         return seen
 
@@ -216,16 +269,30 @@ class Interpreter:
             self.history.prompting(messages)
         return await self._function(node, key)
 
-    async def _tool(self, node: Node, turn: Turn, index: int, turn_key: Key, failures: list[Key], seen: str) -> str:
+    async def _tool(
+        self, node: Node, turn: Turn, index: int, turn_key: Key, failures: list[Key], seen: str
+    ) -> str:
         key = (*turn_key, f"{node.name}/{index}")
         if node.kind == "approved":
             approval = partial(turn.approve, index, node.name, {})
-            if await self._outcome(Node("approval", node.number), (*turn_key, f"approval/{index}"), seen, approval) == "False":
+            if (
+                await self._outcome(
+                    Node("approval", node.number), (*turn_key, f"approval/{index}"), seen, approval
+                )
+                == "False"
+            ):
                 return _mix(seen, "denied")
         function: Callable[[], Coroutine[Any, Any, str]]
-        function = partial(self._function, node, key) if node.kind == "tool" else partial(self.world.services.perform, self, node.name)
+        function = (
+            partial(self._function, node, key)
+            if node.kind == "tool"
+            else partial(self.world.services.perform, self, node.name)
+        )
         outcome = await self._outcome(
-            node, key, seen, partial(turn.tool, index, node.name, {}, function, is_effect=node.kind == "declared")
+            node,
+            key,
+            seen,
+            partial(turn.tool, index, node.name, {}, function, is_effect=node.kind == "declared"),
         )
         if outcome.startswith("error"):
             failures.append(key)

@@ -1,4 +1,6 @@
-"""One planted bug for each rule of the journal. Each function takes the correct code and returns a broken version."""
+"""One planted bug for each rule of the journal. Each function takes the correct code and returns a
+broken version.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,7 @@ async def _nothing(*_: Any, **__: Any) -> None:
     pass
 
 
-# --- calls ---------------------------------------------------------------------------------------------------------------------
+# --- calls ---
 
 
 def numbers_calls_per_attempt(_: Any) -> Any:
@@ -81,19 +83,33 @@ def replays_immediately(_: Any) -> Any:
 
 
 def records_cancellations_again(await_cancellation: Any) -> Any:
-    async def record_again(self: Execution, entry: Any, record: Any, *args: Any, **options: Any) -> Any:
+    async def record_again(
+        self: Execution, entry: Any, record: Any, *args: Any, **options: Any
+    ) -> Any:
         is_cancelled = await await_cancellation(self, entry, record, *args, **options)
-        self.write_later(InnerCall(b"", "call", "cancelled", record.name, record.arguments, path=record.path, is_delivered=True))
+        self.write_later(
+            InnerCall(
+                b"",
+                "call",
+                "cancelled",
+                record.name,
+                record.arguments,
+                path=record.path,
+                is_delivered=True,
+            )
+        )
         return is_cancelled
 
     return record_again
 
 
-# --- outages and errors --------------------------------------------------------------------------------------------------------
+# --- outages and errors ---
 
 
 def suspends_immediately(wait_out: Any) -> Any:
-    return lambda self, scope, name, error, found, backoff: wait_out(self, scope, name, error, found, None)
+    return lambda self, scope, name, error, found, backoff: wait_out(
+        self, scope, name, error, found, None
+    )
 
 
 def blames_all_failures(causes_of: Any) -> Any:
@@ -117,7 +133,7 @@ def awaits_the_end_of_the_child(run: Any) -> Any:
     return run_to_the_end
 
 
-# --- effects -------------------------------------------------------------------------------------------------------------------
+# --- effects ---
 
 
 def forgets_approvals(approve: Any) -> Any:
@@ -134,13 +150,16 @@ def changes_the_key(idempotency_key: Any) -> Any:
     return lambda run, name, _: idempotency_key(run, name, next(numbers))
 
 
-# --- guards --------------------------------------------------------------------------------------------------------------------
+# --- guards ---
 
 
 def passes_after(outcome: str) -> Any:
     def make(check: Any) -> Any:
         async def check_leniently(*args: Any, **options: Any) -> Any:
-            return [RuleVerdict(one.rule, "pass") if one.outcome == outcome else one for one in await check(*args, **options)]
+            return [
+                RuleVerdict(one.rule, "pass") if one.outcome == outcome else one
+                for one in await check(*args, **options)
+            ]
 
         return check_leniently
 
@@ -148,27 +167,35 @@ def passes_after(outcome: str) -> Any:
 
 
 def keeps_verdicts(start: Any) -> Any:
-    return lambda self, restarts: (effects.EffectCall.start if self._check.verdicts else start)(self, restarts)
+    return lambda self, restarts: (effects.EffectCall.start if self._check.verdicts else start)(
+        self, restarts
+    )
 
 
 def omits_verdicts(record: Any) -> Any:
-    return lambda run, step, lineage, number, made, cost: record(run, step, lineage, number, replace(made, check=None), cost)
+    return lambda run, step, lineage, number, made, cost: record(
+        run, step, lineage, number, replace(made, check=None), cost
+    )
 
 
 def ignores_running_effects(held: Any) -> Any:
-    return lambda run, attempt, call, made, reply: held(SimpleNamespace(running_effects={}), attempt, call, made, reply)
+    return lambda run, attempt, call, made, reply: held(
+        SimpleNamespace(running_effects={}), attempt, call, made, reply
+    )
 
 
 def forgets_blocks(replay_for: Any) -> Any:
     return lambda run, attempt: replace(replay_for(run, attempt), blocks=())
 
 
-# --- what the next attempt replays ---------------------------------------------------------------------------------------------
+# --- what the next attempt replays ---
 
 
 def rewinds_after(cause: FailureCause, *, rewinds: bool) -> Any:
     def make(forget: Any) -> Any:
-        def forget_otherwise(run: Run, attempt: Any, found: FailureCause, message: str, causes: tuple[bytes, ...]) -> None:
+        def forget_otherwise(
+            run: Run, attempt: Any, found: FailureCause, message: str, causes: tuple[bytes, ...]
+        ) -> None:
             if found is cause:
                 run.persist(CallsForgotten(attempt.step, causes, run.now, rewinds=rewinds))
             else:
@@ -202,25 +229,37 @@ def changes_the_hint(failed: Any) -> Any:
 
 
 BUGS: dict[str, Bug] = {
-    "identity_ignores_the_enclosing_call": planted((StepJournal, "scope", numbers_calls_per_attempt)),
+    "identity_ignores_the_enclosing_call": planted(
+        (StepJournal, "scope", numbers_calls_per_attempt)
+    ),
     "identity_ignores_the_ordinal": planted((Scope, "_path_of", omits_the_ordinal)),
     "error_not_recorded": planted((StepCall, "deliver", drops_errors)),
     "outcome_seen_before_it_is_recorded": planted((StepCall, "deliver", writes_behind)),
     "replay_in_request_order": planted((DeliveryOrder, "replay", replays_immediately)),
     "overtaken_outcome_keeps_its_position": planted((DeliveryOrder, "is_overtaken", always(False))),
     "cancellation_not_recorded": planted((Execution, "deliver_cancellation", lambda _: _nothing)),
-    "cancellation_recorded_again": planted((Execution, "_await_cancellation", records_cancellations_again)),
-    "cancellation_not_deferred": planted((DeferredCancellation, "caught", lambda _: lambda self: contextlib.nullcontext())),
+    "cancellation_recorded_again": planted(
+        (Execution, "_await_cancellation", records_cancellations_again)
+    ),
+    "cancellation_not_deferred": planted(
+        (DeferredCancellation, "caught", lambda _: lambda self: contextlib.nullcontext())
+    ),
     "outage_is_an_outcome": planted((Execution, "outage_in", always(None))),
     "outage_restarts_the_step": planted((Execution, "wait_out", suspends_immediately)),
     "outage_discards_handled_failures": planted((Execution, "causes_of", blames_all_failures)),
-    "parallel_calls_repeated_in_place": planted((Scope, "called_by", lambda _: lambda self, caller: contextlib.nullcontext())),
-    "timeout_clock_keeps_running": planted((RunningStep, "clock_stopped", lambda _: lambda self: contextlib.nullcontext())),
+    "parallel_calls_repeated_in_place": planted(
+        (Scope, "called_by", lambda _: lambda self, caller: contextlib.nullcontext())
+    ),
+    "timeout_clock_keeps_running": planted(
+        (RunningStep, "clock_stopped", lambda _: lambda self: contextlib.nullcontext())
+    ),
     "final_error_retried": planted((step_runner, "is_final", always(False))),
     "invalid_key_spares_the_breaker": planted((outage, "wait", spares_the_breaker)),
     "waiting_child_holds_its_parent": planted((ChildRuns, "run", awaits_the_end_of_the_child)),
     "approved_call_is_no_effect": planted((Turn, "approve", forgets_approvals)),
-    "effect_cancelled_with_its_caller": planted((Bridge, "shielded", lambda _: lambda self, work, may_leave: work)),
+    "effect_cancelled_with_its_caller": planted(
+        (Bridge, "shielded", lambda _: lambda self, work, may_leave: work)
+    ),
     "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
     "skipped_effect_unnoticed": planted((EffectHistory, "check", lambda _: _nothing)),
     "ambiguous_failure_repeats_the_effect": planted((effects, "_was_not_sent", always(True))),
@@ -232,20 +271,36 @@ BUGS: dict[str, Bug] = {
     "verdict_not_recorded": planted((calls, "_record", omits_verdicts)),
     "verdict_outlives_a_wait": planted((GuardedEffectCall, "start", keeps_verdicts)),
     "guards_run_in_parallel": planted((Gate, "wait", lambda _: _nothing)),
-    "guard_overtakes_an_abandoned_effect": planted((calls, "_held_by_guard", ignores_running_effects)),
+    "guard_overtakes_an_abandoned_effect": planted(
+        (calls, "_held_by_guard", ignores_running_effects)
+    ),
     "refusal_forgotten_in_a_retry": planted((calls, "replay_for", forgets_blocks)),
     "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journals"))),
-    "timeout_rewinds": planted((calls, "forget_after_failure", rewinds_after(FailureCause.TIMED_OUT, rewinds=True))),
+    "timeout_rewinds": planted(
+        (calls, "forget_after_failure", rewinds_after(FailureCause.TIMED_OUT, rewinds=True))
+    ),
     "timeout_changes_the_hint": planted((_APPLY, AttemptFailed, changes_the_hint)),
-    "first_exception_rewinds": planted((calls, "forget_after_failure", rewinds_after(FailureCause.RAISED, rewinds=True))),
+    "first_exception_rewinds": planted(
+        (calls, "forget_after_failure", rewinds_after(FailureCause.RAISED, rewinds=True))
+    ),
     "first_exception_replays_its_cause": planted((Execution, "causes_of", always(()))),
     "inner_cause_is_replayed": planted((Execution, "inner_causes_of", always(()))),
-    "repeated_exception_does_not_rewind": planted((calls, "forget_after_failure", rewinds_after(FailureCause.RAISED, rewinds=False))),
+    "repeated_exception_does_not_rewind": planted(
+        (calls, "forget_after_failure", rewinds_after(FailureCause.RAISED, rewinds=False))
+    ),
     "rejection_does_not_rewind": planted((_APPLY, AttemptRejected, keeps_outcomes)),
     "manual_retry_does_not_rewind": planted((_APPLY, RunReopened, keeps_outcomes)),
-    "rewind_ignores_effects": planted((Journal, "rewind", lambda _: lambda self, position: self.forget(list(self.outcomes), position))),
+    "rewind_ignores_effects": planted(
+        (
+            Journal,
+            "rewind",
+            lambda _: lambda self, position: self.forget(list(self.outcomes), position),
+        )
+    ),
     "rewind_splits_a_turn": planted((Execution, "pin_open_calls", always(None))),
     "rollback_keeps_the_journal": planted((_APPLY, RolledBack, keeps_outcomes)),
     "fresh_retry_keeps_the_journal": planted((_APPLY, RunReopened, ignores_fresh)),
-    "agent_not_told_about_earlier_effects": planted((StepJournal, "has_earlier_effects", lambda _: False)),
+    "agent_not_told_about_earlier_effects": planted(
+        (StepJournal, "has_earlier_effects", lambda _: False)
+    ),
 }

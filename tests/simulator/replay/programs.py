@@ -18,13 +18,15 @@ class Node:
     """One statement of a program.
 
     Attributes:
-        kind: A journal entry (call, effect, question, child, or an agent's tool or approved tool), or control flow (gather, group,
-            race, timeout, branch, agent).
+        kind: A journal entry (call, effect, question, child, or an agent's tool or approved tool),
+            or control flow (gather, group, race, timeout, branch, agent).
         number: The position in the program.
         name: The name of the entry. Names repeat.
-        blocks: The body of a call, the branches of control flow, or the tool calls of each turn of an agent.
-        varies: Whether the arguments depend on earlier outcomes. For a race, whether the cancelled branches are awaited. For a
-            timeout, whether it uses `asyncio.timeout` instead of `asyncio.wait_for`.
+        blocks: The body of a call, the branches of control flow, or the tool calls of each turn of
+            an agent.
+        varies: Whether the arguments depend on earlier outcomes. For a race, whether the cancelled
+            branches are awaited. For a timeout, whether it uses `asyncio.timeout` instead of
+            `asyncio.wait_for`.
         catches: Whether the step continues after the entry has failed.
         seconds: The limit of a timeout.
     """
@@ -39,13 +41,29 @@ class Node:
 
     def __repr__(self) -> str:
         flags = [flag for flag in ("varies", "catches") if getattr(self, flag)]
-        parts = [self.name, *flags, self.seconds and f"{self.seconds:.2f} s", *map(list, self.blocks)]
+        parts = [
+            self.name,
+            *flags,
+            self.seconds and f"{self.seconds:.2f} s",
+            *map(list, self.blocks),
+        ]
         return f"{self.kind}#{self.number}({', '.join(str(part) for part in parts if part)})"
 
 
 Block = tuple[Node, ...]
 
-_WEIGHTS = {"effect": 3, "question": 2, "child": 1, "nested": 3, "gather": 2, "group": 2, "race": 2, "timeout": 2, "branch": 1, "agent": 2}
+_WEIGHTS = {
+    "effect": 3,
+    "question": 2,
+    "child": 1,
+    "nested": 3,
+    "gather": 2,
+    "group": 2,
+    "race": 2,
+    "timeout": 2,
+    "branch": 1,
+    "agent": 2,
+}
 _LEAVES = ("call", "effect", "question", "child")
 
 
@@ -63,17 +81,31 @@ THEMES = (
     Theme(("effect", "branch", "group", "question"), ("rejection", "crash")),
     Theme(),
     Theme(("nested", "group", "race"), ("outage", "invalid_key", "error", "crash")),
-    Theme(("timeout", "group", "race", "question", "effect"), ("crash", "timeout", "ambiguous_failure", "error")),
+    Theme(
+        ("timeout", "group", "race", "question", "effect"),
+        ("crash", "timeout", "ambiguous_failure", "error"),
+    ),
 )
 
-GUARD_THEME = Theme(("effect", "group", "race", "timeout"), ("outage", "ambiguous_failure", "rejection", "timeout", "crash"))
+GUARD_THEME = Theme(
+    ("effect", "group", "race", "timeout"),
+    ("outage", "ambiguous_failure", "rejection", "timeout", "crash"),
+)
 
 
 def draw_program(rng: Random, theme: Theme, *, is_child: bool = False) -> Block:
     """Return a program for a parent or child run."""
-    kinds = theme.kinds or [kind for kind in _WEIGHTS if rng.random() < 0.5 and not (is_child and kind == "child")]
-    weights = {"call": 5} | {kind: _WEIGHTS[kind] for kind in kinds} | ({"question": 6} if is_child else {})
-    return _Generator(rng, weights, 3 if is_child else rng.choice((4, 8, 14))).block(0, 2 if is_child else 5)
+    kinds = theme.kinds or [
+        kind for kind in _WEIGHTS if rng.random() < 0.5 and not (is_child and kind == "child")
+    ]
+    weights = (
+        {"call": 5}
+        | {kind: _WEIGHTS[kind] for kind in kinds}
+        | ({"question": 6} if is_child else {})
+    )
+    return _Generator(rng, weights, 3 if is_child else rng.choice((4, 8, 14))).block(
+        0, 2 if is_child else 5
+    )
 
 
 class _Generator:
@@ -84,7 +116,9 @@ class _Generator:
         self._numbers = count()
 
     def block(self, depth: int, max_length: int = 2) -> Block:
-        return tuple(self._node(depth) for _ in range(self._rng.randint(1 if depth else 2, max_length)))
+        return tuple(
+            self._node(depth) for _ in range(self._rng.randint(1 if depth else 2, max_length))
+        )
 
     def _node(self, depth: int, only: tuple[str, ...] = ()) -> Node:
         rng, number = self._rng, next(self._numbers)
@@ -93,18 +127,45 @@ class _Generator:
         kind = rng.choices(kinds, [self._weights[kind] for kind in kinds])[0]
         varies, catches = rng.random() < 0.5, rng.random() < 0.6
         if kind in _LEAVES:
-            name = f"pay{rng.randrange(_EFFECTS)}" if kind == "effect" else f"{kind}{rng.randrange(2)}"
+            name = (
+                f"pay{rng.randrange(_EFFECTS)}" if kind == "effect" else f"{kind}{rng.randrange(2)}"
+            )
             return Node(kind, number, name, (), varies, catches)
         if kind == "nested":
-            return Node("call", number, f"outer{rng.randrange(2)}", (self.block(depth + 1, 3),), varies, catches)
+            return Node(
+                "call",
+                number,
+                f"outer{rng.randrange(2)}",
+                (self.block(depth + 1, 3),),
+                varies,
+                catches,
+            )
         if kind == "timeout":
-            body = tuple(self._node(depth + 1, (*_LEAVES, "nested")) for _ in range(rng.randint(1, 2)))
-            return Node(kind, number, blocks=(body,), varies=varies, seconds=rng.choice((0.05, 0.3, 0.7, 3.0)))
+            body = tuple(
+                self._node(depth + 1, (*_LEAVES, "nested")) for _ in range(rng.randint(1, 2))
+            )
+            return Node(
+                kind,
+                number,
+                blocks=(body,),
+                varies=varies,
+                seconds=rng.choice((0.05, 0.3, 0.7, 3.0)),
+            )
         if kind == "agent":
-            return Node(kind, number, "agent", tuple(self._turn(depth) for _ in range(rng.randint(1, 3))))
-        if kind == "gather" and depth:  # its branches outlive a failure, which only the end of the step may tolerate
+            return Node(
+                kind, number, "agent", tuple(self._turn(depth) for _ in range(rng.randint(1, 3)))
+            )
+        # Its branches outlive a failure, which only the end of the step may tolerate.
+        if kind == "gather" and depth:
             kind = "group"
-        return Node(kind, number, blocks=tuple(self.block(depth + 1) for _ in range(rng.randint(2, 2 + (kind != "branch")))), varies=varies)
+        return Node(
+            kind,
+            number,
+            blocks=tuple(
+                self.block(depth + 1) for _ in range(rng.randint(2, 2 + (kind != "branch")))
+            ),
+            varies=varies,
+        )
 
     def _turn(self, depth: int) -> Block:
         rng, tools = self._rng, []
@@ -114,7 +175,15 @@ class _Generator:
                 kind = "approved" if draw < 0.2 else "declared"
                 tools.append(Node(kind, number, f"{kind}{rng.randrange(_EFFECTS)}", catches=True))
             else:
-                tools.append(Node("tool", number, "lookup", (self.block(depth + 2),) if draw > 0.8 else (), catches=True))
+                tools.append(
+                    Node(
+                        "tool",
+                        number,
+                        "lookup",
+                        (self.block(depth + 2),) if draw > 0.8 else (),
+                        catches=True,
+                    )
+                )
         return tuple(tools)
 
 

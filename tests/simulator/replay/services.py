@@ -1,4 +1,6 @@
-"""What step code calls: functions that take time and fail, effects that must happen once, and the human who answers questions."""
+"""What step code calls: functions that take time and fail, effects that must happen once, and the
+human who answers questions.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,8 @@ if TYPE_CHECKING:
 __all__ = ["STEP_TIMEOUT_S", "InvalidKey", "Services"]
 
 STEP_TIMEOUT_S = 45.0
-_OUTAGES_S = (0.1, 2.0, 50.0)  # all are retried in place, and the longest exceeds the step's timeout
+# All are retried in place, and the longest exceeds the step's timeout.
+_OUTAGES_S = (0.1, 2.0, 50.0)
 _LONG_OUTAGE_S = 100.0
 _HANG_S = 2 * STEP_TIMEOUT_S
 _DRAIN_GRACE_S = 4.0  # 80% of the scheduler's `drain_s`
@@ -39,7 +42,9 @@ class Declined(Exception):
 
 @dataclass(slots=True)
 class _Effect:
-    """The latest execution of an effect. `is_certain` is False if a fault may have kept its outcome from the log."""
+    """The latest execution of an effect. `is_certain` is False if a fault may have kept its outcome
+    from the log.
+    """
 
     process: Process
     began: float
@@ -73,7 +78,9 @@ class Services:
         return f"<{kind}{next(self._tokens)}>"
 
     async def work(self, step: Interpreter, key: Key, *, is_sequential: bool) -> str:
-        """Do the work of a plain call. Unless its inner calls are sequential, an outage suspends the step."""
+        """Do the work of a plain call. Unless its inner calls are sequential, an outage suspends
+        the step.
+        """
         self._connect(step, key, is_retried_in_place=is_sequential)
         await self._take_time(step)
         token = self.token("v")
@@ -87,20 +94,34 @@ class Services:
         self._connect(step, ("guard", name))
         await self._take_time(step)
 
-    async def perform(self, step: Interpreter, name: str, idempotency_key: str | None = None) -> str:
+    async def perform(
+        self, step: Interpreter, name: str, idempotency_key: str | None = None
+    ) -> str:
         """Perform an effect."""
         world, run = self.world, step.ctx.run_id
         if not step.process.is_alive:
             raise asyncio.CancelledError
         if world.verdicts is not None:
-            running = [key[1] for key, one in self._effects.items() if key[0] == run and one.is_awaited(step.process, world.clock.now)]
-            world.verdicts.starting(step, name, is_keyed=idempotency_key is not None, running=running)
+            running = [
+                key[1]
+                for key, one in self._effects.items()
+                if key[0] == run and one.is_awaited(step.process, world.clock.now)
+            ]
+            world.verdicts.starting(
+                step, name, is_keyed=idempotency_key is not None, running=running
+            )
         self._connect(step, name)
         earlier = self._effects.get((run, name))
         has_happened = earlier is not None and earlier.has_happened
-        if earlier is not None and has_happened and (idempotency_key is None or idempotency_key != earlier.key):
+        if (
+            earlier is not None
+            and has_happened
+            and (idempotency_key is None or idempotency_key != earlier.key)
+        ):
             world.fail("an effect happens once", f"{name} of {run}")
-        effect = self._effects[run, name] = _Effect(step.process, world.clock.now, idempotency_key, has_happened)
+        effect = self._effects[run, name] = _Effect(
+            step.process, world.clock.now, idempotency_key, has_happened
+        )
         world.note("effect", run, name)
         world.seen["keyed effect repeated"] += has_happened
         try:
@@ -119,7 +140,8 @@ class Services:
         if not is_declined and not (is_ambiguous and world.rng.random() < 0.5):
             effect.has_happened = True
             step.history.performed(name)
-        effect.is_certain = not is_declined and not is_ambiguous  # a manual retry asks about failed effects
+        # A manual retry asks about failed effects.
+        effect.is_certain = not is_declined and not is_ambiguous
         await self._take_time(step)
         if is_ambiguous:
             raise ConnectionResetError("the service became unavailable")
@@ -136,7 +158,11 @@ class Services:
             return "continue"
         if self.world.verdicts is not None and (answer := self.world.verdicts.answer(run, text)):
             return answer
-        return self.world.rng.choice(("yes", "yes", "no")) if text.startswith("May the agent") else self.token("a")
+        return (
+            self.world.rng.choice(("yes", "yes", "no"))
+            if text.startswith("May the agent")
+            else self.token("a")
+        )
 
     def check_question(self, run: str, text: str) -> None:
         """Check that a human is only asked about an effect when there is no other way."""
@@ -149,12 +175,22 @@ class Services:
         elif found := _UNKNOWN_OUTCOME.match(text):
             world.seen["question about an unknown outcome"] += 1
             effect = self._effects.get((run, found[1]))
-            if effect is None or effect.process.has_crashed or (world.seen["crash"] and not effect.has_happened):
+            if (
+                effect is None
+                or effect.process.has_crashed
+                or (world.seen["crash"] and not effect.has_happened)
+            ):
                 return
-            if effect.is_certain if not effect.is_running else world.clock.now - effect.began < effect.grace_s:
+            if (
+                effect.is_certain
+                if not effect.is_running
+                else world.clock.now - effect.began < effect.grace_s
+            ):
                 world.fail("an effect in flight is awaited and recorded", text)
 
-    def _connect(self, step: Interpreter, service: object, *, is_retried_in_place: bool = True) -> None:
+    def _connect(
+        self, step: Interpreter, service: object, *, is_retried_in_place: bool = True
+    ) -> None:
         """Raise if the service is unavailable."""
         world, service = self.world, (step.ctx.run_id, service)
         if not step.process.is_alive:
@@ -185,7 +221,9 @@ class Services:
         seconds = world.rng.choice((0.0, 0.01, 0.2, 1.0)) * world.rng.random()
         if step.is_live and world.chance("timeout"):
             step.trace.may_time_out = True
-            process.loop.call_later(1.2 * seconds * world.rng.random(), lambda: step.is_live and step.ctx.host.expire())
+            process.loop.call_later(
+                1.2 * seconds * world.rng.random(), lambda: step.is_live and step.ctx.host.expire()
+            )
         if step.is_live and world.chance("hang"):
             world.has_hung, seconds = True, _HANG_S
         if seconds:

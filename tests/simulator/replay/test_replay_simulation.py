@@ -1,4 +1,6 @@
-"""The replay simulation: its rules hold on the smoke seeds, it is deterministic, and it catches a planted bug for each rule."""
+"""The replay simulation: its rules hold on the smoke seeds, it is deterministic, and it catches a
+planted bug for each rule.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,8 @@ ROOT = Path(__file__).resolve().parents[3]
 SMOKE_SEEDS = range(200)
 SEEDS = range(1_000)
 
-# These seeds are tried first. A seed that is out of date only costs time; `python -m tests.simulator --bug NAME` lists new ones.
+# These seeds are tried first. A seed that is out of date only costs time;
+# `python -m tests.simulator --bug NAME` lists new ones.
 CAUGHT_BY = {
     "unavailable_rule_passes": 25,
     "guard_overtakes_an_abandoned_effect": 95,
@@ -50,7 +53,11 @@ def smoke() -> list[Outcome]:
 
 
 def test_rules_hold_on_the_smoke_seeds(smoke: list[Outcome]) -> None:
-    broken = [f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed, kind='replay')}" for outcome in smoke if outcome.law]
+    broken = [
+        f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed, kind='replay')}"
+        for outcome in smoke
+        if outcome.law
+    ]
     assert not broken, "\n".join(broken)
 
 
@@ -63,17 +70,43 @@ def test_seed_that_found_a_bug(seed: int) -> None:
 def test_smoke_seeds_cover_all_faults_and_entries(smoke: list[Outcome]) -> None:
     seen = sum((outcome.seen for outcome in smoke), Counter[str]())
     expected = {one.name for one in fields(Faults)}
-    expected |= {f"outcome of {kind}" for kind in ("call", "effect", "question", "child", "model", "tool", "approved", "declared")}
-    expected |= {"cancellation", "keyed effect repeated", "effect outlives its attempt", "question about an unknown outcome"}
-    expected |= {"question about a skipped effect", "child suspends its parent", "suspended for an outage", "rolled back", "breaker opened"}
-    expected |= {f"verdict {outcome}" for outcome in ("pass", "block", "error", "abstain", "refused")}
+    expected |= {
+        f"outcome of {kind}"
+        for kind in ("call", "effect", "question", "child", "model", "tool", "approved", "declared")
+    }
+    expected |= {
+        "cancellation",
+        "keyed effect repeated",
+        "effect outlives its attempt",
+        "question about an unknown outcome",
+    }
+    expected |= {
+        "question about a skipped effect",
+        "child suspends its parent",
+        "suspended for an outage",
+        "rolled back",
+        "breaker opened",
+    }
+    expected |= {
+        f"verdict {outcome}" for outcome in ("pass", "block", "error", "abstain", "refused")
+    }
     assert sorted(expected - seen.keys()) == []
 
 
 def test_seed_is_reproducible_in_another_process(smoke: list[Outcome]) -> None:
-    script = "from tests.simulator.__main__ import simulate\nprint([simulate(seed, kind='replay').digest for seed in range(10, 35)])"
+    script = (
+        "from tests.simulator.__main__ import simulate\nprint([simulate(seed, "
+        "kind='replay').digest for seed in range(10, 35)])"
+    )
     environment = {**os.environ, "PYTHONHASHSEED": "1"}
-    found = subprocess.run([sys.executable, "-c", script], cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
+    found = subprocess.run(
+        [sys.executable, "-c", script],
+        cwd=ROOT,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
     assert found.stdout.strip() == str([outcome.digest for outcome in smoke[10:35]])
 
 
@@ -88,9 +121,18 @@ def test_command_line_selects_the_simulation_of_a_bug(capsys: pytest.CaptureFixt
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
     seeds = sorted(SEEDS, key=lambda seed: seed != CAUGHT_BY.get(bug))
-    outcome = next((outcome for outcome in (simulate(seed, bug, kind="replay") for seed in seeds) if outcome.law), None)
+    outcome = next(
+        (
+            outcome
+            for outcome in (simulate(seed, bug, kind="replay") for seed in seeds)
+            if outcome.law
+        ),
+        None,
+    )
     assert outcome is not None
     assert "Violation" in outcome.trace, outcome.trace
-    assert not any(name in outcome.what for name in ("AttributeError", "TypeError")), f"the bug no longer fits the code: {outcome.what}"
+    assert not any(name in outcome.what for name in ("AttributeError", "TypeError")), (
+        f"the bug no longer fits the code: {outcome.what}"
+    )
     assert not simulate(outcome.seed, kind="replay").law
     assert simulate(outcome.seed, bug, kind="replay").what == outcome.what

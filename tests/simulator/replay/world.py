@@ -1,7 +1,9 @@
-"""One seed of the replay simulation: a real coordinator runs a random program through random interruptions.
+"""One seed of the replay simulation: a real coordinator runs a random program through random
+interruptions.
 
-Each simulated process has its own event loop and coordinator. A crash stops that loop and disconnects it from the store, so nothing is
-drained. After a few faults the world heals, and the run must succeed.
+Each simulated process has its own event loop and coordinator. A crash stops that loop and
+disconnects it from the store, so nothing is drained. After a few faults the world heals, and the
+run must succeed.
 """
 
 from __future__ import annotations
@@ -16,8 +18,24 @@ from random import Random
 from typing import Any
 from unittest import mock
 
-from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task, wrap
-from agentraft_ray._protocol.records import AttemptFailed, CallRecorded, Record, RolledBack, RunParked, decode_record
+from agentraft_ray import (
+    Coordinator,
+    InMemoryCheckpointStore,
+    Pipeline,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    CallRecorded,
+    Record,
+    RolledBack,
+    RunParked,
+    decode_record,
+)
 from agentraft_ray._protocol.state import fold
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable
@@ -52,7 +70,11 @@ class World:
         self.rng = rng = Random(f"replay {seed}")
         self.clock = Clock()
         self.seen: Counter[str] = Counter()
-        theme = GUARD_THEME if seed % (2 * _GUARDED_SEEDS) == _GUARDED_SEEDS else THEMES[seed % len(THEMES)]
+        theme = (
+            GUARD_THEME
+            if seed % (2 * _GUARDED_SEEDS) == _GUARDED_SEEDS
+            else THEMES[seed % len(THEMES)]
+        )
         self.program = draw_program(rng, theme)
         self.child_program = draw_program(rng, theme, is_child=True)
         self.reads_hint = rng.random() < 0.5
@@ -91,7 +113,12 @@ class World:
     def chance(self, fault: str) -> bool:
         """Return True if a fault happens now."""
         probability = getattr(self._faults, fault)
-        if not probability or not self._faults_left or not self._is_running or self.rng.random() >= probability:
+        if (
+            not probability
+            or not self._faults_left
+            or not self._is_running
+            or self.rng.random() >= probability
+        ):
             return False
         self._faults_left -= 1
         self.seen[fault] += 1
@@ -123,7 +150,9 @@ class World:
         return self._histories[run]
 
     def excuse_parent(self, step: Interpreter) -> None:
-        """Allow timeouts after an outage in a child run. Its parent's clock keeps running until the child is suspended."""
+        """Allow timeouts after an outage in a child run. Its parent's clock keeps running until the
+        child is suspended.
+        """
         self.has_hung |= step.ctx.run_id != _RUN
 
     def appended(self, run: str, records: Sequence[bytes]) -> None:
@@ -148,7 +177,9 @@ class World:
             if not self.services.may_suspend_for_outage:
                 self.fail("a short outage is retried in place", str(record.waits))
         elif isinstance(record, RunParked):
-            self.seen["child suspends its parent"] += any("child run" in wait.detail for wait in record.waits)
+            self.seen["child suspends its parent"] += any(
+                "child run" in wait.detail for wait in record.waits
+            )
         self.seen["rolled back"] += isinstance(record, RolledBack)
         history.take(record)
         if self.verdicts is not None:
@@ -163,7 +194,9 @@ def _summary(record: Record) -> str:
     if isinstance(record, CallRecorded):
         flags = " delivered" * record.is_delivered + " pinned" * record.is_pinned
         return f"{record.kind} {record.stage} {record.name} {record.path.hex(' ', 12)}{flags}"
-    return f"{type(record).__name__} {getattr(record, 'message', '') or getattr(record, 'waits', '')}"
+    return (
+        f"{type(record).__name__} {getattr(record, 'message', '') or getattr(record, 'waits', '')}"
+    )
 
 
 class _Store(InMemoryCheckpointStore):
@@ -206,7 +239,12 @@ class _Judge(Verifier):
         world, is_last = self._world, request.step.name == "work"
         blame = "prepare" if is_last and request.history and world.chance("rollback") else None
         if blame or request.is_suspect or (is_last and world.chance("rejection")):
-            return VerificationResult.fail(ErrorType.CONTRADICTION, hint=f"hint {world.seen.total()}", verifier=self.name, blame=blame)
+            return VerificationResult.fail(
+                ErrorType.CONTRADICTION,
+                hint=f"hint {world.seen.total()}",
+                verifier=self.name,
+                blame=blame,
+            )
         return VerificationResult.ok(verifier=self.name)
 
 
@@ -221,11 +259,15 @@ class Process:
         self.child = Pipeline([Step("work", self._child_step, timeout_s=STEP_TIMEOUT_S)], "child")
         self._store = _Store(self)
         self.is_draining = False
-        self._coordinator = self._wrap([Step("prepare", self._prepare), Step("work", self._step, timeout_s=STEP_TIMEOUT_S)])
+        self._coordinator = self._wrap(
+            [Step("prepare", self._prepare), Step("work", self._step, timeout_s=STEP_TIMEOUT_S)]
+        )
 
     def run(self) -> bool:
         """Run until the process ends. Return True if the run has succeeded."""
-        overdue = partial(self.world.fail, "every run finishes", "it neither finishes nor reports a wait")
+        overdue = partial(
+            self.world.fail, "every run finishes", "it neither finishes nor reports a wait"
+        )
         self.loop.call_later(_MAX_ELAPSED_S - self.world.clock.elapsed_s, overdue)
         main = self.loop.create_task(self._main())
         main.add_done_callback(lambda _: self.stop())
@@ -260,16 +302,25 @@ class Process:
     def appended(self, run: str, records: Sequence[bytes]) -> None:
         """React to an append. Some questions are answered while their step is still running."""
         for record in map(decode_record, records):
-            if isinstance(record, CallRecorded) and record.question is not None and self.world.rng.random() < 0.2:
+            if (
+                isinstance(record, CallRecorded)
+                and record.question is not None
+                and self.world.rng.random() < 0.2
+            ):
                 self._in_background(self._answer(run, record.id, record.question.text))
         self.maybe_interrupt()
 
-    # --- the pipeline --------------------------------------------------------------------------------------------------------
+    # --- the pipeline ---
 
     def _wrap(self, steps: list[Step], failure_threshold: int = 1_000) -> Coordinator:
         verifier = _Judge(self.world)
         return wrap(
-            Pipeline(steps), verifier=verifier, store=self._store, max_retries=3, failure_threshold=failure_threshold, limits=_LIMITS
+            Pipeline(steps),
+            verifier=verifier,
+            store=self._store,
+            max_retries=3,
+            failure_threshold=failure_threshold,
+            limits=_LIMITS,
         )
 
     async def _prepare(self, ctx: StepContext) -> str:
@@ -278,14 +329,16 @@ class Process:
     async def _step(self, ctx: StepContext) -> str:
         if not self.is_alive:
             raise asyncio.CancelledError
-        return await Interpreter(self, ctx).run(self.world.program, reads_hint=self.world.reads_hint)
+        return await Interpreter(self, ctx).run(
+            self.world.program, reads_hint=self.world.reads_hint
+        )
 
     async def _child_step(self, ctx: StepContext) -> str:
         if not self.is_alive:
             raise asyncio.CancelledError
         return await Interpreter(self, ctx).run(self.world.child_program, reads_hint=False)
 
-    # --- the operator --------------------------------------------------------------------------------------------------------
+    # --- the operator ---
 
     async def _main(self) -> bool:
         self._driver = self.loop.create_task(self._drive())
@@ -312,7 +365,9 @@ class Process:
                 result = await coordinator.retry(_RUN, fresh=world.rng.random() < 0.3)
             else:
                 break
-        world.fail("every run finishes", f"it is {result.status}: {result.error or result.waiting_for}")
+        world.fail(
+            "every run finishes", f"it is {result.status}: {result.error or result.waiting_for}"
+        )
 
     async def _resolve(self, result: RunResult) -> None:
         """Answer some of the open questions, approve repeated outputs, and wait for outages."""
@@ -320,21 +375,31 @@ class Process:
         for run in world.table.open_runs():
             state = fold(run, world.table.read(run))
             questions = [one for asked in state.questions.values() for one in asked.items()]
-            for name, question in world.rng.sample(questions, len(questions))[: world.rng.choice((1, 10, 10))]:
+            for name, question in world.rng.sample(questions, len(questions))[
+                : world.rng.choice((1, 10, 10))
+            ]:
                 await self._answer(run, name, question.text)
-            if any(wait.kind == "approval" and "child run" not in wait.detail for wait in state.parked or ()):
+            if any(
+                wait.kind == "approval" and "child run" not in wait.detail
+                for wait in state.parked or ()
+            ):
                 with contextlib.suppress(AgentRaftError):
                     await self._coordinator.approve(run, "work")
         if any(wait.kind not in ("answer", "approval") for wait in result.waits):
             await asyncio.sleep(20.0)
 
     async def _answer(self, run: str, question: bytes, text: str) -> None:
-        with contextlib.suppress(AgentRaftError):  # the question was withdrawn or answered meanwhile
+        # The question was withdrawn or answered meanwhile.
+        with contextlib.suppress(AgentRaftError):
             if self.is_alive:
-                await self._coordinator.answer(run, self.world.services.answer(run, text), question=question.hex())
+                await self._coordinator.answer(
+                    run, self.world.services.answer(run, text), question=question.hex()
+                )
 
     async def _check_breaker(self) -> None:
-        """Check that an invalid key opens the step's breaker, so that later runs wait for its cooldown before they call the model."""
+        """Check that an invalid key opens the step's breaker, so that later runs wait for its
+        cooldown before they call the model.
+        """
         requests = []
 
         async def request() -> None:
@@ -347,10 +412,19 @@ class Process:
         self.is_draining = self.world.services.may_suspend_for_outage = True
         self.world.heal()
         coordinator = self._wrap([Step("ask", step)], failure_threshold=3)
-        results = [await coordinator.run(Task("simulate", id=f"other{number}")) for number in range(_BREAKER_RUNS)]
+        results = [
+            await coordinator.run(Task("simulate", id=f"other{number}"))
+            for number in range(_BREAKER_RUNS)
+        ]
         self.world.seen["breaker opened"] += 1
-        if not all(result.is_parked for result in results) or requests[-1] - requests[0] < _COOLDOWN_S:
-            self.world.fail("an error that affects every run opens the breaker", f"{len(requests)} requests, {results[-1].waiting_for}")
+        if (
+            not all(result.is_parked for result in results)
+            or requests[-1] - requests[0] < _COOLDOWN_S
+        ):
+            self.world.fail(
+                "an error that affects every run opens the breaker",
+                f"{len(requests)} requests, {results[-1].waiting_for}",
+            )
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         self.loop.create_task(work)

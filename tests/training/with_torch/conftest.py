@@ -1,4 +1,6 @@
-"""Judges that learn need torch and more (`pip install '.[judge,train]'`). Where that is missing, these tests are skipped."""
+"""Judges that learn need torch and more (`pip install '.[judge,train]'`). Where that is missing,
+these tests are skipped.
+"""
 
 from __future__ import annotations
 
@@ -13,4 +15,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     missing = [name for name in NEEDS if importlib.util.find_spec(name) is None]
     for item in items:
         if "tests/training/with_torch" in str(item.path) and missing:
-            item.add_marker(pytest.mark.skip(reason=f"{', '.join(missing)} missing: pip install 'agentraft-ray[judge,train]'"))
+            item.add_marker(
+                pytest.mark.skip(
+                    reason=f"{', '.join(missing)} missing: pip install 'agentraft-ray[judge,train]'"
+                )
+            )

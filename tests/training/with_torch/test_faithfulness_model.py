@@ -19,7 +19,9 @@ RIGHT = "Ann Field ordered 2 lamps. The lamps are not in stock."
 
 
 def verify(output: str, model: str | Path | None) -> VerificationResult:
-    request = VerifyInput(Task("Confirm the order", SOURCES), Step("letter", str), output, deadline_s=600)
+    request = VerifyInput(
+        Task("Confirm the order", SOURCES), Step("letter", str), output, deadline_s=600
+    )
     return asyncio.run(FaithfulnessVerifier(model).verify(request))
 
 
@@ -27,7 +29,9 @@ def test_nli_model_passes_faithful_output() -> None:
     assert verify(RIGHT, NLI_MODEL).passed
 
 
-@pytest.mark.parametrize(("old", "new", "named"), [("2 lamps", "5 lamps", "5 lamps"), ("not in", "in", "are in stock")])
+@pytest.mark.parametrize(
+    ("old", "new", "named"), [("2 lamps", "5 lamps", "5 lamps"), ("not in", "in", "are in stock")]
+)
 def test_nli_model_finds_what_the_first_stage_misses(old: str, new: str, named: str) -> None:
     assert verify(RIGHT.replace(old, new), None).passed
     verdict = verify(RIGHT.replace(old, new), NLI_MODEL)

@@ -25,40 +25,87 @@ def tiny_model(folder: Path, labels: list[str]) -> Any:
     import torch
     import transformers
 
-    vocabulary = {word: at for at, word in enumerate("[PAD] [UNK] [CLS] [SEP] Lamp Desk fine broken".split())}
+    vocabulary = {
+        word: at for at, word in enumerate("[PAD] [UNK] [CLS] [SEP] Lamp Desk fine broken".split())
+    }
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, unk_token="[UNK]"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    words.post_processor = tokenizers.processors.TemplateProcessing("[CLS] $A", "[CLS] $A [SEP] $B:1", [("[CLS]", 2), ("[SEP]", 3)])
+    words.post_processor = tokenizers.processors.TemplateProcessing(
+        "[CLS] $A", "[CLS] $A [SEP] $B:1", [("[CLS]", 2), ("[SEP]", 3)]
+    )
     special = {"unk_token": "[UNK]", "pad_token": "[PAD]", "sep_token": "[SEP]"}
     inputs = ["input_ids", "token_type_ids", "attention_mask"]
-    transformers.PreTrainedTokenizerFast(tokenizer_object=words, model_input_names=inputs, **special).save_pretrained(folder)
+    transformers.PreTrainedTokenizerFast(
+        tokenizer_object=words, model_input_names=inputs, **special
+    ).save_pretrained(folder)
     torch.manual_seed(0)
-    size = {"vocab_size": len(vocabulary), "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 32}
-    config = transformers.BertConfig(**size, initializer_range=0.2, id2label=dict(enumerate(labels)))
+    size = {
+        "vocab_size": len(vocabulary),
+        "hidden_size": 32,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 2,
+        "intermediate_size": 32,
+    }
+    config = transformers.BertConfig(
+        **size, initializer_range=0.2, id2label=dict(enumerate(labels))
+    )
     model = transformers.BertForSequenceClassification(config).eval()
     model.save_pretrained(folder)
     return model
 
 
 def write_outputs(path: Path, has_spans: bool) -> str:
-    """Write outputs that are wrong if they contain "broken". The sources have all words, so the lexical stage cannot tell."""
+    """Write outputs that are wrong if they contain "broken". The sources have all words, so the
+    lexical stage cannot tell.
+    """
     with path.open("w") as file:
         for at in range(60):
-            row = {"sources": f"Item {at}: Lamp Desk Fine Broken", "output": "Lamp fine. Desk fine.", "label": "supported"}
-            wrong = {"output": "Lamp fine. Desk broken.", "label": "unsupported", "spans": [[16, 22]] * has_spans}
+            row = {
+                "sources": f"Item {at}: Lamp Desk Fine Broken",
+                "output": "Lamp fine. Desk fine.",
+                "label": "supported",
+            }
+            wrong = {
+                "output": "Lamp fine. Desk broken.",
+                "label": "unsupported",
+                "spans": [[16, 22]] * has_spans,
+            }
             print(json.dumps(row | wrong if at % 2 else row), file=file)
     return str(path)
 
 
-@pytest.mark.parametrize(("has_spans", "labels"), [(True, ["contradiction", "entailment", "neutral"]), (False, ["relevance"])])
+@pytest.mark.parametrize(
+    ("has_spans", "labels"),
+    [(True, ["contradiction", "entailment", "neutral"]), (False, ["relevance"])],
+)
 def test_model_learns_which_sentence_is_wrong(
     has_spans: bool, labels: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tiny_model(tmp_path / "base", labels)
     out = tmp_path / "model"
-    options = ["--model", str(tmp_path / "base"), "--epochs", "12", "--learning-rate", "0.003", "--out", str(out)]
+    options = [
+        "--model",
+        str(tmp_path / "base"),
+        "--epochs",
+        "12",
+        "--learning-rate",
+        "0.003",
+        "--out",
+        str(out),
+    ]
     holdout = tmp_path / "holdout.jsonl"
-    assert main(["train", write_outputs(tmp_path / "outputs.jsonl", has_spans), "--save-holdout", str(holdout), *options]) == 0
+    assert (
+        main(
+            [
+                "train",
+                write_outputs(tmp_path / "outputs.jsonl", has_spans),
+                "--save-holdout",
+                str(holdout),
+                *options,
+            ]
+        )
+        == 0
+    )
     report = capsys.readouterr().out
     assert "of 12 documents" in report
     assert "with the model: AUROC 1.00" in report
@@ -66,7 +113,10 @@ def test_model_learns_which_sentence_is_wrong(
     assert len({case.group for case in read_cases(holdout)} - training_documents(out)) == 12
 
     classifier = LocalPairClassifier(out)
-    pairs = [("sources: Item 99: Lamp Desk Fine Broken", sentence) for sentence in ("Lamp fine.", "Desk broken.")]
+    pairs = [
+        ("sources: Item 99: Lamp Desk Fine Broken", sentence)
+        for sentence in ("Lamp fine.", "Desk broken.")
+    ]
     scores = asyncio.run(classifier.classify(pairs, 600))
     assert isinstance(scores, Scores)
     assert classifier.labels == VLLMPairClassifier(out).labels == ("supported", "unsupported")
@@ -78,14 +128,18 @@ def test_nli_head_is_kept(tmp_path: Path) -> None:
     tokenizer, model = _load(str(tmp_path))
     tokens = tokenizer("Lamp fine", "Desk broken", return_tensors="pt")
     contradiction, entailment, neutral = base(**tokens).logits[0].tolist()
-    assert model(**tokens).logits[0].tolist() == pytest.approx([entailment / 2, (contradiction + neutral) / 4], abs=1e-5)
+    assert model(**tokens).logits[0].tolist() == pytest.approx(
+        [entailment / 2, (contradiction + neutral) / 4], abs=1e-5
+    )
 
 
 def test_only_the_top_layers_are_trained(tmp_path: Path) -> None:
     model = tiny_model(tmp_path, ["a", "b"])
     _freeze(model, 1)
     frozen = {name for name, parameter in model.named_parameters() if not parameter.requires_grad}
-    assert frozen == {name for name, _ in model.named_parameters() if "embeddings" in name or "layer.0." in name}
+    assert frozen == {
+        name for name, _ in model.named_parameters() if "embeddings" in name or "layer.0." in name
+    }
 
 
 def test_invalid_base_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
