@@ -191,7 +191,7 @@ def _appendonly(settings: dict[str, str]) -> Iterator[Check]:
     else:
         loses = "everything since its last snapshot" if aof != "yes" else "the last second"
         fix = (
-            "set appendonly yes and appendfsync always; docs/guarantees.md says what each level "
+            "set appendonly yes and appendfsync always; docs/concepts/guarantees.md says what each level "
             "can lose"
         )
         yield Check(

@@ -1,4 +1,4 @@
-"""The support agent before and after an evaluation. See docs/evaluation-tutorial.md.
+"""The support agent before and after an evaluation. See docs/tutorials/fault-injection.md.
 
     agentraft eval examples.support_eval:before --tasks examples/support_tickets.jsonl
 

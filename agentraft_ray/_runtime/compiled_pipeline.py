@@ -416,7 +416,7 @@ def _check_outputs(pipeline: Pipeline) -> None:
         if output.unkept and what not in _warned:
             _warned.add(what)
             warnings.warn(
-                f"{what}; return plain data, a dataclass or a pydantic model (docs/values.md)",
+                f"{what}; return plain data, a dataclass or a pydantic model (docs/reference/values.md)",
                 stacklevel=4,
             )
 

@@ -361,7 +361,7 @@ def encode_output(value: Any, wanted: Any = None) -> bytes:
     """`value` as bytes, the same on every store. The same value gives the same bytes.
 
     `wanted` = the `OutputType` of the step that returned it (see `runtime.outputs`), None for the
-    inputs of a task. docs/values.md lists what is kept, and what is refused.
+    inputs of a task. docs/reference/values.md lists what is kept, and what is refused.
 
     Raises:
         OutputNotEncodable: for what cannot come back; `field` is the path to it, such as

@@ -250,7 +250,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     `archive` is the directory or `s3://` URL to which finished runs are moved, or "off". An
     embedded store archives to `archive` in its data directory by default, if the extra `archive` is
-    installed. Archived runs can be read without this setting. See docs/archive.md.
+    installed. Archived runs can be read without this setting. See docs/how-to/archive.md.
     """
 
     def __init__(

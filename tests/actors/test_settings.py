@@ -649,7 +649,7 @@ def test_table_names_every_setting(owner: Any) -> None:
 
 @OWNERS
 def test_documentation_names_every_setting(owner: Any) -> None:
-    page = (ROOT / "docs" / "settings.md").read_text()
+    page = (ROOT / "docs" / "reference/settings.md").read_text()
     assert [name for name in names_of(owner) if f"`{name}`" not in page] == []
 
 

@@ -962,7 +962,7 @@ def test_unsupported_configuration(
 
 
 async def test_documented_replacement_for_a_session() -> None:
-    page = Path(__file__).parents[2] / "docs/frameworks/openai-agents.md"
+    page = Path(__file__).parents[2] / "docs/how-to/frameworks/openai-agents.md"
     backend = Backend(steps())
     example: dict[str, Any] = {"model": backend.model}
     exec(

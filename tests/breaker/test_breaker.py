@@ -184,7 +184,7 @@ def test_a_low_failure_share_never_opens_a_scope() -> None:
 def test_independent_rejections_open_a_scope_rarely_unless_they_are_many(
     share: float, least: int, most: int
 ) -> None:
-    """The figures in docs/architecture.md: outcomes until a scope opens, median of 21 seeded trials
+    """The figures in docs/concepts/architecture.md: outcomes until a scope opens, median of 21 seeded trials
     of up to 5,000.
     """
 

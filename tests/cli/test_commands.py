@@ -908,7 +908,7 @@ def test_the_overview_loads_neither_ray_nor_a_web_framework(agentraft: Agentraft
 
 
 def test_the_commands_of_the_page_end_as_it_says(agentraft: Agentraft, project: Path) -> None:
-    page = (ROOT / "docs" / "cli.md").read_text()
+    page = (ROOT / "docs" / "reference/cli.md").read_text()
     [module] = re.findall(r"^```python\n# gated.py\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     [task] = re.findall(r"^echo '(.*)' > tasks.jsonl$", page, re.MULTILINE)
     (project / "gated.py").write_text(module)

@@ -69,7 +69,7 @@ def test_wrong_verdicts_guide(
     agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    follow("wrong-verdicts.md", lambda words: agentraft(*words), tmp_path)
+    follow("how-to/wrong-verdicts.md", lambda words: agentraft(*words), tmp_path)
 
 
 def test_calibration_guide(
@@ -77,7 +77,7 @@ def test_calibration_guide(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     names = follow(
-        "calibration.md",
+        "how-to/calibration.md",
         lambda words: agentraft(*words, code=3 if "run" in words[:2] else 0),
         tmp_path,
     )
@@ -120,7 +120,7 @@ def test_evaluation_tutorial_runs_no_effect(
         thread.submit(server.serve_forever, 0.05)
         try:
             monkeypatch.setenv("PAYMENTS_URL", f"http://127.0.0.1:{server.server_port}")
-            follow("evaluation-tutorial.md", lambda words: agentraft(*words), tmp_path)
+            follow("tutorials/fault-injection.md", lambda words: agentraft(*words), tmp_path)
             assert _Payments.received == []
             agentraft(
                 "run",

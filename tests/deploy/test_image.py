@@ -112,7 +112,7 @@ def test_less_known_packages_have_a_reason() -> None:
     asked = {one.name for extra in PROJECT["optional-dependencies"] for one in wanted(extra)}
     asked |= {Requirement(one).name for one in PROJECT["dependencies"]}
     section = (
-        (ROOT / "docs" / "security.md")
+        (ROOT / "docs" / "concepts/security.md")
         .read_text()
         .partition("## Dependencies")[2]
         .partition("\n## ")[0]

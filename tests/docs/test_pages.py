@@ -163,7 +163,7 @@ def test_the_reference_has_every_public_name_of_the_package() -> None:
 
 
 def metrics_table() -> str:
-    """The table of docs/telemetry.md, from the one in the source."""
+    """The table of docs/how-to/telemetry.md, from the one in the source."""
     lines = ["| series | kind | labels | what |", "|---|---|---|---|"]
     for metric in METRICS:
         name = exported_names(metric)[0].removesuffix("_bucket")
@@ -172,6 +172,6 @@ def metrics_table() -> str:
 
 
 def test_the_page_about_telemetry_has_every_metric() -> None:
-    assert metrics_table() in (DOCS / "telemetry.md").read_text(), (
+    assert metrics_table() in (DOCS / "how-to/telemetry.md").read_text(), (
         f"put this there:\n{metrics_table()}"
     )

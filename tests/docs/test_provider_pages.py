@@ -17,7 +17,7 @@ from agentraft_ray.verifier import DEFAULT_MODELS
 from agentraft_ray.verifier._prices import ModelUsage, usd_of
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCS = ROOT / "docs" / "providers"
+DOCS = ROOT / "docs" / "how-to" / "providers"
 NAMES = {
     "bedrock": "Amazon Bedrock",
     "openai": "OpenAI",
@@ -50,7 +50,7 @@ def test_a_page_names_its_package_its_credentials_and_its_default_model(provider
 
 
 def prices_table() -> str:
-    """The table of docs/providers/index.md, from the table of models and the list prices."""
+    """The table of docs/how-to/providers/index.md, from the table of models and the list prices."""
     lines = [
         "| default model | dollars per million tokens, in / out | a thousand such verdicts |",
         "|---|---|---|",

@@ -97,7 +97,7 @@ class ServedModel:
             return (message,) if message else ()
         message = describe_missing(f"The verifier {self.name}", "vllm")
         return (
-            (f"{message} (for a machine without a GPU see docs/vllm.md), or pass base_url=",)
+            (f"{message} (for a machine without a GPU see docs/how-to/vllm.md), or pass base_url=",)
             if message
             else ()
         )

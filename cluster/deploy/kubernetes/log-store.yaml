@@ -39,7 +39,7 @@ metadata:
   namespace: agentraft
 spec:
   serviceName: agentraft-log
-  replicas: 1 # one server keeps the promise "fsync"; see docs/guarantees.md before you add replicas
+  replicas: 1 # one server keeps the promise "fsync"; see docs/concepts/guarantees.md before you add replicas
   selector:
     matchLabels:
       app: agentraft-log
@@ -58,7 +58,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: valkey
-          image: valkey/valkey:9.1.2-bookworm # 9.1.2 cuts an unfinished transaction off its log; see docs/guarantees.md
+          image: valkey/valkey:9.1.2-bookworm # 9.1.2 cuts an unfinished transaction off its log; see docs/concepts/guarantees.md
           args: ["valkey-server", "/etc/valkey/valkey.conf"]
           ports:
             - name: valkey

@@ -1,4 +1,4 @@
-"""The four programs of docs/coming-from.md are the same agent: each runs on its real system, and
+"""The four programs of docs/how-to/coming-from.md are the same agent: each runs on its real system, and
 makes the same calls.
 """
 
@@ -19,7 +19,7 @@ import pytest
 from tests.lean_python import LEAN_PATH
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "coming-from.md").read_text()
+PAGE = (ROOT / "docs" / "how-to/coming-from.md").read_text()
 SOON_S = 120
 
 # Between the common functions and the program. Temporal imports the program again, and calls
