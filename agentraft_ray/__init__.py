@@ -1,5 +1,6 @@
-"""AgentRaft on Ray: multi-step agent pipelines that commit only outputs with a passing verdict
-about exactly that output.
+"""Reliable multi-step agent pipelines on Ray.
+
+A step's output is committed only after a verifier has passed exactly that output.
 
 >>> from agentraft_ray import Pipeline, Step, Task, wrap
 >>> pipeline = Pipeline([Step("draft", lambda ctx: f"A memo about {ctx.task.goal}.")])

@@ -1,4 +1,4 @@
-"""``python -m agentraft_ray`` is the command ``agentraft``."""
+"""The entry point of ``python -m agentraft_ray``, which runs the ``agentraft`` command."""
 
 from agentraft_ray._cli.main import main
 

@@ -1,5 +1,6 @@
-"""`wrap`: from a pipeline and settings to a coordinator. The only place that reads environment
-variables and puts the parts together.
+"""The `wrap` function, which builds a coordinator from a pipeline and its settings.
+
+This module reads the environment variables and assembles the store, verifier and runtime.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class _Unset:
-    """A keyword that was not given, so that one given together with `config` can be told apart."""
+    """The default of a keyword argument, so that an explicit value can override `config`."""
 
     def __repr__(self) -> str:
         return "default"
@@ -81,7 +82,7 @@ _UNSET: Any = _Unset()
 
 
 class ClusterPort(Protocol):
-    """What `wrap(cluster=)` needs of a cluster."""
+    """The interface that `wrap(cluster=)` requires of a cluster."""
 
     def coordinator(
         self,
@@ -90,7 +91,10 @@ class ClusterPort(Protocol):
         settings: RunSettings,
         on_event: EventHook | None,
     ) -> Coordinator:
-        """A coordinator whose runs execute there; pipelines named by import path keep that name."""
+        """Return a coordinator whose runs execute on the cluster.
+
+        A pipeline that is given as an import path is registered under that path.
+        """
 
 
 class PolicyOptions(TypedDict, total=False):
@@ -217,13 +221,14 @@ def wrap(
         VerifierUnavailable: The provider that the environment selects is not installed.
 
     >>> from agentraft_ray import Pipeline, Step, Task
-    >>> coordinator = wrap(Pipeline([Step("greet", lambda ctx: f"Hello, {ctx.task.goal}.")]), store="memory")
+    >>> greet = Step("greet", lambda ctx: f"Hello, {ctx.task.goal}.")
+    >>> coordinator = wrap(Pipeline([greet]), store="memory")
     >>> coordinator.run_sync(Task("world")).output
     'Hello, world.'
     """
     found = import_object(pipeline) if isinstance(pipeline, str) else pipeline
-    judge = import_object(verifier) if isinstance(verifier, str) else verifier
-    _check_kinds(found, judge, on_event, config)
+    loaded_verifier = import_object(verifier) if isinstance(verifier, str) else verifier
+    _check_types(found, loaded_verifier, on_event, config)
     given = config or AgentRaftConfig()
     store = given.store if store is None else store
     limits = given.limits if limits is None else limits
@@ -256,7 +261,7 @@ def wrap(
     )
     hook = on_event or given.on_event
     if cluster is not None:
-        _refuse_on_cluster(
+        _reject_cluster_settings(
             store=store,
             durability=durability,
             archive=archive,
@@ -269,9 +274,12 @@ def wrap(
         )
     plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
     compiled = compile_pipeline(
-        found, _chosen(given.verifier if judge is None else judge), settings, plain
+        found,
+        _verifier_or_default(given.verifier if loaded_verifier is None else loaded_verifier),
+        settings,
+        plain,
     )
-    _tell_missing(compiled.own_verifiers)
+    _warn_about_missing(compiled.own_verifiers)
     cipher: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
     limits = (
         _limits_with_store(limits, store)
@@ -304,7 +312,7 @@ def wrap(
 
     def rewrap(other: Pipeline | str) -> Coordinator:
         found = import_object(other) if isinstance(other, str) else other
-        _check_kinds(found, None, None, None)
+        _check_types(found, None, None, None)
         return host(
             other, compile_pipeline(found, compiled.verifier, settings, plain), owns_store=False
         )
@@ -324,10 +332,12 @@ def coordinator_of(
     recorder: DefinitionRecorder | None = None,
     rewrap: Rewrap | None = None,
 ) -> Coordinator:
-    """A coordinator in this process for a pipeline that was put together already; `owns_store`: it
-    closes the store with itself.
+    """Return an in-process coordinator for a compiled pipeline.
 
-    Raises InvalidConfig for one with steps that need processes of their own.
+    If `owns_store` is true, closing the coordinator also closes the store.
+
+    Raises:
+        InvalidConfig: A step requests resources or a process of its own.
     """
     client = Client(store, cipher, lease_ttl_s=lease_ttl_s)
     make_pipeline = pipeline_factory(compiled, client, on_event)
@@ -340,8 +350,9 @@ def coordinator_of(
 def pipeline_factory(
     compiled: CompiledPipeline, client: Client, on_event: EventHook | None
 ) -> Callable[[], LocalPipeline]:
-    """Return a function that prepares a pipeline for execution on the running event loop. All its
-    results share their breakers.
+    """Return a function that prepares a pipeline for execution on the running event loop.
+
+    All pipelines that the function returns share the same breakers.
 
     Raises:
         InvalidConfig: A step requests resources or a process of its own.
@@ -353,7 +364,10 @@ def pipeline_factory(
     breakers = LocalBreakers(compiled.policy, compiled.plain)
 
     def child(pipeline: Pipeline) -> Coordinator:
-        """For a pipeline that a step runs. It has its own threads: the waiting step keeps one."""
+        """Return a coordinator for a child pipeline.
+
+        The child has its own threads, because the waiting parent step occupies one.
+        """
         inner = compile_pipeline(pipeline, compiled.verifier, compiled.child_settings)
         return coordinator_of(inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s)
 
@@ -367,39 +381,41 @@ def pipeline_factory(
     return make_pipeline
 
 
-def _chosen(verifier: Verifier | None) -> Verifier:
-    """The verifier to judge with. What it lacks in this process is said, and no more than that: it
-    may be set before the first run.
+def _verifier_or_default(verifier: Verifier | None) -> Verifier:
+    """Return the given verifier, or the default verifier if none is given.
+
+    Missing requirements of a given verifier only cause a warning, because the caller may still
+    provide them before the first run.
     """
     if verifier is None:
         found = default_verifier()
-        for line in found.missing():  # only of what was forced: what is merely found is installed
+        for line in found.missing():  # Only a provider that was selected explicitly can be missing.
             raise VerifierUnavailable(line)
         return found
-    _tell_missing([verifier])
+    _warn_about_missing([verifier])
     return verifier
 
 
-def _tell_missing(verifiers: Iterable[Verifier]) -> None:
+def _warn_about_missing(verifiers: Iterable[Verifier]) -> None:
     for line in dict.fromkeys(line for verifier in verifiers for line in verifier.missing()):
         _log.warning("%s", line)
 
 
 def default_verifier() -> Verifier:
-    """The default verifier: rules, then the model that the environment names."""
-    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415 - providers are needed only without a chosen verifier
+    """Return the default verifier: rules, then the model that the environment configures."""
+    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415 - slow import
 
     return TieredVerifier(l1=RulesVerifier(), l2=detect(os.environ))
 
 
-def _refuse_on_cluster(**given: object) -> None:
-    """Say where a setting belongs that one pipeline on a cluster cannot have for itself."""
+def _reject_cluster_settings(**given: object) -> None:
+    """Raise InvalidConfig if a cluster-wide setting is given for a single pipeline."""
     wrong = [name for name, value in given.items() if value is not None]
     if wrong:
         raise InvalidConfig(
-            f"{', '.join(wrong)}= and cluster= do not go together: a cluster has one store, one "
-            "key and breakers of its own; set them in Cluster.launch(...), and failure_threshold= "
-            "and cooldown_seconds= here"
+            f"{', '.join(wrong)} must be left unset with cluster=, because a cluster has its own "
+            "store, key and breakers. Configure the store and key in Cluster.launch(...), and "
+            "breakers with failure_threshold= and cooldown_seconds=."
         )
 
 
@@ -413,19 +429,25 @@ def _reject_deployment_limits(limits: Limits) -> None:
 
 
 def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
-    """Return the limits for a store that the caller created. The lease may be set on either side.
+    """Return the effective limits for a store object that the caller created.
+
+    `lease_ttl_s` may be set either in `limits` or in the store.
 
     Raises:
-        InvalidConfig: A field is set only on the side that does not apply it.
+        InvalidConfig: A store limit is set only in `limits`, or a policy limit only in the store.
     """
-    of_store: Limits = getattr(store, "limits", Limits())
+    store_limits: Limits = getattr(store, "limits", Limits())
     for name, value in changed_limits(limits).items():
-        if name in DEPLOYMENT_LIMITS and name != "lease_ttl_s" and value != getattr(of_store, name):
+        if (
+            name in DEPLOYMENT_LIMITS
+            and name != "lease_ttl_s"
+            and value != getattr(store_limits, name)
+        ):
             raise InvalidConfig(
-                f"Limits.{name} must match the store object ({getattr(of_store, name)!r}), got "
+                f"Limits.{name} must match the store object ({getattr(store_limits, name)!r}), got "
                 f"{value!r}. Pass the limits to the store's constructor."
             )
-    for name, value in changed_limits(of_store).items():
+    for name, value in changed_limits(store_limits).items():
         if name not in DEPLOYMENT_LIMITS and value != getattr(limits, name):
             raise InvalidConfig(
                 f"Limits.{name} must be passed to wrap(limits=), got {value!r} only in the store, "
@@ -434,37 +456,37 @@ def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
     return (
         limits
         if "lease_ttl_s" in changed_limits(limits)
-        else replace(limits, lease_ttl_s=of_store.lease_ttl_s)
+        else replace(limits, lease_ttl_s=store_limits.lease_ttl_s)
     )
 
 
-def _check_kinds(pipeline: object, verifier: object, on_event: object, config: object) -> None:
+def _check_types(pipeline: object, verifier: object, on_event: object, config: object) -> None:
     if not isinstance(pipeline, Pipeline):
         raise InvalidConfig(
-            f"wrap takes a Pipeline, not {type(pipeline).__name__}; write wrap(Pipeline([...]))"
+            f"wrap() expects a Pipeline, got {type(pipeline).__name__}. Use wrap(Pipeline([...]))."
         )
     if config is not None and not isinstance(config, AgentRaftConfig):
-        raise InvalidConfig(f"config must be an AgentRaftConfig, not {type(config).__name__}")
+        raise InvalidConfig(f"config must be an AgentRaftConfig, got {type(config).__name__}.")
     if verifier is not None and not isinstance(verifier, Verifier):
         if isinstance(verifier, type) and issubclass(verifier, Verifier):
             raise InvalidConfig(
-                f"verifier must be a Verifier, and {verifier.__name__} is a class of them: write "
-                f"{verifier.__name__}()"
+                f"verifier must be a Verifier instance, got the class {verifier.__name__}. Use "
+                f"{verifier.__name__}()."
             )
         raise InvalidConfig(
-            f"verifier must be a Verifier, not {type(verifier).__name__}; CallableVerifier makes "
-            "one of a function"
+            f"verifier must be a Verifier, got {type(verifier).__name__}. To use a function, wrap "
+            "it in CallableVerifier."
         )
     if on_event is not None and not callable(on_event):
         raise InvalidConfig(
-            f"on_event must be a function of an event, not {type(on_event).__name__}"
+            f"on_event must be a function that takes an Event, got {type(on_event).__name__}."
         )
 
 
 def _plain_breaker(
     given: CircuitBreaker | None, failure_threshold: int, cooldown_seconds: float
 ) -> CircuitBreaker | None:
-    """The plain breaker of the config, or one like it where a keyword overrides a setting of it."""
+    """Return the config's breaker, or a copy if keyword arguments override its settings."""
     if given is None or (failure_threshold is _UNSET and cooldown_seconds is _UNSET):
         return given
     return CircuitBreaker(
@@ -479,7 +501,8 @@ def _check_placement(pipeline: Pipeline) -> None:
     isolated = [step.name for step in pipeline.block if step.isolate is not None]
     if isolated:
         raise InvalidConfig(
-            f"step {isolated[0]!r}: isolate= needs worker processes; run it on a cluster"
+            f"isolate must be left unset without a cluster, got it on step {isolated[0]!r}. Pass "
+            "cluster= to wrap(), or remove it."
         )
     placed = [
         step.name for step in pipeline.block if step.num_cpus or step.num_gpus or step.resources
@@ -492,9 +515,7 @@ def _check_placement(pipeline: Pipeline) -> None:
 
 
 def _with_retention(limits: Limits) -> Limits:
-    """Apply AGENTRAFT_RETENTION_S and AGENTRAFT_ARCHIVE_RETENTION_S, unless the limits set these
-    fields.
-    """
+    """Apply the retention environment variables to the fields that `limits` leaves unset."""
     for name in {"retention_s", "archive_retention_s"} - changed_limits(limits).keys():
         variable = f"AGENTRAFT_{name.upper()}"
         if text := os.environ.get(variable):
@@ -524,26 +545,26 @@ def _open_store(
     if isinstance(store, RunStore):
         if durability is not None and durability != store.durability:
             raise InvalidConfig(
-                f"durability={durability!r} does not fit a store made with {store.durability!r}; "
-                "set it there"
+                f"durability must match the store object ({store.durability!r}), got "
+                f"{durability!r}. Pass it to the store's constructor."
             )
         return store, None
     if isinstance(store, CheckpointStore):
         if durability not in {None, "memory"}:
             raise InvalidConfig(
-                f"durability={durability!r} was asked for, but {type(store).__name__} is a "
-                "checkpoint store of your own: it mirrors a log that lies in memory. Pass "
-                "store='embedded' or a server's URL for a durable log"
+                "durability must be 'memory' with the custom checkpoint store "
+                f"{type(store).__name__}, got {durability!r}. A custom store only mirrors an "
+                "in-memory log. For a durable log, pass store='embedded' or a server's URL."
             )
         return InMemoryCheckpointStore(limits=limits), Mirror(store)
     if str(store) == "memory":
         if durability not in {None, "memory"}:
             raise InvalidConfig(
-                f"durability={durability!r} needs a durable store: store='embedded' or a server's "
-                "URL"
+                f"durability={durability!r} requires a durable store. Pass store='embedded' or a "
+                "server's URL."
             )
         return InMemoryCheckpointStore(limits=limits), None
-    from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415 - redis only where it is used
+    from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415 - slow import
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415
 
     options: dict[str, Any] = {
@@ -558,6 +579,6 @@ def _open_store(
     if isinstance(store, Path):
         return RedisCheckpointStore.embedded(store, **options), None
     raise InvalidConfig(
-        f"store={redact(str(store))!r} is unknown; use a store, 'memory', 'embedded', a directory "
-        "(Path) or a redis:// URL"
+        "store must be a store object, 'memory', 'embedded', a directory (Path) or a redis:// "
+        f"URL, got {redact(str(store))!r}."
     )

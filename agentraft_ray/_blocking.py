@@ -1,5 +1,6 @@
-"""Calls blocking functions from an event loop. User code and the runtime have separate threads, so
-neither can starve the other.
+"""Helpers that call blocking functions from an event loop.
+
+User code and the runtime use separate thread pools, so neither can starve the other.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ _MAX_EXECUTOR_THREADS = 10_000  # Linux runs out of memory maps at about 30,000 
 runtime_threads = ThreadPool(
     "agentraft-runtime", _MAX_RUNTIME_THREADS, "The store or Ray may be slow to respond."
 )
-"""The threads for the runtime's own blocking work, such as store reads, imports and calls to Ray.
-"""
+"""The threads for the runtime's blocking work, such as store reads, imports and Ray calls."""
 
 user_threads = ThreadPool("agentraft-user")
 """The threads for steps, verifiers and other user code. Callers limit their own concurrency."""
 
 
 def default_executor() -> ThreadPool:
-    """Return a default executor for an event loop that AgentRaft owns. It serves
-    `asyncio.to_thread` in user code.
+    """Return the default executor for an event loop that AgentRaft owns.
+
+    The executor serves `asyncio.to_thread` calls in user code.
     """
     return ThreadPool(
         "asyncio.to_thread", _MAX_EXECUTOR_THREADS, "Add workers, or use an async client."
@@ -36,8 +37,9 @@ def default_executor() -> ThreadPool:
 
 
 async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Return the result of a sync or async function of a step or verifier. A sync function runs in
-    one of `user_threads`.
+    """Call a step's or verifier's function and return its result.
+
+    An async function is awaited, and a sync function runs in one of `user_threads`.
     """
     if is_async(function):
         return await function(*arguments)
@@ -46,7 +48,7 @@ async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Whether calling it gives an awaitable."""
+    """Return True if `function` is a coroutine function or has an async `__call__`."""
     # `inspect` does not look for an async `__call__` inside a partial.
     while isinstance(function, functools.partial):
         function = function.func

@@ -1,5 +1,6 @@
-"""Costs as text, and tables as HTML for notebooks. Every value is escaped, because models and
-customers wrote them.
+"""Formatting of costs as text, and of tables as HTML for notebooks.
+
+Every value is escaped, because it may come from a model or a customer.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _STYLE = 'style="text-align: left; vertical-align: top; white-space: pre-wrap"'
 
 
 def cost_text(cost: Cost) -> str:
-    """Return the tokens and dollars of a cost.
+    """Format a cost as dollars and tokens.
 
     >>> [cost_text(cost) for cost in (Cost.of(1200, 0.0031), Cost.of(5, None), Cost.of(0, 12.5))]
     ['$0.0031, 1,200 tokens', '5 tokens, price unknown', '$12.50']
@@ -29,13 +30,13 @@ def cost_text(cost: Cost) -> str:
 
 
 def html_table(columns: Sequence[str], rows: Iterable[Iterable[object]], caption: str = "") -> str:
-    """Return a table with a header, or "" if there are no rows."""
+    """Return an HTML table with a header row, or "" if there are no rows."""
     body = [_row(_cell("td", value) for value in row) for row in rows]
     return _table(caption, [_row(_cell("th", name) for name in columns), *body]) if body else ""
 
 
 def html_facts(facts: Iterable[tuple[str, object]]) -> str:
-    """Return a table with one row for each name and value, without the values None and ""."""
+    """Return an HTML table of names and values, omitting values that are None or ""."""
     shown = [
         (name, value)
         for name, value in facts
@@ -46,7 +47,7 @@ def html_facts(facts: Iterable[tuple[str, object]]) -> str:
 
 def _table(caption: str, rows: Iterable[str]) -> str:
     title = _cell("caption", caption) if caption else ""
-    # Jupyter would typeset the text between two $.
+    # Jupyter would otherwise typeset the text between two dollar signs as math.
     return f'<table class="tex2jax_ignore mathjax_ignore">{title}{"".join(rows)}</table>'
 
 

@@ -1,6 +1,4 @@
-"""Names of a package that are loaded when they are first used, so that a process never loads what
-it never names.
-"""
+"""Lazy exports for packages, so that a process imports only the modules that it uses."""
 
 from __future__ import annotations
 
@@ -16,14 +14,21 @@ __all__ = ["exports"]
 def exports(
     package: str, names: Mapping[str, str]
 ) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
-    """The `__getattr__` and `__dir__` of `package`: `names` has, for each of its modules, the names
-    that come from it. Modules are found as well.
+    """Return the `__getattr__` and `__dir__` functions that load a package's names lazily.
+
+    Public submodules are also loaded on first access.
+
+    Args:
+        package: The name of the package.
+        names: For each module of the package, the space-separated names that it exports.
     """
-    homes = {name: module for module, of_module in names.items() for name in of_module.split()}
+    module_by_name = {
+        name: module for module, exported in names.items() for name in exported.split()
+    }
 
     def find(name: str) -> Any:
-        if name in homes:
-            found = getattr(import_module(f"{package}.{homes[name]}"), name)
+        if name in module_by_name:
+            found = getattr(import_module(f"{package}.{module_by_name[name]}"), name)
         elif not name.startswith("_") and find_spec(f"{package}.{name}") is not None:
             found = import_module(f"{package}.{name}")
         else:
@@ -31,4 +36,4 @@ def exports(
         setattr(sys.modules[package], name, found)
         return found
 
-    return find, lambda: sorted(vars(sys.modules[package]).keys() | homes)
+    return find, lambda: sorted(vars(sys.modules[package]).keys() | module_by_name)

@@ -1,6 +1,4 @@
-"""Identities: owner tokens, run ids, digests, idempotency keys. Pure functions of their arguments;
-nothing random here.
-"""
+"""Owner tokens, run ids, digests and idempotency keys. All functions are deterministic."""
 
 from __future__ import annotations
 
@@ -32,8 +30,10 @@ GENESIS = bytes(_DIGEST_BYTES)
 
 
 class OwnerToken(NamedTuple):
-    """Who may append to a run. Compared whole: after a failover epochs can repeat, the random owner
-    id cannot.
+    """The fencing token of the coordinator that may append to a run's log.
+
+    Both fields are compared, because an epoch can repeat after a failover but the random owner id
+    cannot.
     """
 
     epoch: int
@@ -44,34 +44,41 @@ NO_OWNER = OwnerToken(0, "")
 
 
 def check_run_id(run_id: str) -> str:
-    """Return `run_id`. Raises InvalidConfig unless it matches ``[A-Za-z0-9._-]{1,128}`` (it becomes
-    part of a key).
+    """Validate and return a run id, which becomes part of a store key.
+
+    Raises:
+        InvalidConfig: The id does not match ``[A-Za-z0-9._-]{1,128}``.
     """
     if not isinstance(run_id, str) or not _RUN_ID.fullmatch(run_id):
-        raise InvalidConfig(f"run id {run_id!r} is not allowed: use 1 to 128 of A-Z a-z 0-9 . _ -")
+        raise InvalidConfig(
+            f"A run id must have 1 to 128 characters from A-Z a-z 0-9 . _ -, got {run_id!r}."
+        )
     return run_id
 
 
 def check_run_ids(run_ids: list[str]) -> list[str]:
-    """`check_run_id` for a batch."""
+    """Validate and return a list of run ids. See `check_run_id`."""
     return run_ids if all(map(_RUN_ID.fullmatch, run_ids)) else list(map(check_run_id, run_ids))
 
 
 def is_batch_run(run_id: str) -> bool:
-    """Return True for the run of a row of a batch, and for its child runs. They wait behind all
-    others.
+    """Return True if the id belongs to a batch row's run or to one of its child runs.
+
+    These runs are scheduled after all other runs.
     """
     return _BATCH_RUN_ID.match(run_id) is not None
 
 
 def digest(data: bytes | bytearray) -> bytes:
-    """SHA-256 of `data`, 32 bytes."""
+    """Return the 32-byte SHA-256 digest of `data`."""
     return sha256(data).digest()
 
 
 def digest_of_parts(*parts: bytes) -> bytes:
-    """SHA-256 over length-prefixed parts, so that moving a byte from one part to the next changes
-    the digest.
+    """Return the SHA-256 digest of several byte strings.
+
+    Each part is prefixed with its length, so moving a byte from one part to the next changes the
+    digest.
     """
     state = sha256()
     for part in parts:
@@ -81,13 +88,14 @@ def digest_of_parts(*parts: bytes) -> bytes:
 
 
 def chain(head: bytes, stored: bytes) -> bytes:
-    """The head hash after appending `stored` to a log whose head hash was `head`."""
+    """Return the head hash of a log after `stored` is appended, given its previous head hash."""
     return sha256(head + stored).digest()
 
 
 def idempotency_key(run_id: str, step: str, lineage: int, attempt: int | None = None) -> str:
-    """The key that a step passes to outside services, 32 hex digits; with `attempt`, one that
-    differs for each correction.
+    """Return the key (32 hex digits) that a step passes to external services.
+
+    The key is the same for all attempts of the step, unless `attempt` is given.
     """
     text = f"{run_id}\n{step}\n{lineage}" + ("" if attempt is None else f"\n{attempt}")
     return sha256(text.encode()).hexdigest()[:32]

@@ -1,4 +1,4 @@
-"""Rejects the operations through which an evaluated step would escape its evaluation."""
+"""Checks that keep a step from running real effects or runs during an evaluation."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ _is_evaluation_process = False
 
 @contextmanager
 def evaluation_process() -> Iterator[None]:
-    """Declare that this process runs nothing but an evaluation. This also covers threads that lack
-    a step's context.
+    """Mark the whole process as running an evaluation.
+
+    Unlike `in_evaluation`, this also covers threads that do not inherit a step's context.
     """
     global _is_evaluation_process  # noqa: PLW0603
     _is_evaluation_process = True
@@ -30,10 +31,10 @@ def evaluation_process() -> Iterator[None]:
 
 
 def reject_real_effect(name: str) -> None:
-    """Raise NonRetryableError if an effect that no evaluation intercepts is requested during one."""
+    """Raise NonRetryableError if an effect would really run during an evaluation."""
     if _is_evaluation_process or in_evaluation.get():
         raise NonRetryableError(
-            f"the effect {name!r} must not run during an evaluation. Pass the step's own context, "
+            f"The effect {name!r} must not run during an evaluation. Pass the step's own context, "
             "and start other pipelines with ctx.run."
         )
 

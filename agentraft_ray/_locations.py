@@ -126,7 +126,7 @@ class _Directory(Location):
 
     @contextlib.contextmanager
     def _staged(self, name: str, data: bytes) -> Iterator[Path]:
-        """Yield a hidden file with `data` beside `name`, then make its new name durable."""
+        """Write `data` to a hidden file beside `name`, yield its path, then sync the folder."""
         target = self._path / name
         self._make_folder(target.parent)
         staged = target.with_name(f".{secrets.token_hex(8)}.tmp")
@@ -158,7 +158,8 @@ class _Directory(Location):
         found = []
         for parent, _, names in os.walk(self._path / folder, onerror=_raise_unless_missing):
             for path in (Path(parent, name) for name in names):
-                with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
+                # The file was deleted during the walk.
+                with contextlib.suppress(FileNotFoundError):
                     status = path.stat()
                     found.append(
                         FileInfo(
@@ -201,7 +202,7 @@ class _S3Prefix(Location):
 
     @contextlib.contextmanager
     def _calling(self, name: str) -> Iterator[Any]:
-        """Yield the client, and convert its errors to `OSError`."""
+        """Yield the S3 client, and convert its errors to `OSError`."""
         client = self._client
         from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
 

@@ -1,9 +1,9 @@
-"""Outages: which exceptions mean that a service is unavailable, whether a request may have reached
-it, and when to ask again.
+"""Classification of exceptions as service outages.
 
-A failed request is known by the class of the standard library that it derives from, by the status
-and headers of its answer, and by what caused it. Packages are never imported for that: the classes
-of theirs that say more are known by name.
+This module decides whether an exception means that a service is unavailable, whether the request
+may have reached the service, and when to retry. It uses the exception's base classes, its HTTP
+status and headers, and its causes. Third-party exception classes are recognized by name, so that
+their packages are never imported.
 """
 
 from __future__ import annotations
@@ -35,17 +35,20 @@ __all__ = [
 ]
 
 SCOPE = "outage:"
-"""What the scope begins with by which breakers let one run try a service for all that wait for it.
-"""
+"""The prefix of breaker scopes that let one run probe a service for all waiting runs."""
 
 
 class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A service that a step needs is unavailable.
+    """The unavailability of a service that a step needs.
 
-    `is_harmless`: to repeat the step does no harm, because nothing was sent, or the service refused
-    it. `endpoint` = its host and port, "" where the exception does not say. `retry_after_s` = when
-    it wants to be asked again. `has_answered` = the step has worked before in this process, so that
-    a mistyped address is unlikely; its host sets that.
+    Attributes:
+        kind: The kind of fault.
+        is_harmless: Whether a retry is safe, because nothing was sent or the service rejected the
+            request.
+        endpoint: The service's host and port, or "" if the exception does not include them.
+        retry_after_s: The retry delay that the service requested, in seconds.
+        has_answered: Whether the step has succeeded before in this process, which makes a mistyped
+            address unlikely. The step's host sets this field.
     """
 
     kind: FaultKind
@@ -60,17 +63,17 @@ class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.kind in (FaultKind.AUTH, FaultKind.BAD_REQUEST)
 
 
-# What an exception says by its class: the kind of fault, and whether the request may have been
-# sent. None: what caused it says more.
-_Meaning = tuple[FaultKind, bool | None]
-_UNSENT: _Meaning = (FaultKind.CONNECTION, False)
-_BROKEN: _Meaning = (FaultKind.CONNECTION, True)
-_LATE: _Meaning = (FaultKind.TIMEOUT, True)
-_CONNECTION: _Meaning = (FaultKind.CONNECTION, None)
-_TIMEOUT: _Meaning = (FaultKind.TIMEOUT, None)
+# The kind of fault that an exception class indicates, and whether the request may have been sent.
+# None means that the exception's cause decides.
+_Classification = tuple[FaultKind, bool | None]
+_UNSENT: _Classification = (FaultKind.CONNECTION, False)
+_BROKEN: _Classification = (FaultKind.CONNECTION, True)
+_READ_TIMEOUT: _Classification = (FaultKind.TIMEOUT, True)
+_CONNECTION: _Classification = (FaultKind.CONNECTION, None)
+_TIMEOUT: _Classification = (FaultKind.TIMEOUT, None)
 
-_BY_NAME: dict[str, _Meaning] = {
-    # the standard library; many packages name theirs alike
+_BY_NAME: dict[str, _Classification] = {
+    # The standard library. Many packages use the same names.
     "ConnectionRefusedError": _UNSENT,
     "gaierror": _UNSENT,
     "ConnectionResetError": _BROKEN,
@@ -96,10 +99,10 @@ _BY_NAME: dict[str, _Meaning] = {
     "ReadError": _BROKEN,
     "WriteError": _BROKEN,
     "RemoteProtocolError": _BROKEN,
-    "ReadTimeout": _LATE,
-    "ReadTimeoutError": _LATE,
-    "WriteTimeout": _LATE,
-    "SocketTimeoutError": _LATE,
+    "ReadTimeout": _READ_TIMEOUT,
+    "ReadTimeoutError": _READ_TIMEOUT,
+    "WriteTimeout": _READ_TIMEOUT,
+    "SocketTimeoutError": _READ_TIMEOUT,
     "Timeout": _TIMEOUT,
     "TimeoutException": _TIMEOUT,
     "MaxRetryError": _CONNECTION,
@@ -121,24 +124,24 @@ _BY_NAME: dict[str, _Meaning] = {
 _UNSENT_ERRNOS = frozenset(
     {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN}
 )
-# Drivers of databases have one class for all that goes wrong at work; the words are those of the
-# system and of libpq.
+# Database drivers use one class for all operational errors, so the message decides. The patterns
+# match the messages of the operating system and of libpq.
 _DRIVERS = frozenset({"OperationalError", "InterfaceError", "ServiceUnavailable"})
-_UNSENT_WORDS = re.compile(
+_UNSENT_MESSAGE = re.compile(
     r"connection refused|no route to host|network is unreachable|host is (?:down|unreachable)|"
     r"name or service not known|temporary failure in name resolution|nodename nor servname|could "
     r"not translate host name|can't connect to|failed to connect to all addresses|the database "
     r"system is (?:starting up|shutting down)|too many (?:clients|connections)",
     re.IGNORECASE,
 )
-_BROKEN_WORDS = re.compile(
+_BROKEN_MESSAGE = re.compile(
     r"server closed the connection|connection (?:was )?(?:lost|reset|closed|timed out)|lost "
     r"connection|gone away|terminating connection",
     re.IGNORECASE,
 )
 _GRPC = {
     "UNAVAILABLE": _BROKEN,
-    "DEADLINE_EXCEEDED": _LATE,
+    "DEADLINE_EXCEEDED": _READ_TIMEOUT,
     "RESOURCE_EXHAUSTED": (FaultKind.RATE_LIMITED, False),
 }
 
@@ -148,8 +151,8 @@ _REFUSED = {
     503: FaultKind.OVERLOADED,
     529: FaultKind.OVERLOADED,
 }
-_LATE_STATUSES = frozenset({408, 504})
-_FOR_GOOD = frozenset({501, 505, 511})  # the server will never do it
+_TIMEOUT_STATUSES = frozenset({408, 504})
+_PERMANENT_STATUSES = frozenset({501, 505, 511})  # Retrying never helps with these statuses.
 _QUOTA = re.compile(r"quota|billing|spend_limit", re.IGNORECASE)
 _THROTTLED = re.compile(
     r"throttl|too ?many ?requests|slow ?down|request ?limit ?exceeded|"
@@ -157,8 +160,8 @@ _THROTTLED = re.compile(
     re.IGNORECASE,
 )
 
-# While one of these was raised, something else was handled; but the mistake is in the code.
-_MISTAKES = (
+# These exceptions indicate a bug, even if they were raised while an outage was being handled.
+_PROGRAMMING_ERRORS = (
     TypeError,
     AttributeError,
     NameError,
@@ -169,13 +172,14 @@ _MISTAKES = (
     SyntaxError,
     NotImplementedError,
 )
-_CAUSES_MAX = 10
-_RETRY_AFTER_S_MAX = 24 * 3600.0
+_MAX_CAUSES = 10
+_MAX_RETRY_AFTER_S = 24 * 3600.0
 
 
 def outage_of(error: BaseException) -> Outage | None:
-    """The unavailable service, if that is why `error` was raised; None for everything else: a
-    mistake in the code, a request that was refused for good.
+    """Return the outage that caused `error`, or None if `error` has another cause.
+
+    Bugs in the code and permanently rejected requests are not outages.
 
     >>> outage_of(ConnectionRefusedError(111, "Connection refused")).is_harmless
     True
@@ -184,7 +188,7 @@ def outage_of(error: BaseException) -> Outage | None:
     """
     if isinstance(error, BaseExceptionGroup):
         return _outage_of_group(error)
-    found: tuple[BaseException, _Meaning] | None = None
+    found: tuple[BaseException, _Classification] | None = None
     endpoint = ""
     for one in causes_of(error):
         if isinstance(one, BaseExceptionGroup):
@@ -194,11 +198,11 @@ def outage_of(error: BaseException) -> Outage | None:
         endpoint = endpoint or endpoint_of(one)
         answer = http_response_of(one)
         if answer is not None:
-            return _refusal(one, *answer, endpoint)
-        meaning = _meaning(one)
-        if meaning is not None and (found is None or meaning[1] is not None):
-            found = one, meaning
-            if meaning[1] is not None:
+            return _outage_of_response(one, *answer, endpoint)
+        classification = _classify(one)
+        if classification is not None and (found is None or classification[1] is not None):
+            found = one, classification
+            if classification[1] is not None:
                 break
     if found is None:
         return None
@@ -207,7 +211,7 @@ def outage_of(error: BaseException) -> Outage | None:
 
 
 def _outage_of_group(group: BaseExceptionGroup[BaseException]) -> Outage | None:
-    """All parts must be outages, and the worst of them counts."""
+    """Return the most severe outage in an exception group, or None unless all are outages."""
     parts = [outage_of(one) for one in group.exceptions]
     found = [one for one in parts if one is not None]
     if len(found) < len(parts):
@@ -218,48 +222,52 @@ def _outage_of_group(group: BaseExceptionGroup[BaseException]) -> Outage | None:
 
 
 def causes_of(error: BaseException) -> Iterator[BaseException]:
-    """The exception and what led to it, the last one first."""
+    """Yield an exception and then its causes, from the outermost to the root cause."""
     seen: set[int] = set()
-    following: Any = error
+    current: Any = error
     while (
-        isinstance(following, BaseException)
-        and id(following) not in seen
-        and len(seen) < _CAUSES_MAX
+        isinstance(current, BaseException) and id(current) not in seen and len(seen) < _MAX_CAUSES
     ):
-        seen.add(id(following))
-        yield following
-        # urllib and urllib3 keep it as `reason`, requests as the argument.
-        inner = [following.__cause__, getattr(following, "reason", None), *following.args[:1]]
+        seen.add(id(current))
+        yield current
+        # urllib and urllib3 store the cause as `reason`, and requests as the first argument.
+        inner = [current.__cause__, getattr(current, "reason", None), *current.args[:1]]
         cause = next((one for one in inner if isinstance(one, BaseException)), None)
         if (
             cause is None
-            and not following.__suppress_context__
-            and not isinstance(following, _MISTAKES)
+            and not current.__suppress_context__
+            and not isinstance(current, _PROGRAMMING_ERRORS)
         ):
-            cause = following.__context__
-        following = cause
+            cause = current.__context__
+        current = cause
 
 
-def _meaning(error: BaseException) -> _Meaning | None:
+def _classify(error: BaseException) -> _Classification | None:
     if isinstance(error, OSError) and error.errno in _UNSENT_ERRNOS:
         return _UNSENT
     name = _grpc_status(error)
     if name:
-        return _by_words(error, _GRPC.get(name))
+        return _classify_by_message(error, _GRPC.get(name))
     for kind in type(error).__mro__:
-        meaning = _BY_NAME.get(kind.__name__)
-        if meaning is not None:
-            return meaning if meaning[1] is not None else _by_words(error, meaning)
+        classification = _BY_NAME.get(kind.__name__)
+        if classification is not None:
+            return (
+                classification
+                if classification[1] is not None
+                else _classify_by_message(error, classification)
+            )
         if kind.__name__ in _DRIVERS:
-            return _by_words(error, None)
+            return _classify_by_message(error, None)
     return None
 
 
-def _by_words(error: BaseException, otherwise: _Meaning | None) -> _Meaning | None:
+def _classify_by_message(
+    error: BaseException, otherwise: _Classification | None
+) -> _Classification | None:
     text = str(error)
-    if _UNSENT_WORDS.search(text):
+    if _UNSENT_MESSAGE.search(text):
         return _UNSENT
-    return _BROKEN if otherwise is None and _BROKEN_WORDS.search(text) else otherwise
+    return _BROKEN if otherwise is None and _BROKEN_MESSAGE.search(text) else otherwise
 
 
 def _grpc_status(error: BaseException) -> str:
@@ -268,12 +276,12 @@ def _grpc_status(error: BaseException) -> str:
         return ""
     try:
         return str(getattr(code(), "name", ""))
-    except Exception:  # noqa: BLE001 - the boundary to the package's code
+    except Exception:  # noqa: BLE001 - third-party code may raise anything
         return ""
 
 
 def http_response_of(error: BaseException) -> tuple[int, Any] | None:
-    """The HTTP status in an exception, and the object that has its headers."""
+    """Return the HTTP status and headers that an exception carries, or None."""
     response = _read(error, "response")
     if isinstance(response, Mapping):  # botocore
         about = response.get("ResponseMetadata") or {}
@@ -295,20 +303,26 @@ def http_response_of(error: BaseException) -> tuple[int, Any] | None:
     return None
 
 
-def _refusal(error: BaseException, status: int, headers: Any, endpoint: str) -> Outage | None:
-    """The meaning of a server's answer."""
+def _outage_of_response(
+    error: BaseException, status: int, headers: Any, endpoint: str
+) -> Outage | None:
+    """Return the outage that an HTTP error response indicates, or None if it is permanent."""
     response = _read(error, "response")
-    said = response.get("Error") if isinstance(response, Mapping) else None
-    code = str(said.get("Code", "") if isinstance(said, Mapping) else _read(error, "code") or "")
+    error_body = response.get("Error") if isinstance(response, Mapping) else None
+    code = str(
+        error_body.get("Code", "")
+        if isinstance(error_body, Mapping)
+        else _read(error, "code") or ""
+    )
     kind = _REFUSED.get(status)
     if _THROTTLED.search(code):
         kind = FaultKind.RATE_LIMITED
     elif kind is not None and _QUOTA.search(code):
         kind = FaultKind.QUOTA
     if kind is None:
-        if (status < 500 and status not in _LATE_STATUSES) or status in _FOR_GOOD:
+        if (status < 500 and status not in _TIMEOUT_STATUSES) or status in _PERMANENT_STATUSES:
             return None
-        kind = FaultKind.TIMEOUT if status in _LATE_STATUSES else FaultKind.SERVER_ERROR
+        kind = FaultKind.TIMEOUT if status in _TIMEOUT_STATUSES else FaultKind.SERVER_ERROR
     wait_s = None
     if headers is not None:
         try:
@@ -317,8 +331,8 @@ def _refusal(error: BaseException, status: int, headers: Any, endpoint: str) -> 
             )
         except (AttributeError, TypeError, ValueError):
             wait_s = None
-    named_s = min(wait_s, _RETRY_AFTER_S_MAX) if wait_s else None
-    return Outage(kind, status in _REFUSED or kind is FaultKind.RATE_LIMITED, endpoint, named_s)
+    requested_s = min(wait_s, _MAX_RETRY_AFTER_S) if wait_s else None
+    return Outage(kind, status in _REFUSED or kind is FaultKind.RATE_LIMITED, endpoint, requested_s)
 
 
 def _is_status(value: Any) -> TypeGuard[int]:
@@ -326,7 +340,7 @@ def _is_status(value: Any) -> TypeGuard[int]:
 
 
 def endpoint_of(error: BaseException) -> str:
-    """Host and port that the request was for."""
+    """Return the host and port of the failed request, or "" if they are unknown."""
     holders = (
         _read(error, "request"),
         error,
@@ -348,7 +362,7 @@ def endpoint_of(error: BaseException) -> str:
 
 
 def _read(holder: Any, name: str) -> Any:
-    """An attribute of an unknown object; None if it has none, or raises."""
+    """Return an attribute of any object, or None if it is missing or reading it raises."""
     try:
         return getattr(holder, name, None)
     except Exception:  # noqa: BLE001 - httpx raises RuntimeError for a request that was never set
@@ -357,15 +371,16 @@ def _read(holder: Any, name: str) -> Any:
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 _UNIT_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-# Anthropic and OpenAI say per kind of limit what is left and when it is full again. A limit with
-# something left stops no request.
+# Anthropic and OpenAI report the remaining quota and the reset time of each limit. Only an
+# exhausted limit delays a request.
 _ANTHROPIC_LIMITS = ("requests", "tokens", "input-tokens", "output-tokens")
 _OPENAI_LIMITS = ("requests", "tokens")
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float | None:
-    """What an answer's headers (names in lower case) say; None where they say nothing. Never
-    negative.
+    """Return the retry delay in seconds that response headers request, or None.
+
+    Header names must be in lower case. The delay is never negative.
     """
     for name, unit_s in (("retry-after-ms", 0.001), ("retry-after", 1.0)):
         number = _number(headers.get(name))
@@ -373,14 +388,14 @@ def retry_after_s(headers: Mapping[str, str]) -> float | None:
             return max(0.0, number * unit_s)
     date = _date(headers.get("retry-after"))
     if date is not None:
-        # By the server's own clock where it shows it.
+        # Use the server's clock if the response has a Date header.
         return max(0.0, date - (_date(headers.get("date")) or time.time()))
     resets = [*_anthropic_resets(headers), *_openai_resets(headers)]
     return max(0.0, *resets) if resets else None
 
 
 def duration_s(text: str) -> float | None:
-    """``"53s"``, ``"1.5s"``, ``"6m0s"`` or ``"12ms"`` in seconds; None for anything else."""
+    """Parse a duration such as "1.5s", "6m0s" or "12ms" into seconds, or return None."""
     parts = _DURATION.findall(text)
     if not parts or "".join(number + unit for number, unit in parts) != text.strip():
         return None

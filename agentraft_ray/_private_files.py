@@ -1,6 +1,4 @@
-"""Directories and files that only their owner can read, for everything that a run, a server or a
-command writes to a disk.
-"""
+"""Directories and files that only their owner can read. AgentRaft uses them for all data."""
 
 from __future__ import annotations
 
@@ -14,15 +12,21 @@ from agentraft_ray.errors import InvalidConfig
 __all__ = ["FILE_UMASK", "open_private", "private_folder"]
 
 FILE_UMASK = 0o077
-"""For programs that write files of ours."""
+"""The umask for child processes that write AgentRaft's files."""
 
 
 def private_folder(path: Path, *, alone: bool = False) -> Path:
-    """Make a folder, with those above it, which only its owner can enter. One that exists stays as
-    it is.
+    """Create a folder that only its owner can access, and any missing parents.
 
-    `alone`: others can write to the folder above, as to /tmp. Raises InvalidConfig where another
-    user has made the folder, or can enter it.
+    An existing folder is left unchanged.
+
+    Args:
+        path: The folder.
+        alone: Whether to verify that the folder is private. Use this if other users can write to
+            the parent folder, such as /tmp.
+
+    Raises:
+        InvalidConfig: `alone` is true, and another user owns the folder or can access it.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     path.mkdir(mode=0o700, exist_ok=True)
@@ -30,10 +34,12 @@ def private_folder(path: Path, *, alone: bool = False) -> Path:
     if alone and (
         not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077
     ):
-        raise InvalidConfig(f"{path} belongs to another user or is open to others: remove it")
+        raise InvalidConfig(
+            f"{path} belongs to another user or is accessible to other users. Remove it."
+        )
     return path
 
 
 def open_private(path: Path, mode: str) -> IO[Any]:
-    """`path.open(mode)`; a file that this makes can be read by its owner alone."""
+    """Open a file like `path.open(mode)`. A newly created file is readable only by its owner."""
     return open(path, mode, opener=lambda name, flags: os.open(name, flags, 0o600))

@@ -1,5 +1,6 @@
-"""A pool of daemon threads that grows on demand and shrinks when idle. Every blocking function runs
-in one; see decision 0045.
+"""A pool of daemon threads that grows on demand and shrinks when idle.
+
+Every blocking function runs in such a pool. See decision 0045.
 """
 
 from __future__ import annotations
@@ -41,15 +42,14 @@ class _Job(NamedTuple):
 
 
 class _Inbox(SimpleQueue[_Job | None]):
-    """The next job of one thread. None only wakes the thread."""
+    """The queue that delivers jobs to one thread. An item of None only wakes the thread."""
 
     thread: threading.Thread
     is_retired = False
 
 
 class ThreadPool(concurrent.futures.ThreadPoolExecutor):
-    """An executor that starts a thread whenever none is idle, and logs a warning when calls have to
-    queue.
+    """An executor that starts a thread whenever none is idle, and warns when calls must queue.
 
     The threads are daemons, so a function that never returns does not keep the process alive. The
     base class is only there because `loop.set_default_executor` requires it; none of its threads
@@ -83,7 +83,7 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._size = 0
-        # With the time at which each became idle, oldest first.
+        # The idle threads and the time at which each became idle, oldest first.
         self._idle: OrderedDict[_Inbox, float] = OrderedDict()
         self._backlog: deque[_Job] = deque()
 
@@ -93,8 +93,9 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
         return self._size
 
     async def run(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function in a thread, with a copy of the caller's context variables. Cancellation
-        does not stop a running call.
+        """Call a function in a thread, with a copy of the caller's context variables.
+
+        Cancellation does not stop a call that is already running.
         """
         return await asyncio.wrap_future(
             self.submit(
@@ -117,6 +118,7 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
         self, work: Callable[[], Any], on_done: Callable[[Any, BaseException | None], None]
     ) -> None:
         """Call `work()` in a thread, and then `on_done(result, error)` in the same thread.
+
         `on_done` must not block or raise.
 
         Raises:
@@ -143,8 +145,9 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             self._start_thread(job)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Make each thread exit as soon as it is idle. This never waits, because a function may
-        hang.
+        """Make each thread exit as soon as it is idle.
+
+        This method never waits, because a running function may hang.
         """
         with self._lock:
             self._idle_timeout_s = 0.0
@@ -173,9 +176,7 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
                 raise
 
     def _run_without_new_thread(self, job: _Job) -> bool:
-        """Find another way to run a job after a thread failed to start. Return False if there is
-        none.
-        """
+        """Queue or run a job whose thread failed to start. Return False if that is impossible."""
         # From Python 3.12, exit handlers cannot start threads.
         is_exiting = not threading.main_thread().is_alive()
         with self._lock:
@@ -258,9 +259,7 @@ def _resolve(
 
 
 def _call_for_loop(fn: Callable[[], T]) -> T:
-    """Call `fn`, converting the exceptions that would stop an event loop or that its futures
-    reject.
-    """
+    """Call `fn`, raising RuntimeError for exceptions that an event loop cannot handle."""
     try:
         return fn()
     except (StopIteration, SystemExit, KeyboardInterrupt) as error:
@@ -271,7 +270,7 @@ _pools: WeakSet[ThreadPool] = WeakSet()
 
 
 def _reset_pools() -> None:
-    """A child process has none of its parent's threads."""
+    """Reset all pools after a fork, because the child has none of its parent's threads."""
     for pool in _pools:
         pool._reset()
 

@@ -1,4 +1,4 @@
-"""`AgentRaftConfig`: common arguments of `wrap` in one value."""
+"""`AgentRaftConfig`, which bundles common arguments of `wrap`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ __all__ = ["AgentRaftConfig", "Limits", "RetryPolicy"]
 
 @dataclass
 class AgentRaftConfig:
-    """A reusable subset of the arguments of `wrap`. Keyword arguments of `wrap` override these
-    fields.
+    """A reusable subset of the arguments of `wrap`.
+
+    Keyword arguments of `wrap` override these fields.
 
     Attributes:
         verifier: The verifier. None selects the default of `wrap`.

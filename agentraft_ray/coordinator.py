@@ -1,4 +1,4 @@
-"""The coordinator and its results: importable from one place."""
+"""Re-exports of the coordinator, its run handle and its result classes."""
 
 from agentraft_ray._api import wrap
 from agentraft_ray.client._coordinator import Coordinator, RunHandle

@@ -1,9 +1,8 @@
-"""Every exception that a caller can see; error classes and verdicts are importable from here, too.
+"""The exceptions that AgentRaft raises, and re-exports of the error types and verdicts.
 
-Exceptions are for the caller's mistakes, for lost infrastructure and for `run_or_raise`; a failed
-step or a bad output is a value (`VerificationResult`, `RunResult`). Each exception carries typed
-fields, survives a pickle round trip, and its message says what happened, to what, and what to do
-next.
+Exceptions report invalid usage and infrastructure failures. A failed step or a rejected output is
+returned as a value (`RunResult`, `VerificationResult`), unless you call `run_or_raise`. Every
+exception carries its details as fields and can be pickled.
 """
 
 from __future__ import annotations
@@ -54,8 +53,11 @@ __all__ = [
 
 
 class AgentRaftError(Exception):
-    """The root of all our exceptions. `fields` holds the typed details, also readable as
-    attributes.
+    """The base class of all AgentRaft exceptions.
+
+    Args:
+        message: The error message.
+        **fields: Details of the error. They are available as attributes and in the `fields` dict.
     """
 
     def __init__(self, message: str = "", **fields: Any) -> None:
@@ -76,80 +78,114 @@ def _restore(kind: type[AgentRaftError], message: str, fields: dict[str, Any]) -
     return kind(message, **fields)
 
 
-# --- the caller's mistakes ---
+# Invalid usage.
 
 
 class InvalidPipeline(AgentRaftError, ValueError):
-    """A pipeline that cannot run: no steps, duplicate names, an unknown or cyclic `after`, a bad
-    limit.
+    """A pipeline or step definition is invalid.
+
+    Examples are an empty pipeline, duplicate step names, an unknown or cyclic `after`, and a limit
+    that is out of range.
     """
 
 
 class InvalidConfig(AgentRaftError, ValueError):
-    """A setting that is out of range, unknown, or contradicts another one."""
+    """A setting is out of range, unknown, or in conflict with another setting."""
 
 
 class MissingExtra(InvalidConfig, ImportError):
-    """A feature requires an optional dependency that is not installed. The message contains the
-    install command.
+    """A feature requires an optional dependency that is not installed.
+
+    The message contains the install command.
     """
 
 
 class RunIdConflict(AgentRaftError):
-    """This run id was admitted before with another task or pipeline. Fields: run_id, changed (what
-    differs, as text).
+    """A run with this id was already submitted with a different task or pipeline.
+
+    Attributes:
+        run_id: The id of the run.
+        changed: A description of the difference.
     """
 
 
 class FingerprintMismatch(AgentRaftError):
-    """The pipeline is not the one that the run was admitted with. Fields: run_id, changed (names of
-    what differs).
+    """The pipeline differs from the one with which the run was submitted.
+
+    Attributes:
+        run_id: The id of the run.
+        changed: The names of the parts that differ.
     """
 
 
 class RunNotFound(AgentRaftError, KeyError):
-    """No run with this id in the store. Fields: run_id."""
+    """The store has no run with this id.
+
+    Attributes:
+        run_id: The id of the run.
+    """
 
     __str__ = Exception.__str__
 
 
 class BatchNotFound(AgentRaftError, KeyError):
-    """The store has no batch of this name. Fields: batch."""
+    """The store has no batch with this name.
+
+    Attributes:
+        batch: The name of the batch.
+    """
 
     __str__ = Exception.__str__
 
 
 class RunExpired(AgentRaftError):
-    """The run finished and its log has passed its retention; only a tombstone is left. Fields:
-    run_id, outcome.
+    """The run has finished, and its log was deleted after the retention period.
+
+    Attributes:
+        run_id: The id of the run.
+        outcome: The final status of the run.
     """
 
 
 class OutputNotEncodable(AgentRaftError, TypeError):
-    """A step returned something, or a task was given it, that cannot be kept. Fields: field (path
-    to the offending value).
+    """A step's output or a task's input cannot be serialized.
+
+    Attributes:
+        field: The path to the offending value.
     """
 
 
 class OutputMismatch(AgentRaftError):
-    """A logged output does not fit the class that its step declares now: another release has
-    written it, say. The log is unharmed.
+    """A stored output does not match the type that its step now declares.
 
-    Not raised for an output that a step has just returned: that is rejected as FORMAT. Fields:
-    step, type, flaws (each with its place).
+    This can happen if an earlier version of the pipeline wrote the output. The log is not damaged.
+    A new output of the wrong type does not raise this error; it is rejected as `ErrorType.FORMAT`.
+
+    Attributes:
+        step: The name of the step.
+        type: The declared type.
+        flaws: The mismatches, each with its path in the output.
     """
 
 
 class PayloadTooLarge(AgentRaftError, ValueError):
-    """A value is over the store's size limit. Fields: step or document, size_bytes, limit_bytes."""
+    """A value exceeds the store's size limit.
+
+    The field `step` or `document` identifies the value.
+
+    Attributes:
+        size_bytes: The encoded size of the value.
+        limit_bytes: The size limit.
+    """
 
 
-# --- inside of a step ---
+# Errors inside a step.
 
 
 class NonRetryableError(AgentRaftError):
-    """An error that fails the step immediately, without retries. Raise it when another attempt
-    cannot succeed.
+    """An error that fails the step immediately, without retries.
+
+    Raise it in a step when another attempt cannot succeed.
     """
 
 
@@ -166,28 +202,37 @@ class CallFailed(AgentRaftError):
 
 
 class CallRejected(CallFailed):
-    """The verifier of a call does not pass what it returned. Fields: call, error_type (its class,
-    as text), hint (for the next try).
+    """The verifier of a `ctx.call` did not pass the call's result.
+
+    Attributes:
+        call: The name of the call.
+        error_type: The verdict's `ErrorType`, as a string.
+        hint: The verifier's feedback for the next attempt.
     """
 
 
 class ActionBlocked(CallFailed):
-    """A guard blocked an effect, or a human refused it. The effect has not run, so it may be
-    requested again with other arguments.
+    """A guard blocked an effect, or a human denied it.
+
+    The effect has not run, so it may be requested again with other arguments.
 
     Attributes:
         call: The name of the tool.
         rule: The name of the first rule that did not pass.
-        hint: The reasons of all such rules.
+        hint: The reasons given by all rules that did not pass.
     """
 
 
-# --- how a run can end badly (raised by run_or_raise only) ---
+# Unsuccessful runs. Only `run_or_raise` and `raise_for_error` raise these as a run's outcome.
 
 
 class MaxRetriesExceeded(AgentRaftError):
-    """A step used up its retries. Fields: step, attempts (really made), error_type (of the last
-    rejection, or None).
+    """A step has run out of retries.
+
+    Attributes:
+        step: The name of the step.
+        attempts: The number of attempts that ran.
+        error_type: The `ErrorType` of the last rejection, or None.
     """
 
     @property
@@ -197,8 +242,9 @@ class MaxRetriesExceeded(AgentRaftError):
 
     @property
     def last(self) -> VerificationResult | None:
-        """The last rejection, with this message as its reasoning; None where the last attempt had
-        no output.
+        """The last rejection, or None if the last attempt produced no output.
+
+        The rejection's `reasoning` is this exception's message.
         """
         error_type = self.fields.get("error_type")
         return (
@@ -209,81 +255,137 @@ class MaxRetriesExceeded(AgentRaftError):
 
 
 class CircuitBreakerOpen(AgentRaftError):
-    """A breaker refuses work. Fields: step (of a run), scope, retry_after_s."""
+    """A circuit breaker is open and rejects new work.
+
+    Attributes:
+        step: The name of the step, if the breaker stopped a run.
+        scope: The scope of the breaker.
+        retry_after_s: The time until the breaker allows a probe, in seconds.
+    """
 
 
 class VerifierUnavailable(AgentRaftError):
-    """A verifier that is needed cannot answer or cannot be built. Fields: step or provider."""
+    """A required verifier is unavailable or cannot be created.
+
+    The field `step` or `provider` identifies the verifier.
+    """
 
 
 class BudgetExhausted(AgentRaftError):
-    """The run's budget does not allow the next attempt or verdict. Fields: step, resource, limit."""
+    """The run's remaining budget does not cover the next attempt or verification.
+
+    Attributes:
+        step: The name of the step.
+        resource: The exhausted field of `Budget`.
+        limit: The value of that field.
+    """
 
 
 class RunCancelled(AgentRaftError):
-    """The run was cancelled from outside. Fields: run_id."""
+    """The run was cancelled.
+
+    Attributes:
+        run_id: The id of the run.
+    """
 
 
 class ApprovalDenied(AgentRaftError):
-    """A person refused to let a step run. Fields: step."""
+    """A reviewer denied the approval that a step requires.
+
+    Attributes:
+        step: The name of the step.
+    """
 
 
 class OutputUndecided(AgentRaftError):
-    """Verifiers could not settle on an output, and the pipeline has no people
-    (on_undecided="fail"). Fields: step, verifier.
+    """The verifiers could not decide on an output, and `on_undecided` is "fail".
+
+    Attributes:
+        step: The name of the step.
+        verifier: The name of the verifier.
     """
 
 
 class RunWaiting(AgentRaftError):
-    """The run is parked on an outside condition and can be resumed. Fields: run_id, reason."""
+    """The run is waiting for an external condition, such as an approval, and can be resumed.
+
+    Attributes:
+        run_id: The id of the run.
+        reason: The condition for which the run is waiting.
+    """
 
 
-# --- the store ---
+# Store errors.
 
 
 class StoreError(AgentRaftError):
-    """The store failed or refused. The run's log is as it was; nothing that was acknowledged is
-    lost.
+    """A store operation failed or was rejected.
+
+    The run's log is unchanged, and no acknowledged write is lost.
     """
 
 
 class StoreUnavailable(StoreError):
-    """The store did not answer within the deadline. The run can be resumed. Fields: url, waited_s."""
+    """The store did not respond in time. The run can be resumed.
+
+    Attributes:
+        url: The URL of the store.
+        waited_s: How long the operation was retried, in seconds.
+    """
 
 
 class StoreFull(StoreError):
-    """The store is out of memory and refuses writes. Free memory or prune, then resume."""
+    """The store is out of memory and rejects writes. Free memory or prune runs, then resume."""
 
 
 class ArchiveFileMissing(StoreError):
-    """A run was archived, but its file is not at the archive's location. Fields: file."""
+    """A run was archived, but its file is missing from the archive.
+
+    Attributes:
+        file: The name of the missing file.
+    """
 
 
 class ForeignKey(StoreError):
-    """A key of ours holds a value of a type that is not ours; another program uses the same name.
-    Fields: key.
+    """A store key holds a value of an unexpected type, because another program uses that key.
+
+    Attributes:
+        key: The key.
     """
 
 
 class DurabilityUnverified(StoreError):
-    """The server does not keep the durability that was asked for, or does not let us check. Fields:
-    wanted, found.
+    """The server does not provide the requested durability, or its settings cannot be read.
+
+    Attributes:
+        wanted: The requested durability.
+        found: The settings that the server reported.
     """
 
 
 class LogCorrupted(StoreError):
-    """A log cannot be what was written: broken hash chain, missing record or blob, unknown record.
-    Fields: run_id, index.
+    """A run's log has a broken hash chain, a missing record or blob, or an unknown record.
+
+    Attributes:
+        run_id: The id of the run.
+        index: The position of the damaged record.
     """
 
 
 class LogRewound(StoreError):
-    """After a failover the log is shorter or other than what was acknowledged. Fields: run_id,
-    acknowledged, found.
+    """A run's log has lost or changed acknowledged records, typically after a failover.
+
+    Attributes:
+        run_id: The id of the run.
+        acknowledged: The end of the log that the store had acknowledged.
+        found: The end of the log that the store reports now.
     """
 
 
 class OwnershipLost(StoreError):
-    """Another coordinator owns the run now; this one must stop working on it. Fields: run_id,
-    owner.
+    """Another coordinator has taken over the run, so this one must stop working on it.
+
+    Attributes:
+        run_id: The id of the run.
+        owner: The new owner.
     """

@@ -1,5 +1,7 @@
-"""The events that observers of a run receive. Events that derive from the log carry its position,
-so that none is missed after a reconnect.
+"""The events that observers of a run receive.
+
+Events that are derived from the log carry their log position, so an observer that reconnects misses
+none of them.
 """
 
 from __future__ import annotations
@@ -23,11 +25,14 @@ _NO_REMARKS = Remarks()
 
 
 class EventType(str, Enum):
-    """Kinds of events; values in lower snake case. STEP_WAITING means that a service of the step is
-    unavailable. STEP_START, STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are
-    live only, the others derive from the log. ACTION_BLOCKED names the tool and the rules of a
-    blocked or refused call. STEP_CALL reports the end of a call inside a step, and the start of an
-    effect or child run.
+    """The type of an `Event`.
+
+    STEP_WAITING means that a service used by the step is unavailable. ACTION_BLOCKED names the tool
+    and the rules of a blocked or denied call. STEP_CALL reports the end of a call inside a step, or
+    the start of an effect or child run.
+
+    STEP_START, STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are only emitted
+    live. All other events are derived from the log, and can be read again later.
     """
 
     RUN_START = "run_start"
@@ -52,11 +57,21 @@ class EventType(str, Enum):
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One event. `step_index` is -1 and `step_name` "" for events of the whole run; `at` is in
-    seconds since the epoch.
+    """An event in a run.
 
-    `position` and `n` name the event within the log of `run_id` (position -1: live only); `task_id`
-    is the run id. For STEP_CALL, `call` has the kind, name and status of the call.
+    Attributes:
+        type: The type of the event.
+        task_id: The id of the run.
+        step_index: The position of the step, or -1 if the event concerns the whole run.
+        step_name: The name of the step, or "" if the event concerns the whole run.
+        attempt: The number of the step's attempt, starting at 0.
+        verification: The verdict, if the event has one.
+        detail: Additional text, such as the reason for a failure.
+        at: The time of the event, in seconds since the epoch.
+        position: The position of the event's record in the log, or -1 for a live-only event.
+        n: The index of the event among the events of that record.
+        version: The version of the event format.
+        call: The kind, name and status of the call, for STEP_CALL.
     """
 
     type: EventType
@@ -74,20 +89,21 @@ class Event:
 
     @property
     def run_id(self) -> str:
+        """The id of the run. An alias of `task_id`."""
         return self.task_id
 
     @property
     def timestamp(self) -> float:
-        """`at` under another name."""
+        """The time of the event, in seconds since the epoch. An alias of `at`."""
         return self.at
 
     @property
     def id(self) -> str | None:
-        """``run:position:n`` of an event that derives from the log; None for one that is live only."""
+        """The unique id ``run:position:n``, or None for an event that is only emitted live."""
         return f"{self.task_id}:{self.position}:{self.n}" if self.position >= 0 else None
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the event as a JSON-compatible dict."""
         return {
             "version": self.version,
             "id": self.id,
@@ -104,7 +120,7 @@ class Event:
 
 
 def event_of(run_id: str, plan: Plan, announce: Announce) -> Event:
-    """The public form of a machine's announcement."""
+    """Convert an announcement of the protocol state machine to a public `Event`."""
     step = announce.step
     verdict = verdict_of(announce.certificate) if announce.certificate is not None else None
     return Event(
@@ -123,7 +139,7 @@ def event_of(run_id: str, plan: Plan, announce: Announce) -> Event:
 
 
 def verdict_of(certificate: Certificate) -> VerificationResult:
-    """The verdict that a certificate holds, with what the verifier said beside it."""
+    """Convert a certificate and the verifier's remarks to a `VerificationResult`."""
     remarks = certificate.remarks or _NO_REMARKS
     return VerificationResult(
         certificate.passed,

@@ -1,6 +1,4 @@
-"""Optional dependencies: the modules that each extra provides, and the error for an extra that is
-not installed.
-"""
+"""Optional dependencies: the modules of each extra, and checks that they are installed."""
 
 from __future__ import annotations
 
@@ -59,8 +57,14 @@ def missing_modules(extra: str) -> list[str]:
 
 
 def describe_missing(feature: str, *extras: str) -> str:
-    """Return a message with the command that installs the missing extras, or an empty string if all
-    are installed.
+    """Describe how to install missing extras.
+
+    Args:
+        feature: The subject of the message, such as "GroundingVerifier".
+        *extras: Keys of `EXTRAS`.
+
+    Returns:
+        A message with the install command, or "" if all extras are installed.
     """
     missing = {extra: modules for extra in extras if (modules := missing_modules(extra))}
     if not missing:
@@ -86,7 +90,12 @@ def require_extra(feature: str, *extras: str) -> None:
 
 @contextmanager
 def importing_extra(feature: str, extra: str) -> Iterator[None]:
-    """Convert a missing module in a block of imports into `MissingExtra`."""
+    """Convert a missing module in a block of imports into `MissingExtra`.
+
+    Args:
+        feature: The subject of the error message.
+        extra: The key of `EXTRAS` that provides the modules.
+    """
     try:
         yield
     except ModuleNotFoundError as error:

@@ -1,5 +1,6 @@
-"""The limits, budgets and prices that users can set, with their validation. Internal limits are
-constants next to their code.
+"""The limits, budgets and prices that users can set.
+
+Internal limits are constants next to the code that uses them.
 """
 
 from __future__ import annotations
@@ -30,10 +31,18 @@ OnUndecided = Literal["ask", "fail"]
 
 @dataclass(frozen=True)
 class RetryPolicy:
-    """How often a step is tried again, and after what delay (seconds).
+    """The number of retries for a step, and the exponential backoff between them.
 
-    The default is 2 retries, 3 is the advised maximum: retries never lower the share of wrong
-    outputs among what is committed.
+    More than 3 retries are not recommended, because retries never lower the share of wrong outputs
+    among the committed ones.
+
+    Attributes:
+        max_retries: The number of retries after the first attempt.
+        base_delay: The delay before the first retry, in seconds. It doubles with each retry.
+        max_delay: The maximum delay, in seconds.
+
+    Raises:
+        InvalidConfig: A value is negative or not a number.
     """
 
     max_retries: int = 2
@@ -43,11 +52,19 @@ class RetryPolicy:
     def __post_init__(self) -> None:
         numbers = (self.max_retries, self.base_delay, self.max_delay)
         if not all(isinstance(one, (int, float)) and one >= 0 for one in numbers):
-            raise InvalidConfig(f"a retry policy takes numbers from 0 up, not {self!r}")
+            raise InvalidConfig(
+                f"The fields of RetryPolicy must be non-negative numbers, got {self!r}."
+            )
 
     def delay_for(self, attempt: int) -> float:
-        """Seconds to wait before `attempt`: 0 for attempt 0, then base_delay * 2^(attempt-1),
-        capped at max_delay.
+        """Return the delay before an attempt, in seconds.
+
+        Args:
+            attempt: The number of the attempt, starting at 0.
+
+        Returns:
+            0 for the first attempt, and otherwise
+            ``base_delay * 2 ** (attempt - 1)``, capped at `max_delay`.
         """
         if attempt <= 0 or self.base_delay == 0:
             return 0.0
@@ -56,14 +73,22 @@ class RetryPolicy:
 
 @dataclass(frozen=True)
 class Budget:
-    """What one run may use over all its attempts, verdicts, crashes and resumes; None = not
-    limited.
+    """Limits on the total usage of one run, across retries, crashes and resumes.
 
-    `seconds` counts from admission, less the time in which the run was parked. `reserve` is what an
-    attempt and its verdicts may cost at the most; it is reserved before each dispatch, so that a
-    crash cannot hide spending. Tokens and money overshoot only by what the attempts in progress
-    cost beyond their reserves. Runs that a step begins share all but `attempts`, which is for each
-    run.
+    A field of None means no limit. Child runs share all limits with their parent except `attempts`,
+    which applies to each run separately. Tokens and dollars can exceed their limits only by the
+    amount that the attempts in flight spend beyond `reserve`.
+
+    Attributes:
+        attempts: The maximum number of attempts, summed over all steps.
+        tokens: The maximum number of tokens used by steps and verifiers.
+        usd: The maximum cost, in US dollars.
+        seconds: The maximum time since the run was submitted, excluding the time it spent waiting.
+        reserve: The expected maximum cost of one attempt and its verification. It is reserved
+            before each attempt starts, so that a crash cannot hide spending.
+
+    Raises:
+        InvalidConfig: A limit is negative or NaN, or `usd` is set and `reserve.usd` is None.
     """
 
     attempts: int | None = None
@@ -80,21 +105,30 @@ class Budget:
                     f"Budget.{name} must be a number, got nan. Leave it out for no limit."
                 )
             if value is not None and value < 0:
-                raise InvalidConfig(f"budget {name}={value} is negative; leave it out for no limit")
+                raise InvalidConfig(
+                    f"Budget.{name} must not be negative, got {value}. Leave it out for no limit."
+                )
         if self.usd is not None and self.reserve.usd is None:
             raise InvalidConfig(
-                "a budget in usd needs a reserve whose price is known: Budget(usd=..., "
-                "reserve=Cost(usd=...))"
+                "Budget.reserve must have a known price if Budget.usd is set. Use Budget(usd=..., "
+                "reserve=Cost(usd=...))."
             )
 
 
 @dataclass(frozen=True)
 class FreshCalibration:
-    """The requirements for the calibration of a model that may judge HIGH steps; see
-    `wrap(require_calibration=)`.
+    """The calibration that a model needs before it may verify HIGH steps.
 
-    `min_cases` and `min_recall` apply to each HIGH step. The lower bound of the measured recall
-    must reach `min_recall`.
+    Pass it as `wrap(require_calibration=)`.
+
+    Attributes:
+        max_age_days: The maximum age of the calibration, in days.
+        min_cases: The minimum number of calibration cases for each HIGH step.
+        min_recall: The minimum for the lower confidence bound of the recall on each HIGH step, from
+            0 to 1.
+
+    Raises:
+        InvalidConfig: A value is out of range.
     """
 
     max_age_days: float = 30.0
@@ -104,7 +138,8 @@ class FreshCalibration:
     def __post_init__(self) -> None:
         if self.max_age_days <= 0 or self.min_cases < 1 or not 0 <= self.min_recall <= 1:
             raise InvalidConfig(
-                f"a calibration has an age and cases over 0 and a recall from 0 to 1, not {self!r}"
+                "FreshCalibration must have a positive max_age_days and min_cases, and a "
+                f"min_recall from 0 to 1, got {self!r}."
             )
 
 
@@ -361,8 +396,13 @@ class Price:
         cache_read_tokens: int = 0,
         cache_write_tokens: int = 0,
     ) -> float:
-        """Return the cost of one call in US dollars. `input_tokens` includes the cache reads and
-        writes.
+        """Return the cost of one model call, in US dollars.
+
+        Args:
+            input_tokens: The number of input tokens, including cache reads and writes.
+            output_tokens: The number of output tokens.
+            cache_read_tokens: The number of input tokens read from the prompt cache.
+            cache_write_tokens: The number of input tokens written to the prompt cache.
         """
         read = self.input if self.cached_input is None else self.cached_input
         write = self.input if self.cache_write is None else self.cache_write

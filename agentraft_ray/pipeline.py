@@ -1,5 +1,6 @@
-"""What a user writes: tasks, steps and pipelines. Values and their validation only; running them is
-`runtime`'s business.
+"""Tasks, steps and pipelines, and the context that a step function receives.
+
+This module defines and validates them. The `runtime` package executes them.
 """
 
 from __future__ import annotations
@@ -56,14 +57,15 @@ Ts = TypeVarTuple("Ts")
 OnOutage = Literal["wait", "raise"]
 StepFunction = Callable[["StepContext"], Any]
 StepFn = StepFunction
-_spending = threading.Lock()
-_STEP_NAME_CHARS_MAX = 200
+_cost_lock = threading.Lock()
+_MAX_STEP_NAME_CHARS = 200
 _CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
 class Criticality(str, Enum):
-    """How far a step's output is escalated: LOW stops at the rules, MEDIUM asks the small model,
-    HIGH the large one.
+    """How thoroughly a tiered verifier checks a step's output.
+
+    LOW uses only the rules, MEDIUM also uses the small model, and HIGH also uses the large model.
     """
 
     LOW = "low"
@@ -73,9 +75,13 @@ class Criticality(str, Enum):
 
 @dataclass(frozen=True)
 class Task:
-    """The goal and inputs of a run. `inputs` must be plain data; `id` is the default run id.
+    """The goal and inputs of a run.
 
-    `parent` is set by `StepContext.run` to the id of the run that started this one.
+    Attributes:
+        goal: A description of what the run should achieve. Verifiers check outputs against it.
+        inputs: The input values, which must be plain data.
+        id: The default run id. A random id is generated if none is given.
+        parent: The id of the parent run. `StepContext.run` sets it for child runs.
     """
 
     goal: str
@@ -86,12 +92,12 @@ class Task:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vote:
-    """A vote among several samples of one step. The first output that leads all others by `margin`
-    votes wins, and is then verified.
+    """A vote among several samples of one step.
 
-    This is first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030). The
-    order of keys in a dict does not matter. Samples that raise or cannot be stored are discarded. A
-    vote does not help if most samples make the same mistake.
+    The first output that leads all others by `margin` votes wins, and is then verified. This is
+    first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030). The order of
+    keys in a dict does not matter. Samples that raise or cannot be stored are discarded. A vote
+    does not help if most samples make the same mistake.
 
     Attributes:
         margin: The lead that an output needs, and the number of samples that start concurrently.
@@ -115,13 +121,13 @@ class Vote:
 
 
 class _Keyed(Protocol[*Ts, T_co]):
-    """The function of a keyed effect."""
+    """An effect function that accepts an `idempotency_key` argument."""
 
     def __call__(self, *args: *Ts, idempotency_key: str) -> T_co: ...
 
 
 class EffectGuard(Protocol):
-    """An `agentraft_ray.Guard`. Guards depend on steps, so this module cannot import the class."""
+    """The interface of `agentraft_ray.Guard`, which cannot be imported here without a cycle."""
 
     async def run_unrecorded(
         self,
@@ -135,8 +141,9 @@ class EffectGuard(Protocol):
 
 
 class JournalOperations(Protocol):
-    """The operations that a step's context delegates to the runtime. `StepContext` documents them
-    and declares their result types.
+    """The operations that a step's context delegates to the runtime.
+
+    `StepContext` documents them and declares their result types.
     """
 
     def call(
@@ -191,7 +198,7 @@ class AttemptHost(Protocol):
 
 @dataclass
 class _BaseContext:
-    """The members that `StepContext` and `SyncStepContext` declare alike."""
+    """The members that `StepContext` and `SyncStepContext` have in common."""
 
     task: Task
     outputs: dict[str, Any] = field(default_factory=dict)
@@ -204,7 +211,7 @@ class _BaseContext:
     cost: Cost = FREE
     keys_of: str = field(default="", repr=False)
     host: AttemptHost | None = field(default=None, repr=False, compare=False)
-    # The table of `wrap(prices=)`.
+    # The prices given as `wrap(prices=)`.
     prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)
 
     @property
@@ -214,8 +221,9 @@ class _BaseContext:
 
     @property
     def idempotency_key(self) -> str:
-        """A key for this step that stays the same across crashes, retries and forks. A rollback or
-        `new_keys=True` changes it.
+        """An idempotency key for this step that is stable across crashes, retries and forks.
+
+        A rollback, or a fork with `new_keys=True`, changes the key.
         """
         return idempotency_key(self.keys_of or self.run_id, self.step_name, self.lineage)
 
@@ -241,8 +249,12 @@ class _BaseContext:
         self.add_cost(Cost.of(tokens, usd))
 
     def add_cost(self, cost: Cost) -> None:
-        """Charge the tokens and dollars of `cost`, like `spend`. Both methods are thread-safe."""
-        with _spending:
+        """Charge the tokens and dollars of `cost`, like `spend`. Both methods are thread-safe.
+
+        Args:
+            cost: The usage to charge.
+        """
+        with _cost_lock:
             self.cost = self.cost + Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
         if self.host is not None:
             self.host.note_cost(cost)
@@ -250,8 +262,7 @@ class _BaseContext:
 
 @dataclass
 class StepContext(_BaseContext):
-    """The argument of a step function: the step's inputs, and the operations that its journal
-    records.
+    """The argument of a step function: the step's inputs and its recorded operations.
 
     After an interruption the step function runs again from the top, and recorded operations return
     their recorded outcomes. The code between them must therefore be deterministic, given the step's
@@ -348,8 +359,7 @@ class StepContext(_BaseContext):
         rate_limit: str | None = None,
         **unknown: Never,
     ) -> Any:
-        """Call `fn(*args, **kwargs)` and record the outcome, or return the outcome that is already
-        recorded.
+        """Call a function and record its outcome, or return the outcome that is already recorded.
 
         Use this for work that is safe to repeat, such as a model request or a search. The call is
         identified by the enclosing call, its name, its arguments and its order among equal calls.
@@ -372,6 +382,7 @@ class StepContext(_BaseContext):
             rate_limit: A key of ``wrap(rate_limits=)``. Each run of `fn` waits for that limit,
                 which counts toward neither `timeout_s` nor the step's timeout. Report tokens with
                 `spend`.
+            **unknown: Always rejected. Pass keyword arguments for `fn` in `kwargs`.
 
         Returns:
             The result of `fn`.
@@ -384,8 +395,8 @@ class StepContext(_BaseContext):
             TypeError: The call needs `name`, or an option is invalid.
         """
         _reject_keywords("call", unknown)
-        if self.host is None:  # a step that is called by hand, as in its tests
-            return _by_hand(partial(fn, **kwargs or {}), args)
+        if self.host is None:  # The step was called directly, for example by a unit test.
+            return _call_unrecorded(partial(fn, **kwargs or {}), args)
         return self.host.journal.call(
             fn,
             args,
@@ -476,8 +487,9 @@ class StepContext(_BaseContext):
         guard: EffectGuard | None = None,
         **unknown: Never,
     ) -> Any:
-        """Perform an effect, such as a payment, once in the run. Later requests for it return the
-        recorded outcome.
+        """Perform an effect, such as a payment, once in the run.
+
+        Later requests for the same effect return the recorded outcome.
 
         The start is recorded before `fn` runs. After a crash, a timeout or another ambiguous
         failure, a keyed effect runs again with the same key. For an effect without a key, a human
@@ -493,6 +505,7 @@ class StepContext(_BaseContext):
                 deduplicates requests.
             guard: A guard whose rules must pass first. It must list `fn` or `name` among its
                 effects.
+            **unknown: Always rejected. Pass keyword arguments for `fn` in `kwargs`.
 
         Returns:
             The result of `fn`. **If a human confirms an unkeyed effect whose result was lost, the
@@ -515,8 +528,8 @@ class StepContext(_BaseContext):
                 **({"idempotency_key": self.idempotency_key} if keyed else {}),
             }
             if guard is not None:
-                return _by_hand(guard.run_unrecorded, (name, fn, args, keywords, self.task))
-            return _by_hand(partial(fn, **keywords), args)
+                return _call_unrecorded(guard.run_unrecorded, (name, fn, args, keywords, self.task))
+            return _call_unrecorded(partial(fn, **keywords), args)
         return self.host.journal.once(name, fn, args, kwargs or {}, keyed=keyed, guard=guard)
 
     @overload
@@ -585,7 +598,9 @@ class StepContext(_BaseContext):
                 `Limits.max_payload_bytes`.
         """
         if self.host is None:
-            raise AgentRaftError(f"{question!r:.200} cannot be asked outside of a run")
+            raise AgentRaftError(
+                f"ctx.ask() must be called inside a run. The question was {question!r:.200}."
+            )
         return self.host.journal.ask(question, options, schema, default, timeout_s, key)
 
     @overload
@@ -618,13 +633,13 @@ class StepContext(_BaseContext):
             OutputMismatch: The output does not match `returns`.
         """
         if self.host is None:
-            raise AgentRaftError(f"a step cannot run pipeline {pipeline.name!r} outside of a run")
+            raise AgentRaftError(
+                f"ctx.run() must be called inside a run. The child pipeline was {pipeline.name!r}."
+            )
         return self.host.journal.run(pipeline, task, returns)
 
     def now(self) -> Coroutine[Any, Any, float]:
-        """Return the time in seconds since the epoch. It is recorded, so a replay returns the same
-        time.
-        """
+        """Return the time in seconds since the epoch, recorded so that a replay returns it too."""
         return self.call(time.time, name="now")
 
     def random(self) -> Coroutine[Any, Any, float]:
@@ -636,8 +651,7 @@ if TYPE_CHECKING:
 
     @dataclass
     class SyncStepContext(_BaseContext):
-        """The annotation for the argument of a `def` step, in which the operations of `StepContext`
-        block and return their value.
+        """The type of a sync step's context, whose operations block and return their value.
 
         At run time this is the same class as `StepContext`. Do not use it for an `async def` step.
         """
@@ -702,7 +716,9 @@ if TYPE_CHECKING:
             kind: Literal["tool", "model"] = "tool",
             rate_limit: str | None = None,
         ) -> T: ...
-        def call(self, *_: Any, **__: Any) -> Any: ...  # type: ignore[misc]
+        def call(self, *_: Any, **__: Any) -> Any:
+            """Call a function and record its outcome. See `StepContext.call`."""
+            ...  # type: ignore[misc]
 
         @overload
         def once(
@@ -770,7 +786,9 @@ if TYPE_CHECKING:
             keyed: bool = False,
             guard: EffectGuard | None = None,
         ) -> T: ...
-        def once(self, *_: Any, **__: Any) -> Any: ...  # type: ignore[misc]
+        def once(self, *_: Any, **__: Any) -> Any:
+            """Perform an effect once in the run. See `StepContext.once`."""
+            ...  # type: ignore[misc]
 
         @overload
         def ask(
@@ -803,17 +821,25 @@ if TYPE_CHECKING:
             timeout_s: float | None = None,
             key: str | None = None,
         ) -> Any: ...
-        def ask(self, *_: Any, **__: Any) -> Any: ...
+        def ask(self, *_: Any, **__: Any) -> Any:
+            """Ask a human a question and return the answer. See `StepContext.ask`."""
+            ...
 
         @overload
         def run(self, pipeline: Pipeline, task: Task, *, returns: type[T]) -> T: ...
         @overload
         def run(self, pipeline: Pipeline, task: Task, *, returns: object = Any) -> Any: ...
-        def run(self, *_: Any, **__: Any) -> Any: ...
+        def run(self, *_: Any, **__: Any) -> Any:
+            """Run a child pipeline and return its output. See `StepContext.run`."""
+            ...
 
-        def now(self) -> float: ...
+        def now(self) -> float:
+            """Return the recorded time in seconds since the epoch. See `StepContext.now`."""
+            ...
 
-        def random(self) -> float: ...
+        def random(self) -> float:
+            """Return a recorded random number in [0, 1). See `StepContext.random`."""
+            ...
 
 else:
     SyncStepContext = StepContext
@@ -830,9 +856,10 @@ def _reject_keywords(method: str, unknown: Mapping[str, object]) -> None:
         )
 
 
-def _by_hand(fn: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    """The call of a step without a host: something to await where an event loop runs, and else the
-    result.
+def _call_unrecorded(fn: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    """Call `fn` without recording it, for a step that is called outside a run.
+
+    Return an awaitable if an event loop is running, and the result otherwise.
     """
 
     async def called() -> Any:
@@ -847,7 +874,7 @@ def _by_hand(fn: Callable[..., Any], args: tuple[Any, ...]) -> Any:
 
 
 class AnyVerifier(Protocol):
-    """What `Step(verifier=)` takes: any `Verifier`."""
+    """The interface of `Verifier`, as accepted by `Step(verifier=)`."""
 
     @property
     def identity(self) -> str: ...
@@ -857,18 +884,35 @@ class AnyVerifier(Protocol):
 
 @dataclass
 class Step:
-    """One step: a function of a `StepContext` (sync or async), and how it is judged, retried and
-    placed.
+    """A step of a pipeline: a function and the settings for verifying, retrying and placing it.
 
-    `verifier` judges this step beside the pipeline's verifier; both must pass. `needs_approval`: a
-    person must approve the output before it is committed; a function of the output says for which
-    ones. `may_be_empty`: an empty output, such as a list without items, can be right; else
-    verifiers reject it.
+    Attributes:
+        name: The name of the step, unique in its pipeline. It has 1 to 200 printable characters.
+        fn: A sync or async function that takes a `StepContext` and returns the step's output.
+        goal: A description of what the step should achieve. Verifiers check the output against it.
+        criticality: How thoroughly a tiered verifier checks the output.
+        max_retries: The number of retries. Defaults to `wrap(max_retries=)`.
+        after: The names of the steps that this step depends on. Defaults to the step listed before
+            it. Pass `()` for no dependencies.
+        timeout_s: The time limit for one attempt, in seconds.
+        max_errors: A separate number of retries for exceptions and timeouts. By default they count
+            toward `max_retries`.
+        needs_approval: Whether a human must approve the output before it is committed, or a
+            function of the output that decides this.
+        approve_before: Whether a human must approve the step before it runs.
+        vote: Runs several samples in each attempt and verifies the winning output. See `Vote`.
+        version: Part of the pipeline's fingerprint. Change it when the function's behavior changes.
+        isolate: Pass "process" to run the step in a separate process. Requires a cluster.
+        num_cpus: The number of CPUs that Ray reserves for the step. Requires a cluster.
+        num_gpus: The number of GPUs that Ray reserves for the step. Requires a cluster.
+        resources: The custom Ray resources that the step needs. Requires a cluster.
+        verifier: An additional verifier for this step. Both it and the pipeline's verifier must
+            pass the output.
+        may_be_empty: Whether an empty output, such as an empty list, is valid. Otherwise verifiers
+            reject it.
 
-    `after` names the steps it needs (default: the one listed before it; `()`: none). `max_errors`
-    gives raises and time-outs a budget of their own. `version` is the part of the fingerprint that
-    you change when the function changes its meaning. `vote` runs several samples of each attempt,
-    and verifies the output that wins.
+    Raises:
+        InvalidPipeline: A field is invalid.
     """
 
     name: str
@@ -893,35 +937,38 @@ class Step:
     def __post_init__(self) -> None:
         if callable(self.name):
             raise InvalidPipeline(
-                f"a step has its name first: write Step({_name_of(self.name)!r}, "
-                f"{_name_of(self.name)})"
+                "The first argument of Step must be its name, got a function. Use "
+                f"Step({_name_of(self.name)!r}, {_name_of(self.name)})."
             )
         if (
             not isinstance(self.name, str)
             or not self.name
-            or len(self.name) > _STEP_NAME_CHARS_MAX
+            or len(self.name) > _MAX_STEP_NAME_CHARS
             or _CONTROL.search(self.name)
         ):
             raise InvalidPipeline(
-                f"step name {self.name!r} must be 1 to {_STEP_NAME_CHARS_MAX} printable characters"
+                f"A step name must be 1 to {_MAX_STEP_NAME_CHARS} printable characters, got "
+                f"{self.name!r}."
             )
         if not callable(self.fn):
             raise InvalidPipeline(
-                f"step {self.name!r}: fn must be a function of the step context, not "
-                f"{type(self.fn).__name__}"
+                f"step {self.name!r}: fn must be a function that takes the step context, got "
+                f"{type(self.fn).__name__}."
             )
         if not _takes_context(self.fn):
             raise InvalidPipeline(
-                f"step {self.name!r}: its function is called with one argument, the step context"
+                f"step {self.name!r}: fn must be callable with one argument, the step context."
             )
         for name in ("max_retries", "max_errors", "timeout_s"):
             value = getattr(self, name)
             if value is not None and value < 0:
-                raise InvalidPipeline(f"step {self.name!r}: {name}={value} must not be negative")
+                raise InvalidPipeline(
+                    f"step {self.name!r}: {name} must not be negative, got {value}."
+                )
         if self.timeout_s == 0:
             raise InvalidPipeline(
-                f"step {self.name!r}: timeout_s=0 leaves no time to run; leave it out for no "
-                "time-out"
+                f"step {self.name!r}: timeout_s must be positive, got 0. Leave it out for no "
+                "timeout."
             )
         if self.vote is not None and not isinstance(self.vote, Vote):
             raise InvalidPipeline(
@@ -933,10 +980,18 @@ class Step:
             self.after = (self.after,)
 
     def __call__(self, ctx: StepContext | SyncStepContext) -> Any:
+        """Call the step's function directly, without verifying its output."""
         return self.fn(cast("Any", ctx))  # both annotations name the same class
 
     async def execute(self, ctx: StepContext | SyncStepContext) -> Any:
-        """What the function returns, sync or async, without a verdict: for tests of a step."""
+        """Run the step's sync or async function without verification, for use in unit tests.
+
+        Args:
+            ctx: The context to pass to the function.
+
+        Returns:
+            The function's output.
+        """
         output = self(ctx)
         return await output if inspect.isawaitable(output) else output
 
@@ -969,8 +1024,13 @@ def step(
     name: str | None = None, **options: Unpack[StepOptions]
 ) -> Callable[[AnyStepFunction], Step]: ...
 def step(name: Any = None, **options: Unpack[StepOptions]) -> Any:
-    """Make a `Step` of a function:
-    ``@step``, ``@step()`` or ``@step("name", goal=..., criticality=...)``.
+    """Turn a function into a `Step`.
+
+    Use it as ``@step``, ``@step()`` or ``@step("name", goal=..., criticality=...)``.
+
+    Args:
+        name: The name of the step. Defaults to the function's name.
+        **options: The other fields of `Step`.
 
     >>> @step(goal="Say hello")
     ... def greet(ctx): return "Hello."
@@ -986,12 +1046,12 @@ def _name_of(fn: Any) -> str:
     return str(getattr(fn, "__name__", type(fn).__name__))
 
 
-# It is parsed from text, with a copy of `sys.modules`.
+# Inspecting a built-in is slow: its signature is parsed from text, with a copy of `sys.modules`.
 _builtin_signature = lru_cache(maxsize=16)(inspect.signature)
 
 
 def _takes_context(fn: Any) -> bool:
-    """Whether `fn` can be called with one argument; True where Python does not know its parameters."""
+    """Return True if `fn` accepts one positional argument, or if its signature is unknown."""
     try:
         signature = _builtin_signature(fn) if inspect.isbuiltin(fn) else inspect.signature(fn)
     except (NameError, TypeError, ValueError):
@@ -1004,7 +1064,7 @@ def _takes_context(fn: Any) -> bool:
 
 
 class OutputCodec(Protocol):
-    """Converts the output of one step to and from its stored form."""
+    """A codec that converts the output of one step to and from its stored form."""
 
     def encode(self, value: Any, /) -> bytes: ...
 
@@ -1012,13 +1072,19 @@ class OutputCodec(Protocol):
 
 
 class Pipeline:
-    """Steps in the order of their edges: a chain, or a DAG where steps say `after=`. The output of
-    a run is that of the step listed last.
+    """A chain of steps, or a directed acyclic graph if steps declare `after=`.
 
-    `on_undecided` = what happens to an output that verifiers cannot settle: "ask" a person, or
-    "fail" at once if no person is available.
+    The output of a run is the output of the step that is listed last.
 
-    Raises InvalidPipeline for no steps, duplicate names, an unknown `after`, or a cycle.
+    Args:
+        steps: The steps. A plain function becomes a step with the function's name.
+        name: The name of the pipeline.
+        on_undecided: Whether to ask a human ("ask") or to fail the run immediately ("fail") when
+            the verifiers cannot decide on an output.
+
+    Raises:
+        InvalidPipeline: There are no steps, two steps have the same name, or `after` names an
+            unknown step or forms a cycle.
 
     >>> Pipeline([lambda ctx: 1, Step("b", lambda ctx: 2)]).parents(1)
     (0,)
@@ -1040,11 +1106,11 @@ class Pipeline:
             item if isinstance(item, Step) else Step(_name_of(item), item) for item in steps
         )
         if not self._block:
-            raise InvalidPipeline(f"pipeline {name!r} has no steps")
+            raise InvalidPipeline(f"pipeline {name!r} has no steps. Pass at least one.")
         self._index = self._index_names()
         self._parents = tuple(self._parents_of(position) for position in range(len(self._block)))
         self._children = self._invert()
-        self._refuse_cycles()
+        self._reject_cycles()
 
     @classmethod
     def repeat(
@@ -1055,26 +1121,38 @@ class Pipeline:
         *,
         on_undecided: OnUndecided = "ask",
     ) -> Pipeline:
-        """A chain of `times` copies of a step or of a block of steps, named
-        ``name[0]``, ``name[1]`` ..., generated, not listed.
+        """Return a chain that repeats a step, or a block of steps, a number of times.
+
+        The copies are named ``step[0]``, ``step[1]`` and so on. They are generated on access, so a
+        long chain needs no extra memory.
+
+        Args:
+            steps: The step or steps to repeat. They must not set `after`.
+            times: The number of repetitions.
+            name: The name of the pipeline.
+            on_undecided: See `Pipeline`.
+
+        Raises:
+            InvalidPipeline: `times` is less than 1, or a step sets `after`.
         """
         block = [steps] if isinstance(steps, Step) else list(steps)
         if times < 1:
-            raise InvalidPipeline(f"pipeline {name!r}: times={times} must be at least 1")
+            raise InvalidPipeline(f"pipeline {name!r}: times must be at least 1, got {times}.")
         if any(item.after is not None for item in block):
             raise InvalidPipeline(
-                f"pipeline {name!r}: a repeated block is a chain; its steps take no after="
+                f"pipeline {name!r}: repeated steps always form a chain, so they must not set "
+                "after=."
             )
-        made = cls(block, name, on_undecided=on_undecided)
-        made.repeats = times
-        return made
+        repeated = cls(block, name, on_undecided=on_undecided)
+        repeated.repeats = times
+        return repeated
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "output_types": None}
 
     @property
     def block(self) -> tuple[Step, ...]:
-        """The steps as they were given; a pipeline is `repeats` copies of it in a chain."""
+        """The steps as they were given. The pipeline is a chain of `repeats` copies of them."""
         return self._block
 
     def __len__(self) -> int:
@@ -1085,28 +1163,44 @@ class Pipeline:
 
     @property
     def steps(self) -> Sequence[Step]:
-        """All steps by position; those of a repeated pipeline are made when they are looked at."""
+        """All steps, by position. The steps of a repeated pipeline are generated on access."""
         return self._block if self.repeats == 1 else _Repeated(self)
 
     def step_at(self, index: int) -> Step:
-        """The step as given for position `index`; in a repeated pipeline its name lacks the
-        ``[k]``, see `step_name`.
+        """Return the definition of the step at a position.
+
+        In a repeated pipeline, its name lacks the ``[k]`` suffix that `step_name` adds.
+
+        Args:
+            index: The position of the step, starting at 0.
         """
         return self._block[index % len(self._block)]
 
     def step_name(self, index: int) -> str:
-        """The unique name of the step at position `index`."""
+        """Return the unique name of the step at a position.
+
+        Args:
+            index: The position of the step, starting at 0.
+        """
         name = self._block[index % len(self._block)].name
         return name if self.repeats == 1 else f"{name}[{index // len(self._block)}]"
 
     def parents(self, index: int) -> tuple[int, ...]:
-        """Positions of the steps that the one at `index` needs."""
+        """Return the positions of the steps that a step directly depends on.
+
+        Args:
+            index: The position of the step, starting at 0.
+        """
         if self.repeats == 1:
             return self._parents[index]
         return (index - 1,) if index else ()
 
     def children(self, index: int) -> tuple[int, ...]:
-        """Positions of the steps that need the one at `index`."""
+        """Return the positions of the steps that directly depend on a step.
+
+        Args:
+            index: The position of the step, starting at 0.
+        """
         if self.repeats == 1:
             return self._children[index]
         return (index + 1,) if index + 1 < len(self) else ()
@@ -1116,8 +1210,8 @@ class Pipeline:
         for position, item in enumerate(self._block):
             if item.name in index:
                 raise InvalidPipeline(
-                    f"pipeline {self.name!r} has two steps named {item.name!r}; give each a "
-                    "unique name"
+                    f"pipeline {self.name!r} has two steps named {item.name!r}. Give each step a "
+                    "unique name."
                 )
             index[item.name] = position
         return index
@@ -1129,8 +1223,8 @@ class Pipeline:
         unknown = [name for name in item.after if name not in self._index]
         if unknown:
             raise InvalidPipeline(
-                f"step {item.name!r} is after {unknown[0]!r}, which is no step of pipeline "
-                f"{self.name!r}"
+                f"step {item.name!r}: after must name steps of pipeline {self.name!r}, got "
+                f"{unknown[0]!r}."
             )
         return tuple(dict.fromkeys(self._index[name] for name in item.after))
 
@@ -1141,7 +1235,7 @@ class Pipeline:
                 children[parent].append(position)
         return tuple(map(tuple, children))
 
-    def _refuse_cycles(self) -> None:
+    def _reject_cycles(self) -> None:
         missing = [len(parents) for parents in self._parents]
         free = [position for position, count in enumerate(missing) if count == 0]
         seen = 0
@@ -1156,12 +1250,13 @@ class Pipeline:
                 repr(self._block[position].name) for position, count in enumerate(missing) if count
             )
             raise InvalidPipeline(
-                f"pipeline {self.name!r} has a cycle among {stuck}; remove one `after`"
+                f"pipeline {self.name!r} has a cycle among {stuck}. Remove one of their after= "
+                "dependencies."
             )
 
 
 class _Repeated(Sequence[Step]):
-    """The steps of a repeated pipeline, made on access."""
+    """The steps of a repeated pipeline, generated on access."""
 
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline

@@ -1,6 +1,4 @@
-"""The result of a run: `RunResult`, one `StepRun` per step, and how both follow from the state of
-its log.
-"""
+"""`RunResult` and `StepRun`, and the functions that derive them from the state of a run."""
 
 from __future__ import annotations
 
@@ -43,11 +41,11 @@ __all__ = [
     "last_error",
     "result_of",
     "result_with",
-    "standing_of",
+    "status_result_of",
     "steps_of",
 ]
 
-_MAX_RESULT_STEPS = 10_000  # the result of a longer pipeline reads its steps from the log
+_MAX_RESULT_STEPS = 10_000  # The result of a longer pipeline reads its steps from the log.
 
 
 RunStatusName = Literal["succeeded", "failed", "cancelled", "waiting", "running"]
@@ -57,18 +55,23 @@ _MAX_HTML_ROWS = 20
 
 
 class StepRun:
-    """How one step went. `attempts` = the number really made; `elapsed_ms` of the attempt that was
-    committed, its verdict included.
+    """The outcome of one step in a run.
 
-    `output` is decoded at each access, so that changes of one copy stay there; None if nothing is
-    committed. `error` = why the last attempt of a step that is not committed failed, with file and
-    line where it raised; `traceback` is that of what it raised, cut to a bounded length. Both are
-    "" where nothing failed.
+    Attributes:
+        index: The position of the step in the pipeline.
+        name: The name of the step.
+        status: "committed", "failed", "waiting" or "pending".
+        attempts: The number of attempts that ran.
+        elapsed_ms: The duration of the committed attempt and its verification, in milliseconds.
+        cost: The cost that was recorded with the commit.
+        error: Why the last attempt of an uncommitted step failed, with the file and line if it
+            raised an exception. It is "" if nothing failed.
+        traceback: The truncated traceback of that exception, or "".
     """
 
     __slots__ = (
-        "_judged",
         "_load",
+        "_load_verdict",
         "attempts",
         "cost",
         "elapsed_ms",
@@ -85,7 +88,7 @@ class StepRun:
         name: str,
         status: str,
         attempts: int,
-        judged: Callable[[], VerificationResult] | None = None,
+        load_verdict: Callable[[], VerificationResult] | None = None,
         elapsed_ms: float = 0.0,
         cost: Cost = FREE,
         load: Callable[[], Any] | None = None,
@@ -96,7 +99,7 @@ class StepRun:
         self.name = name
         self.status = status
         self.attempts = attempts
-        self._judged = judged
+        self._load_verdict = load_verdict
         self.elapsed_ms = elapsed_ms
         self.cost = cost
         self._load = load
@@ -105,17 +108,20 @@ class StepRun:
 
     @property
     def verification(self) -> VerificationResult | None:
-        """The last verdict: the passing one of a committed step, the last rejection of a failed
-        one, what a person is to decide about.
+        """The latest verdict on the step's output, or None if there is none.
+
+        This is the passing verdict of a committed step, the last rejection of a failed step, or the
+        verdict that awaits a human's decision.
         """
-        return self._judged() if self._judged is not None else None
+        return self._load_verdict() if self._load_verdict is not None else None
 
     @property
     def output(self) -> Any:
+        """The committed output, or None. Each access decodes a new copy."""
         return self._load() if self._load is not None else None
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the step as plain data for JSON. `output` is None unless the step is committed."""
+        """Return the step as a JSON-compatible dict. `output` is None unless it is committed."""
         return {
             "index": self.index,
             "name": self.name,
@@ -130,16 +136,14 @@ class StepRun:
         }
 
     def __reduce__(self) -> Any:
-        """A copy, also one for another process, holds the verdict and the output themselves, not
-        where to read them.
-        """
-        judged, load = partial(_itself, self.verification), partial(_itself, self.output)
+        """Pickle the verdict and output by value, instead of the functions that load them."""
+        load_verdict, load = partial(_identity, self.verification), partial(_identity, self.output)
         values = (
             self.index,
             self.name,
             self.status,
             self.attempts,
-            judged,
+            load_verdict,
             self.elapsed_ms,
             self.cost,
             load,
@@ -156,7 +160,7 @@ class StepRun:
         )
 
 
-def _itself(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -166,20 +170,33 @@ def _cost(cost: Cost) -> dict[str, Any]:
 
 @dataclass
 class RunResult:
-    """The outcome of a run. `status` "waiting" = parked on `waiting_for`, to be resumed; "running"
-    = not at an end yet, seen from outside while its owner works or after that died; every other
-    status is final.
+    """The outcome of a run, or its current state if it has not finished.
 
-    `output` is that of the step listed last, also where the pipeline is a graph with several ends;
-    the others are in `steps`. `error` is "ErrorClass: message" or None. `rollbacks` counts how
-    often a rejected output was discarded and the run went back to a checkpoint. `reliability` =
-    committed steps / steps of the pipeline. `resume_at` = seconds since the epoch when the wait may
-    be over, None if unknown; a submitted run then resumes by itself.
-
-    `effects` lists the effects that the run and its child runs have started, whatever the status of
-    the run. An effect with the status "unknown" may have happened. `blocked` lists their calls that
-    a guard blocked or a human refused, and those that a guard in shadow mode would have blocked.
-    `is_generated` is set if a step has made a model call. `totals` is for internal use.
+    Attributes:
+        task_id: The id of the run.
+        success: Whether the run has succeeded.
+        output: The output of the step that is listed last, even if the pipeline has several final
+            steps. The other outputs are in `steps`.
+        steps: The outcome of each step, in pipeline order.
+        rollbacks: How often a rejected output was discarded and the run returned to a checkpoint.
+        elapsed_ms: The elapsed time, in milliseconds.
+        error: The error as "ErrorClass: message", or None.
+        status: "succeeded", "failed" and "cancelled" are final. A "waiting" run can be resumed. A
+            "running" run is still being executed, or its owner has died.
+        waiting_for: The conditions for which a waiting run is waiting.
+        verified_count: The number of committed steps.
+        steps_total: The number of steps in the pipeline.
+        cost: The total cost of the run's attempts and verdicts.
+        error_kind: The name of the exception class that `raise_for_error` raises.
+        error_fields: The fields of that exception.
+        resume_at: When the wait may end, in seconds since the epoch, or None if that is unknown. A
+            submitted run resumes automatically at that time.
+        effects: The effects that the run and its child runs have started, whatever the status of
+            the run. An effect with the status "unknown" may have happened.
+        blocked: The calls that a guard blocked, that a human denied, or that a guard in shadow mode
+            would have blocked.
+        is_generated: Whether any step has made a model call.
+        totals: For internal use.
     """
 
     task_id: str
@@ -204,16 +221,17 @@ class RunResult:
 
     @property
     def run_id(self) -> str:
+        """The id of the run. An alias of `task_id`."""
         return self.task_id
 
     @property
     def is_parked(self) -> bool:
-        """Whether the run was suspended; a result that only says that the store was lost is not."""
+        """Whether the run is waiting for a recorded condition, rather than after a store error."""
         return self.status == "waiting" and not issubclass(self._error_class, errors.StoreError)
 
     @property
     def waits(self) -> tuple[Wait, ...]:
-        """`waiting_for` as values with a `kind`.
+        """The entries of `waiting_for`, parsed into `Wait` objects.
 
         >>> RunResult("tides", False, waiting_for=("approval:publish",)).waits[0].kind
         'approval'
@@ -222,13 +240,12 @@ class RunResult:
 
     @property
     def reliability(self) -> float:
+        """The fraction of the pipeline's steps that are committed, from 0 to 1."""
         return self.verified_count / self.steps_total if self.steps_total else 0.0
 
     @property
     def failed_step(self) -> StepRun | None:
-        """The step at which the run failed: rejected, raised, refused by a person, or short of
-        budget. None for a run that did not fail.
-        """
+        """The step at which the run failed, or None if the run has not failed."""
         index = self.error_fields.get("step_index") if self.status == "failed" else None
         if index is not None and index < len(self.steps):
             step: StepRun = self.steps[index]
@@ -236,7 +253,7 @@ class RunResult:
         return None
 
     def summary(self) -> dict[str, Any]:
-        """The run on one line, as plain data; `to_dict` has all of it."""
+        """Return a short summary of the run as a dict. See `to_dict` for the full result."""
         return {
             "task_id": self.task_id,
             "success": self.success,
@@ -248,11 +265,10 @@ class RunResult:
         }
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the result as plain data for JSON, including the committed output of every step,
-        whatever its class.
+        r"""Return the result as a JSON-compatible dict, including every committed output.
 
         >>> import json
-        >>> json.dumps(RunResult("tides", True, output=b"\\x00").to_dict()["output"])
+        >>> json.dumps(RunResult("tides", True, output=b"\x00").to_dict()["output"])
         '{"base64": "AA=="}'
         """
         return {
@@ -311,7 +327,11 @@ class RunResult:
         return found
 
     def raise_for_error(self) -> None:
-        """Raise what `error` names, with its fields; nothing for a run that succeeded."""
+        """Raise the exception that `error` describes, unless the run has succeeded.
+
+        Raises:
+            AgentRaftError: The subclass that `error_kind` names, with `error_fields` as its fields.
+        """
         if self.success:
             return
         raise self._error_class(
@@ -319,11 +339,11 @@ class RunResult:
         )
 
 
-# --- from the state of a run to its result ---
+# Deriving a result from the state of a run.
 
 
 class ReadableOutputs(Protocol):
-    """What a result reads of a run; see `runtime.outputs.RunOutputs`."""
+    """The interface through which a result reads a run. See `runtime.outputs.RunOutputs`."""
 
     def value(self, step: int) -> Any: ...
 
@@ -337,15 +357,16 @@ class ReadableOutputs(Protocol):
 
 
 class Commits:
-    """The verdict and cost of every present commit of a run, gathered record by record; nothing for
-    very long runs.
+    """The certificate and cost of each committed step, collected from a run's records.
+
+    Nothing is collected for a very long pipeline, to bound memory use.
     """
 
     def __init__(self) -> None:
         self._by_step: dict[int, tuple[Certificate, Cost]] | None = {}
 
     def note(self, record: Record) -> None:
-        """Process one more record of the log."""
+        """Update the commits with the next record of the log."""
         if self._by_step is None:
             return
         if type(record) is StepCommitted:
@@ -357,20 +378,20 @@ class Commits:
             self.expect(len(record.plan.block) * record.plan.repeats)
 
     def expect(self, steps: int) -> None:
-        """Say how long the run is, where its admission is not read from the log."""
+        """Set the number of steps, and stop collecting commits if there are too many."""
         if steps > _MAX_RESULT_STEPS:
             self._by_step = None
 
     @property
     def by_step(self) -> dict[int, tuple[Certificate, Cost]] | None:
-        """Step -> (certificate, cost), or None for a run too long to keep."""
+        """The certificate and cost by step position, or None for a very long pipeline."""
         return self._by_step
 
 
 async def result_of(
     state: RunState, outputs: ReadableOutputs, commits: Commits, started: float
 ) -> RunResult:
-    """The result of a run by its current log; `started` = `time.perf_counter()` at its start."""
+    """Return a run's current result. `started` is the `time.perf_counter()` at its start."""
     last, has_output = (
         state.plan.size - 1,
         state.finished is not None and state.finished.outcome == "succeeded",
@@ -394,10 +415,11 @@ def result_with(
     started: float,
     output: bytes | None,
 ) -> RunResult:
-    """Return `result_of` without the effects, which need the store. `output` is the encoded output
-    of a run that has succeeded.
+    """Return a run's result without its effects, which require a store read.
+
+    `output` is the encoded output of a run that has succeeded.
     """
-    result = standing_of(state)
+    result = status_result_of(state)
     result.totals = RunTotals.of(state).with_output(output)
     result.elapsed_ms = (time.perf_counter() - started) * 1000.0
     if output is not None:
@@ -407,17 +429,18 @@ def result_with(
 
 
 def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
-    """Set the effects and blocked calls of a result. The error of a failed or cancelled run then
-    mentions the effects that stand.
+    """Set the effects and blocked calls of a result.
+
+    The error of a failed or cancelled run is extended to name the effects that were not undone.
     """
     result.effects = tuple(action for action in actions if not isinstance(action, BlockedAction))
     result.blocked = tuple(action for action in actions if isinstance(action, BlockedAction))
-    standing = [effect.name for effect in result.effects if effect.status != "failed"]
-    if standing and result.status in ("failed", "cancelled"):
-        names = ", ".join(map(repr, standing[:_MAX_NAMED_EFFECTS]))
+    not_undone = [effect.name for effect in result.effects if effect.status != "failed"]
+    if not_undone and result.status in ("failed", "cancelled"):
+        names = ", ".join(map(repr, not_undone[:_MAX_NAMED_EFFECTS]))
         more = (
-            f" and {len(standing) - _MAX_NAMED_EFFECTS} more"
-            if len(standing) > _MAX_NAMED_EFFECTS
+            f" and {len(not_undone) - _MAX_NAMED_EFFECTS} more"
+            if len(not_undone) > _MAX_NAMED_EFFECTS
             else ""
         )
         verb = (
@@ -429,7 +452,7 @@ def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
 
 
 def steps_of(state: RunState, outputs: ReadableOutputs, commits: Commits) -> Sequence[StepRun]:
-    """How each step went; those of a run too long to hold are read from the log on access."""
+    """Return the outcome of each step. A very long run reads them from the log on access."""
     if commits.by_step is None:
         return _LoggedSteps(state, outputs)
     return [
@@ -438,8 +461,8 @@ def steps_of(state: RunState, outputs: ReadableOutputs, commits: Commits) -> Seq
     ]
 
 
-def standing_of(state: RunState) -> RunResult:
-    """The state of a run: its result without outputs, steps and elapsed time."""
+def status_result_of(state: RunState) -> RunResult:
+    """Return a run's result without its outputs, steps and elapsed time."""
     finished = state.finished
     result = RunResult(
         task_id=state.run_id,
@@ -467,9 +490,9 @@ def standing_of(state: RunState) -> RunResult:
             "since": state.waits_since,
         }
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(state.waits_since))
-        more = "" if state.parked == REOPENED else "; resume it when that has changed"
+        more = "" if state.parked == REOPENED else ". Resume it when that is resolved."
         result.error = (
-            f"{result.error_kind}: the run waits since {since} for "
+            f"{result.error_kind}: the run has been waiting since {since} for "
             f"{in_words(result.waiting_for)}{more}"
         )
     elif not result.success:
@@ -491,8 +514,9 @@ def error_result(
     started: float,
     commits: Commits | None = None,
 ) -> RunResult:
-    """The result of an epoch that ended without the log saying how: the store was lost. `commits` =
-    the known ones of its log.
+    """Return the result of a run that stopped without a recorded outcome after a store error.
+
+    `commits` holds the commits that were known at that time.
     """
     return RunResult(
         task_id=run_id,
@@ -533,9 +557,9 @@ def _step_run(
             cost,
             partial(outputs.value, step),
         )
-    proposal, judged = state.proposed.get(step), None
+    proposal, load_verdict = state.proposed.get(step), None
     if history.error_type:
-        judged = partial(
+        load_verdict = partial(
             VerificationResult.fail,
             ErrorType(history.error_type),
             hint=history.hint,
@@ -544,7 +568,7 @@ def _step_run(
             evidence=history.evidence,
         )
     if proposal is not None and proposal.certificate is not None:
-        judged = partial(verdict_of, proposal.certificate)
+        load_verdict = partial(verdict_of, proposal.certificate)
     ending = state.finished.error if state.finished is not None else None
     ended_here = ending is not None and ending.fields.get("step") == name
     status = "failed" if history.made or ended_here else "pending"
@@ -554,21 +578,22 @@ def _step_run(
         name,
         status if proposal is None or ended_here else "waiting",
         made,
-        judged,
+        load_verdict,
         error=last_error(history) or (ending.message if ending is not None and ended_here else ""),
         traceback=history.traceback,
     )
 
 
 def last_error(history: StepHistory) -> str:
-    """Why the last attempt of a step failed: the class and the reason of a rejection, or what was
-    raised and where; "" for none.
+    """Return why a step's last attempt failed, or "" if no attempt has failed.
+
+    The text is the error type and reason of a rejection, or the exception and its location.
     """
     return ": ".join(filter(None, [history.error_type, history.message])) if history.made else ""
 
 
 class _LoggedSteps(Sequence[StepRun]):
-    """The steps of a pipeline too long to hold, read from the log on access."""
+    """The steps of a very long pipeline, read from the log on access."""
 
     def __init__(self, state: RunState, outputs: ReadableOutputs) -> None:
         self._state = state

@@ -1,6 +1,4 @@
-"""The values that describe outcomes: verdicts, costs, causes of failure. No behaviour beyond
-building and printing them.
-"""
+"""The value types that describe outcomes: verdicts, costs and causes of failure."""
 
 from __future__ import annotations
 
@@ -29,12 +27,15 @@ __all__ = [
     "hint_for",
 ]
 
-MAX_HINT_CHARS = 2_000  # of a verdict's hint, and of its reasoning
-MAX_EVIDENCE = 16  # items in a verdict's evidence
+MAX_HINT_CHARS = 2_000  # Applies to a verdict's hint and to its reasoning.
+MAX_EVIDENCE = 16  # The maximum number of items in a verdict's evidence.
 
 
 class ErrorType(str, Enum):
-    """Why an output was judged bad. Values equal names. NONE means that nothing is wrong."""
+    """The reason why a verifier rejected an output.
+
+    Each value equals its name. NONE means that the output has no error.
+    """
 
     NONE = "NONE"
     GOAL_DRIFT = "GOAL_DRIFT"
@@ -49,7 +50,7 @@ class ErrorType(str, Enum):
 
     @property
     def is_failure(self) -> bool:
-        """Whether something is wrong."""
+        """Whether this is an error, that is, any type except NONE."""
         return self is not ErrorType.NONE
 
 
@@ -79,57 +80,73 @@ CORRECTION_HINTS: dict[ErrorType, str] = {
         "for, and nothing around it."
     ),
 }
-"""The typed hint that a retry gets, for every failing class."""
+"""The default hint that a retry receives for each error type."""
 
 REJECTION_NOTICE = "An earlier answer was rejected."
 """The beginning of the message that gives a hint to an agent."""
 
 
 def hint_for(error_type: ErrorType) -> str | None:
-    """The correction hint of a class, None where nothing is wrong."""
+    """Return the default correction hint for an error type, or None for `ErrorType.NONE`."""
     return CORRECTION_HINTS.get(error_type)
 
 
-# Of tokens, dollars or seconds in one cost; sums of a run's costs then fit where they are stored.
-_AMOUNT_MAX = 2**53
+# The maximum tokens, dollars or seconds in one cost. It keeps a run's totals within the range that
+# the store can hold.
+_MAX_AMOUNT = 2**53
 
 
 class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What something cost: model tokens, US dollars and seconds of wall time.
+    """Usage in model tokens, US dollars and wall-clock seconds.
 
-    `usd` is None where a price is unknown, also that of a part of a sum; it is never a silent 0.
-    `known_usd` is then the sum of the prices that are known, and 0 otherwise; `usd_at_least` is
-    what to show.
+    Costs can be added with `+`. An unknown price is never treated as zero.
+
+    Attributes:
+        tokens: The number of model tokens.
+        usd: The cost in US dollars, or None if the price of any part is unknown.
+        seconds: The wall-clock time.
+        known_usd: The sum of the known prices if `usd` is None, and otherwise 0. Use `usd_at_least`
+            for display.
     """
 
     tokens: int = 0
     usd: float | None = 0.0
     seconds: float = 0.0
-    known_usd: int | float = 0  # an int takes one byte of every record, a float nine
+    # The integer 0 takes one byte in each record, and a float takes nine.
+    known_usd: int | float = 0
 
     @classmethod
     def of(cls, tokens: Any, usd: Any, seconds: Any = 0.0, known_usd: Any = 0) -> Cost:
-        """A cost from any numbers of a caller, numpy's too. Raises TypeError or ValueError for what
-        nothing can cost.
+        """Create a validated cost from numbers of any type, including NumPy scalars.
+
+        Args:
+            tokens: The number of tokens.
+            usd: The cost in US dollars, or None if the price is unknown.
+            seconds: The wall-clock time.
+            known_usd: The known part of the cost. It is ignored unless `usd` is None.
+
+        Raises:
+            TypeError: A value is not a number, or `tokens` is not an integer.
+            ValueError: A value is negative, too large or not finite.
         """
         known = float(known_usd) if usd is None and known_usd else 0
         cost = cls(
             int(operator.index(tokens)), None if usd is None else float(usd), float(seconds), known
         )
         if (
-            0 <= cost.tokens <= _AMOUNT_MAX
-            and 0 <= cost.usd_at_least <= _AMOUNT_MAX
-            and 0 <= cost.seconds <= _AMOUNT_MAX
+            0 <= cost.tokens <= _MAX_AMOUNT
+            and 0 <= cost.usd_at_least <= _MAX_AMOUNT
+            and 0 <= cost.seconds <= _MAX_AMOUNT
         ):
             return cost
         raise ValueError(
-            f"a cost takes finite numbers from 0 up, not {tokens!r} tokens, {usd!r} dollars and "
-            f"{seconds!r} seconds"
+            f"A cost must consist of finite, non-negative numbers, got {tokens!r} tokens, {usd!r} "
+            f"dollars and {seconds!r} seconds."
         )
 
     @property
     def usd_at_least(self) -> float:
-        """The price, or as much of it as is known."""
+        """The cost in US dollars, or its known part if some prices are unknown."""
         return self.known_usd if self.usd is None else self.usd
 
     def __add__(self, other: Cost) -> Cost:
@@ -143,7 +160,7 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return Cost(tokens, self.usd + other.usd, seconds)
 
     def less(self, part: Cost) -> Cost:
-        """This cost without `part` of it."""
+        """Return this cost minus `part`."""
         tokens, seconds = self.tokens - part.tokens, self.seconds - part.seconds
         if self.usd is None or part.usd is None:
             return Cost(tokens, None, seconds, self.usd_at_least - part.usd_at_least)
@@ -155,16 +172,16 @@ FREE = Cost()
 
 APPROVAL_NEEDED = "needed"
 APPROVAL_NOT_NEEDED = "not needed"
-"""What `Step(needs_approval=)` says of an output, where it is a function. Any other text says why a
-person is asked all the same.
+"""The results of a `Step(needs_approval=)` function. Any other text explains why approval is
+required although the function gave no result.
 """
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What may still be spent, of tokens and of US dollars; None = not limited.
+    """The tokens and US dollars that may still be spent. None means no limit.
 
-    An unknown price could be any, so it is refused, unless something was reserved for it
-    (`unpriced`): then it counts as known.
+    A cost with an unknown price exceeds any dollar limit, unless an amount was reserved for it
+    (`unpriced`). In that case only its known part is compared with the limit.
     """
 
     tokens: int | None = None
@@ -172,9 +189,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unpriced: bool = False
 
     def short_of(self, cost: Cost) -> str:
-        """The first resource ("tokens", "usd") of which `cost` takes more than there is, "" if
-        none.
-        """
+        """Return the first resource that `cost` exceeds ("tokens" or "usd"), or "" if it fits."""
         if self.tokens is not None and cost.tokens > self.tokens:
             return "tokens"
         if self.usd is None or (cost.usd is None and self.unpriced and cost.known_usd <= self.usd):
@@ -183,8 +198,10 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class VerdictKind(str, Enum):
-    """PASS and REJECT judge the output; ABSTAIN means that this verifier cannot decide; FAULT that
-    it failed to answer.
+    """The kind of a verdict.
+
+    PASS and REJECT are decisions on the output. ABSTAIN means that the verifier could not decide,
+    and FAULT that the verifier itself failed.
     """
 
     PASS = "pass"
@@ -194,7 +211,7 @@ class VerdictKind(str, Enum):
 
 
 class FailureCause(str, Enum):
-    """Why an attempt ended without an output that could be judged."""
+    """The reason why an attempt ended without an output to verify."""
 
     RAISED = "raised"
     NON_RETRYABLE = "non_retryable"
@@ -206,41 +223,42 @@ class FailureCause(str, Enum):
 
 
 class Advice(str, Enum):
-    """What helps against a verifier's fault."""
+    """The recommended response to a verifier fault."""
 
-    AGAIN = "ask again after a moment"
-    WAIT = "ask again when the time that it names has passed"
-    FIX = "a person has to change something: credentials, quota, the model's name, max_tokens"
-    ASK_ANOTHER = "the same question gets the same answer; ask another verifier, or a person"
+    AGAIN = "retry after a short delay"
+    WAIT = "retry after the delay that the provider requested"
+    FIX = "fix the configuration: credentials, quota, model name or max_tokens"
+    ASK_ANOTHER = "a retry would fail the same way; use another verifier or a human reviewer"
 
 
 class FaultKind(str, Enum):
-    """Why a model gave no verdict. Closed: a new kind only where something would treat it
-    differently.
+    """The reason why a request to a model produced no verdict.
+
+    Add a kind only if some code would handle it differently from the existing kinds.
     """
 
-    TIMEOUT = "timeout"  # no whole answer in time; it may have been made, and is paid for then
-    CONNECTION = "connection"  # no connection, or one that broke off
+    TIMEOUT = "timeout"  # No complete response arrived in time. It may still be billed.
+    CONNECTION = "connection"  # The connection failed or was interrupted.
     SERVER_ERROR = "server_error"
-    OVERLOADED = "overloaded"  # the provider has no capacity now
-    RATE_LIMITED = "rate_limited"  # this account sends too much
-    QUOTA = "quota"  # money, or the quota of a day or a month, is used up
+    OVERLOADED = "overloaded"  # The provider has no capacity at the moment.
+    RATE_LIMITED = "rate_limited"  # The account exceeded its rate limit.
+    QUOTA = "quota"  # The credit, or a daily or monthly quota, is exhausted.
     AUTH = "auth"
-    UNAVAILABLE = "unavailable"  # the package or the credentials are missing here
-    BAD_REQUEST = "bad_request"  # an unknown model too
-    TOO_LONG = "too_long"  # the prompt does not fit the model
-    REFUSED = "refused"  # the model declined
-    FILTERED = "filtered"  # a filter of the provider's cut in
-    TRUNCATED = "truncated"  # the answer did not fit max_tokens
-    MALFORMED = "malformed"  # the answer is no verdict, or empty
-    CLOSED = "closed"  # the breaker of this provider and model is open: nothing was sent
-    # There was no room among the requests to this provider and model: nothing was sent.
+    UNAVAILABLE = "unavailable"  # The client package or the credentials are missing.
+    BAD_REQUEST = "bad_request"  # Includes an unknown model.
+    TOO_LONG = "too_long"  # The prompt exceeds the model's context window.
+    REFUSED = "refused"  # The model declined to respond.
+    FILTERED = "filtered"  # The provider's content filter blocked the request or response.
+    TRUNCATED = "truncated"  # The response exceeded max_tokens.
+    MALFORMED = "malformed"  # The response is empty or is not a verdict.
+    CLOSED = "closed"  # The model's breaker is open, so no request was sent.
+    # The queue of requests to this model is full, so no request was sent.
     BUSY = "busy"
     OTHER = "other"
 
     @property
     def advice(self) -> Advice:
-        """What helps."""
+        """The recommended response to this kind of fault."""
         return _ADVICE[self]
 
 
@@ -279,12 +297,16 @@ _OUTAGES = frozenset(
 
 
 class VerifierFault(msgspec.Struct, frozen=True, gc=False):
-    """Why a verifier gave no verdict, and when it makes sense to ask it again.
+    """The reason why a verifier returned no verdict, and when to retry.
 
-    `source` names what failed (``provider:model``). `retry_after_s` = seconds from now before which
-    asking is pointless, None if unknown. `status` is that of the HTTP answer, 0 where there was
-    none. `has_answered` = the verifier has given a verdict before in this process; its host sets
-    that.
+    Attributes:
+        kind: The kind of fault.
+        message: The error message.
+        source: The model that failed, as ``provider:model``.
+        retry_after_s: The minimum delay before a retry, in seconds, or None if it is unknown.
+        status: The HTTP status, or 0 if there was no response.
+        has_answered: Whether the verifier has returned a verdict before in this process. The
+            verifier's host sets this field.
     """
 
     kind: FaultKind
@@ -296,27 +318,37 @@ class VerifierFault(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_outage(self) -> bool:
-        """Whether it passes by itself."""
+        """Whether the fault is transient, so that a later retry may succeed."""
         return self.kind in _OUTAGES
 
 
 @dataclass(frozen=True, slots=True)
 class VerificationResult:
-    """One verdict about one output.
+    """A verifier's verdict on one output.
 
-    `confidence` is in [0, 1]. `blame` names the earlier step that the verifier suspects. `evidence`
-    lists what it saw (offending values, places). `prompt` and `calibration` are the versions that
-    the verdict was made with, "" where there are none. `failure` says of a FAULT, or of an
-    abstention, what went wrong with the model that was asked; `short_of` of a FAULT, that the run's
-    budget of "tokens" or "usd" does not allow the call. `cached`: it was given before about exactly
-    the same, and is repeated.
+    Create one with `ok`, `fail`, `abstain` or `fault`.
 
-    `is_fact` of a rejection: no judge and no person could see it otherwise (a field is missing, a
-    sum is wrong). All other rejections are opinions: a step that insists on what was rejected goes
-    to a person, who may let it pass.
-
-    `score` is how suspect the output is, from 0 to 1, for calibration. By default it is
-    ``1 - confidence`` for a pass, else `confidence`.
+    Attributes:
+        passed: Whether the output may be committed.
+        error_type: The type of error that caused a rejection.
+        confidence: The verifier's confidence in the verdict, from 0 to 1.
+        hint: Feedback for the step's next attempt.
+        reasoning: The explanation of the verdict.
+        verifier: The name of the verifier.
+        kind: The kind of verdict. Defaults to PASS or REJECT, according to `passed`.
+        evidence: The offending values and their locations.
+        blame: The name of an earlier step that the verifier suspects of causing the error.
+        cost: The cost of the verification.
+        prompt: The version of the verifier's prompt, or "".
+        calibration: The version of the verifier's calibration, or "".
+        failure: The model failure that caused a fault or an abstention.
+        cached: Whether the verdict was reused from an identical earlier request.
+        short_of: For a fault, the budget ("tokens" or "usd") that was too small for the request.
+        approval: For internal use: the result of the step's `needs_approval` function.
+        is_fact: Whether a rejection is objective, such as a missing field or a wrong sum. If a step
+            repeats an output after any other rejection, a human reviews it and may approve it.
+        score: How suspect the output is, from 0 to 1, for calibration. By default it is
+            ``1 - confidence`` for a pass, and `confidence` otherwise.
     """
 
     passed: bool
@@ -331,7 +363,7 @@ class VerificationResult:
     cost: Cost = FREE
     prompt: str = ""
     calibration: str = ""
-    failure: VerifierFault | None = field(default=None, repr=False)  # `reasoning` has it in words
+    failure: VerifierFault | None = field(default=None, repr=False)  # `reasoning` describes it.
     cached: bool = False
     short_of: str = ""
     approval: str = field(default="", repr=False)
@@ -354,7 +386,15 @@ class VerificationResult:
         verifier: str = "",
         **more: Any,
     ) -> Self:
-        """A passing verdict."""
+        """Return a passing verdict.
+
+        Args:
+            confidence: The confidence in the verdict, from 0 to 1.
+            hint: Optional feedback.
+            reasoning: The explanation of the verdict.
+            verifier: The name of the verifier.
+            **more: Other fields of `VerificationResult`.
+        """
         return cls(
             True, ErrorType.NONE, confidence, hint, reasoning, verifier, VerdictKind.PASS, **more
         )
@@ -370,7 +410,16 @@ class VerificationResult:
         verifier: str = "",
         **more: Any,
     ) -> Self:
-        """A rejection; without `hint`, the correction hint of its class."""
+        """Return a verdict that rejects the output.
+
+        Args:
+            error_type: The type of the error.
+            confidence: The confidence in the verdict, from 0 to 1.
+            hint: Feedback for the next attempt. Defaults to ``CORRECTION_HINTS[error_type]``.
+            reasoning: The explanation of the verdict.
+            verifier: The name of the verifier.
+            **more: Other fields of `VerificationResult`.
+        """
         hint = hint if hint is not None else CORRECTION_HINTS.get(error_type)
         return cls(
             False, error_type, confidence, hint, reasoning, verifier, VerdictKind.REJECT, **more
@@ -386,8 +435,16 @@ class VerificationResult:
         verifier: str = "",
         **more: Any,
     ) -> Self:
-        """This verifier cannot decide: neither a pass nor billed to the agent. `reasoning` and
-        `hint` reach the person who decides.
+        """Return a verdict that leaves the decision to another verifier or a human.
+
+        An abstention does not pass the output, and does not use up a retry.
+
+        Args:
+            reasoning: Why the verifier cannot decide. It is shown to the reviewer.
+            confidence: The confidence in the verdict, from 0 to 1.
+            hint: Advice that is shown to the reviewer.
+            verifier: The name of the verifier.
+            **more: Other fields of `VerificationResult`.
         """
         return cls(
             False,
@@ -404,15 +461,24 @@ class VerificationResult:
     def fault(
         cls, reasoning: str, *, hint: str | None = None, verifier: str = "", **more: Any
     ) -> Self:
-        """The verifier failed to answer: neither a pass nor billed to the agent."""
+        """Return a verdict that reports a failure of the verifier itself.
+
+        A fault does not pass the output, and does not use up a retry.
+
+        Args:
+            reasoning: A description of the failure.
+            hint: Advice on fixing the failure.
+            verifier: The name of the verifier.
+            **more: Other fields of `VerificationResult`.
+        """
         return cls(False, ErrorType.NONE, 0.0, hint, reasoning, verifier, VerdictKind.FAULT, **more)
 
     def by(self, verifier: str) -> Self:
-        """The same verdict under the name of `verifier`."""
+        """Return a copy of the verdict that is attributed to `verifier`."""
         return replace(self, verifier=verifier)
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain data, for JSON and for `Checkpoint.verification`."""
+        """Return the verdict as a JSON-compatible dict, as in `Checkpoint.verification`."""
         return {
             "passed": self.passed,
             "error_type": self.error_type.value,

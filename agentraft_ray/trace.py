@@ -1,6 +1,4 @@
-"""The trace of a step: the calls that it made, in the form that verifiers, guards and reviewers
-read.
-"""
+"""The trace of a step: its calls, as verifiers, guards and reviewers see them."""
 
 from __future__ import annotations
 
@@ -16,9 +14,7 @@ TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
 CallStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
 
 Redact = Callable[[str, dict[str, Any]], Mapping[str, Any]]
-"""A function that takes the name of a call and a copy of its arguments, and returns the arguments
-to record.
-"""
+"""A function that takes a call's name and a copy of its arguments, and returns those to record."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,14 +60,16 @@ class TracedCall:
 
     @property
     def is_source(self) -> bool:
-        """Whether the result counts as evidence for the step's output. Text that a model generated
-        never does.
+        """Whether the result counts as evidence for the step's output.
+
+        Text that a model generated never counts.
         """
         return self.status == "succeeded" and self.kind != "model" and not self.is_generated
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the fields as a dict. `arguments` and `result` are not converted, so they may
-        contain dates or bytes.
+        """Return the fields as a dict.
+
+        `arguments` and `result` are not converted, so they may contain dates or bytes.
         """
         cost = {"tokens": self.cost.tokens, "usd": self.cost.usd}
         return {one.name: getattr(self, one.name) for one in fields(self)} | {
@@ -81,7 +79,7 @@ class TracedCall:
 
     @staticmethod
     def from_dict(data: object) -> TracedCall:
-        """Return the call that `to_dict` described. Only "kind" and "name" are required.
+        """Create a call from the output of `to_dict`. Only "kind" and "name" are required.
 
         Raises:
             TypeError: A key is unknown or missing, or a value has the wrong type.
@@ -120,8 +118,9 @@ _FIELD_TYPES: dict[str, type | tuple[type, ...]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Action(TracedCall):
-    """An effect in the result of a run. If the log of a child run has expired, an entry of the kind
-    "child_run" stands for its effects.
+    """An effect in the result of a run.
+
+    If the log of a child run has expired, one entry of the kind "child_run" replaces its effects.
 
     Attributes:
         run_id: The run that requested the effect, which may be a child run.

@@ -1,3 +1,3 @@
-"""The command line ``agentraft``: one file for every family of commands, loaded on first use."""
+"""The ``agentraft`` command line. Each module holds a group of commands and loads on first use."""
 
 from __future__ import annotations

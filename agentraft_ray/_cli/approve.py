@@ -1,5 +1,6 @@
-"""Commands that decide about runs through the store, wherever they run: approve, deny, answer,
-cancel, fork.
+"""The review commands: approve, deny, answer, cancel and fork.
+
+They work through the store, so they reach a run in any process.
 """
 
 from __future__ import annotations
@@ -34,9 +35,11 @@ __all__ = ["answer", "approve", "cancel", "deny", "fork"]
 @click.argument("run_id")
 @click.argument("step", required=False)
 @click.option(
-    "--digest", default="", help="Only if that is still the output that waits (see `show --json`)."
+    "--digest",
+    default="",
+    help="Approve only if the waiting output has this digest (see `show --json`).",
 )
-@click.option("--note", default="", help="A comment for the log.")
+@click.option("--note", default="", help="A comment to record in the log.")
 @by_option
 @json_option
 @store_options
@@ -47,28 +50,30 @@ def approve(
     note: str,
     by: str,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> None:
-    """Approve what a run waits for: exactly the output that it shows now, or the start of a step.
+    """Approve the output, or the start of a step, that a run is waiting on.
 
-    Without STEP the one that waits. A running coordinator resumes the run at once; if there is
-    none, use `agentraft resume`.
+    STEP may be omitted if only one step is waiting. A running coordinator resumes the run
+    immediately. If none is running, use `agentraft resume`.
 
     \b
     Examples:
       agentraft show memo-17 --outputs
-      agentraft approve memo-17 publish --note "checked the figures"
-    """
-    _decide("approve", run_id, step, digest, note, by, printer, place)
+      agentraft approve memo-17 publish --note "checked the numbers"
+    """  # noqa: D301
+    _decide("approve", run_id, step, digest, note, by, printer, deployment)
 
 
 @click.command()
 @click.argument("run_id")
 @click.argument("step", required=False)
 @click.option(
-    "--digest", default="", help="Only if that is still the output that waits (see `show --json`)."
+    "--digest",
+    default="",
+    help="Deny only if the waiting output has this digest (see `show --json`).",
 )
-@click.option("--note", default="", help="What is wrong with it: the hint for the next attempt.")
+@click.option("--note", default="", help="The reason, which the next attempt receives as its hint.")
 @by_option
 @json_option
 @store_options
@@ -79,40 +84,44 @@ def deny(
     note: str,
     by: str,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> None:
-    """Refuse what a run waits for: the output is discarded and the step tries again, within its
-    retries.
+    """Deny the approval that a run is waiting for.
+
+    The output is discarded, and the step runs again if it has retries left.
 
     \b
     Examples:
       agentraft deny memo-17 publish --note "the second figure is from last year"
-    """
-    _decide("deny", run_id, step, digest, note, by, printer, place)
+    """  # noqa: D301
+    _decide("deny", run_id, step, digest, note, by, printer, deployment)
 
 
 @click.command()
 @click.argument("run_id")
 @click.argument("answer", metavar="ANSWER")
-@click.option("--question", default="", help="Its id or its text, where the run asks several.")
+@click.option(
+    "--question", default="", help="The id or text of the question, if the run has several."
+)
 @by_option
 @json_option
 @store_options
 def answer(
-    run_id: str, answer: str, question: str, by: str, printer: Printer, place: ClusterSettings
+    run_id: str, answer: str, question: str, by: str, printer: Printer, deployment: ClusterSettings
 ) -> None:
-    """Answer a question of a run, or of a child run that it waits for. The first answer counts.
+    """Answer a question from a run or from one of its child runs.
 
-    A running coordinator resumes the run at once; if there is none, use `agentraft resume`.
+    Only the first answer counts. A running coordinator resumes the run immediately. If none is
+    running, use `agentraft resume`.
 
     \b
     Examples:
       agentraft show invoice-7
       agentraft answer invoice-7 pay
-    """
+    """  # noqa: D301
 
     async def decide() -> str | None:
-        async with client_of(place) as client:
+        async with client_of(deployment) as client:
             await client.answer(run_id, answer, question=question, by=by)
             return await _to_resume(client, run_id)
 
@@ -123,7 +132,7 @@ def answer(
     printer.line(f"{run_id}: answered")
     if unattended is not None:
         printer.note(
-            "a server or cluster that serves its pipeline resumes it; else: agentraft resume "
+            "If no server or cluster serves this pipeline, continue with: agentraft resume "
             f"{unattended}"
         )
 
@@ -133,16 +142,16 @@ def answer(
 @by_option
 @json_option
 @store_options
-def cancel(run_id: str, by: str, printer: Printer, place: ClusterSettings) -> None:
-    """Cancel a run in any state, wherever it runs. One that has finished stays as it is.
+def cancel(run_id: str, by: str, printer: Printer, deployment: ClusterSettings) -> None:
+    """Cancel a run, in whichever process it is running. A finished run is left unchanged.
 
     \b
     Examples:
       agentraft cancel memo-17
-    """
+    """  # noqa: D301
 
     async def decide() -> bool:
-        async with client_of(place) as client:
+        async with client_of(deployment) as client:
             return await client.cancel(run_id, by=by)
 
     is_ended = asyncio.run(decide())
@@ -152,30 +161,30 @@ def cancel(run_id: str, by: str, printer: Printer, place: ClusterSettings) -> No
         printer.line(
             f"{run_id} has ended"
             if is_ended
-            else f"{run_id} ends as soon as its coordinator reads the request"
+            else f"{run_id} will be cancelled as soon as its coordinator reads the request"
         )
 
 
 @click.command()
 @click.argument("run_id")
-@click.option("--step", required=True, help="The first step that is not shared.")
+@click.option("--step", required=True, help="The first step to run again.")
 @click.option("--id", "new_id", help="The id of the new run (default: random).")
 @click.option(
     "--new-keys",
     is_flag=True,
-    help="Give its steps new idempotency keys: their effects outside happen again.",
+    help="Use new idempotency keys, so that external effects happen again.",
 )
 @click.option(
     "--pipeline",
     default="",
     metavar="PIPELINE",
-    help="Continue with this one, named as for `run` (default: that of the run).",
+    help="The pipeline of the new run, as for `run` (default: the original pipeline).",
 )
 @click.option(
     "--verifier",
     default="",
     metavar="MODULE:VERIFIER",
-    help="What judges the outputs, with --pipeline.",
+    help="The verifier. Requires --pipeline.",
 )
 @run_options
 @json_option
@@ -189,55 +198,57 @@ def fork(
     verifier: str,
     settings: RunOptions,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> None:
-    """Begin a new run that shares with another one, which stays as it is, all but a step and what
-    needs that. `resume` runs it.
+    """Create a copy of a run that repeats one step and the steps that depend on it.
 
-    With --pipeline it has the current code and steps; unchanged steps keep their outputs. Its steps
-    pass on the same idempotency keys, so that it does not pay twice, unless --new-keys says
-    otherwise.
+    The original run is unchanged. Start the new run with `agentraft resume`.
+
+    With --pipeline, the new run uses the current code, and unchanged steps keep their outputs.
+    Steps keep their idempotency keys unless you pass --new-keys, so a payment is not made twice.
 
     \b
     Examples:
       agentraft fork memo-17 --step draft --id memo-17b
       agentraft fork memo-17 --step check --pipeline memos:pipeline
       agentraft resume memo-17b
-    """
+    """  # noqa: D301
     if not pipeline and (verifier or settings.given):
         raise click.UsageError(
-            "--verifier and the settings of runs go with --pipeline; else the fork has those of "
-            "its origin"
+            "--verifier and run settings require --pipeline. Without it, the fork keeps the "
+            "settings of the original run."
         )
 
     async def decide() -> str:
-        async with client_of(place) as client:
+        async with client_of(deployment) as client:
             plan = (
-                await _plan_here(client.store, pipeline, verifier, settings, place)
+                await _current_plan(client.store, pipeline, verifier, settings, deployment)
                 if pipeline
                 else None
             )
             return await client.fork(run_id, step, new_id=new_id, plan=plan, new_keys=new_keys)
 
-    made = asyncio.run(decide())
+    fork_id = asyncio.run(decide())
     if printer.as_json:
-        printer.document({"run_id": made, "forked_from": run_id})
+        printer.document({"run_id": fork_id, "forked_from": run_id})
     else:
-        printer.line(made)
-        printer.note(f"agentraft resume {made} runs it")
+        printer.line(fork_id)
+        printer.note(f"To start it: agentraft resume {fork_id}")
 
 
-async def _plan_here(
-    store: RunStore, pipeline: str, verifier: str, settings: RunOptions, place: ClusterSettings
+async def _current_plan(
+    store: RunStore, pipeline: str, verifier: str, settings: RunOptions, deployment: ClusterSettings
 ) -> Plan:
-    """The plan of a pipeline as its code is now. Record the import path in the store, for processes
-    that resume the fork.
+    """Return the plan of a pipeline's current code.
+
+    Also record the pipeline's import path in the store, for the processes that resume the fork.
     """
-    from agentraft_ray._cli.run import work_of  # noqa: PLC0415 - the runtime
+    from agentraft_ray._cli.run import resolve_invocation  # noqa: PLC0415 - slow import
     from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
 
-    sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
-    work = work_of(pipeline, verifier, settings, place, None)
+    # A console script does not have the working directory on its path.
+    sys.path.insert(0, str(Path.cwd()))
+    work = resolve_invocation(pipeline, verifier, settings, deployment, None)
     found = load_reference(work.pipeline, work.verifier, work.settings)
     await keep(store, found)
     return found.compiled.plan
@@ -251,11 +262,11 @@ def _decide(
     note: str,
     by: str,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> None:
     async def decide() -> tuple[str, str | None]:
-        async with client_of(place) as client:
-            about = step or await _waiting(client, run_id)
+        async with client_of(deployment) as client:
+            about = step or await _waiting_step(client, run_id)
             call = client.approve if kind == "approve" else client.deny
             await call(run_id, about, by=by, note=note, digest=digest)
             return about, await _to_resume(client, run_id)
@@ -267,35 +278,36 @@ def _decide(
     printer.line(f"{run_id}: {about} {'approved' if kind == 'approve' else 'denied'}")
     if unattended is not None:
         printer.note(
-            "a server or cluster that serves its pipeline resumes it; else: agentraft resume "
+            "If no server or cluster serves this pipeline, continue with: agentraft resume "
             f"{unattended}"
         )
 
 
 async def _to_resume(client: Client, run_id: str) -> str | None:
-    """Return the run to resume so that `run_id` continues, or None if a coordinator is driving it."""
+    """Return the run to resume so that `run_id` continues, or None if it has a live owner."""
     root = [run_id, *await client.ancestors(run_id)][-1]
     return None if (await client.view(root, steps_count=0)).owner_alive else root
 
 
-async def _waiting(client: Client, run_id: str) -> str:
+async def _waiting_step(client: Client, run_id: str) -> str:
     view = await client.view(run_id, steps_count=0)
     steps = [wait.step for wait in view.waits if wait.about != "question"]
     if len(steps) == 1:
         return steps[0]
     if steps:
         raise click.UsageError(
-            f"run {run_id} waits for several decisions: {', '.join(steps)}; name a STEP"
+            f"run {run_id} is waiting for several approvals: {', '.join(steps)}. Pass one of them "
+            "as STEP."
         )
     children = dict.fromkeys(wait.run_id for wait in view.child_waits if wait.about != "question")
     if children:
         raise click.UsageError(
-            f"run {run_id} waits for decisions in its child runs. Pass one of their ids instead: "
-            f"{', '.join(children)}"
+            f"run {run_id} is waiting for approvals in its child runs. Pass one of their ids "
+            f"instead: {', '.join(children)}"
         )
     more = (
-        f", but for an answer: agentraft answer {run_id} ANSWER"
+        f". It is waiting for an answer: agentraft answer {run_id} ANSWER"
         if view.waits or view.child_waits
         else ""
     )
-    raise click.UsageError(f"run {run_id} waits for no decision{more}")
+    raise click.UsageError(f"run {run_id} is not waiting for an approval{more}")

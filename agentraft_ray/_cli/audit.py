@@ -21,16 +21,16 @@ __all__ = ["archive", "audit", "prune"]
 
 @click.command()
 @click.argument("run_ids", nargs=-1)
-@click.option("--all", "is_all", is_flag=True, help="Every run of the store.")
+@click.option("--all", "is_all", is_flag=True, help="Audit every run in the store.")
 @click.option(
     "--export",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write the log of one run to a file, for `--file` elsewhere.",
+    help="Write the log of one run to a file, to audit it elsewhere with --file.",
 )
 @click.option(
     "--file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Audit an exported log instead; needs no store.",
+    help="Audit an exported log. This needs no store.",
 )
 @json_option
 @store_options
@@ -40,14 +40,15 @@ def audit(
     export: Path | None,
     file: Path | None,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> int:
-    """Check logs from their bytes alone: the hash chain is whole, every record follows from those
-    before it, every commit carries a passing verdict (or a person's approval) about exactly its
-    output, and every output is what its digest says.
+    """Check that the logs of runs are intact and consistent.
 
-    Needs no pipeline, no cluster, and with --file no store. It does not say whether a verifier was
-    right.
+    The audit checks the hash chain, that each record is valid after the records before it, that
+    each commit has a passing verdict or a human's approval for exactly its output, and that each
+    output matches its digest. It does not check whether a verifier's verdict was correct.
+
+    It needs neither the pipeline nor a cluster, and with --file it needs no store.
 
     \b
     Examples:
@@ -55,14 +56,14 @@ def audit(
       agentraft audit --all --json
       agentraft audit memo-17 --export memo-17.log    # here
       agentraft audit --file memo-17.log              # anywhere
-    """
+    """  # noqa: D301
     if (file is not None) + bool(run_ids) + is_all != 1 or (
         export is not None and len(run_ids) != 1
     ):
         raise click.UsageError(
-            "name the runs to audit, or --all, or one --file; --export takes one run"
+            "Pass exactly one of: run ids, --all or --file. --export requires a single run id."
         )
-    reports, unlisted = asyncio.run(_audited(run_ids, is_all, export, file, place))
+    reports, unlisted = asyncio.run(_audit_runs(run_ids, is_all, export, file, deployment))
     is_sound = not unlisted and all(report.is_sound for report in reports)
     if printer.as_json:
         printer.document({"reports": reports, "unlisted": unlisted, "is_sound": is_sound})
@@ -89,12 +90,14 @@ def audit(
     type=Duration(),
     default="7d",
     show_default=True,
-    help="Only runs that finished so long ago: 90s, 12h, 7d.",
+    help="Only runs that finished at least this long ago: 90s, 12h, 7d.",
 )
-@click.option("--dry-run", is_flag=True, help="Only say what would be removed.")
+@click.option(
+    "--dry-run", is_flag=True, help="Report how much would be removed, without removing it."
+)
 @json_option
 @store_options
-def prune(older_than: float, dry_run: bool, printer: Printer, place: ClusterSettings) -> None:
+def prune(older_than: float, dry_run: bool, printer: Printer, deployment: ClusterSettings) -> None:
     """Remove the logs and outputs of finished runs, including archived runs.
 
     Unfinished runs are not affected. A tombstone keeps each id from being run again by mistake.
@@ -103,10 +106,10 @@ def prune(older_than: float, dry_run: bool, printer: Printer, place: ClusterSett
     Examples:
       agentraft prune --dry-run
       agentraft prune --older-than 30d
-    """
+    """  # noqa: D301
 
     async def remove() -> PruneReport:
-        async with client_of(place) as client:
+        async with client_of(deployment) as client:
             return await client.prune(older_than_s=older_than, dry_run=dry_run)
 
     report = asyncio.run(remove())
@@ -126,7 +129,7 @@ def prune(older_than: float, dry_run: bool, printer: Printer, place: ClusterSett
 )
 @json_option
 @store_options
-def archive(older_than: float, printer: Printer, place: ClusterSettings) -> None:
+def archive(older_than: float, printer: Printer, deployment: ClusterSettings) -> None:
     """Move finished runs to the archive now, and delete expired archive files.
 
     Processes that execute runs do this automatically once enough runs have finished to fill a file.
@@ -135,10 +138,10 @@ def archive(older_than: float, printer: Printer, place: ClusterSettings) -> None
     Examples:
       agentraft archive
       AGENTRAFT_ARCHIVE=s3://bucket/runs agentraft archive --older-than 1h
-    """
+    """  # noqa: D301
 
     async def move() -> ArchiveReport:
-        async with client_of(place, follows=True) as client:
+        async with client_of(deployment, follows=True) as client:
             return await client.archive(older_than_s=older_than)
 
     report = asyncio.run(move())
@@ -151,20 +154,20 @@ def archive(older_than: float, printer: Printer, place: ClusterSettings) -> None
         )
 
 
-async def _audited(
+async def _audit_runs(
     run_ids: tuple[str, ...],
     is_all: bool,
     export: Path | None,
     file: Path | None,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> tuple[list[AuditReport], int]:
     """Return the reports, and the number of runs that `--all` could not list."""
     if file is not None:
         from agentraft_ray.client import audit_file  # noqa: PLC0415
         from agentraft_ray.cluster._stores import cipher_of  # noqa: PLC0415
 
-        return [await audit_file(file.read_text(), cipher_of(place))], 0  # noqa: ASYNC240 - nothing else runs meanwhile
-    async with client_of(place) as client:
+        return [await audit_file(file.read_text(), cipher_of(deployment))], 0  # noqa: ASYNC240 - no other task is running
+    async with client_of(deployment) as client:
         wanted, unlisted = await _all_runs(client) if is_all else (list(run_ids), 0)
         if export is not None:
             export.write_text(await client.export(wanted[0]))  # noqa: ASYNC240
@@ -172,9 +175,7 @@ async def _audited(
 
 
 async def _all_runs(client: Client) -> tuple[list[str], int]:
-    """Return the ids of all runs, and the number of finished runs that lists skip because their
-    archive files are missing.
-    """
+    """Return the ids of all runs, and the number of runs whose archive files are missing."""
     runs: list[RunSummary] = []
     page = await client.page(limit=500)
     while page.next is not None:

@@ -1,6 +1,4 @@
-"""The commands `agentraft batch ...`: run a pipeline over a table, inspect the rows, and export
-them.
-"""
+"""The `agentraft batch` commands, which run a pipeline over a table and inspect its rows."""
 
 from __future__ import annotations
 
@@ -41,7 +39,7 @@ from agentraft_ray._cli.output import (
     count,
     only_results_on_stdout,
 )
-from agentraft_ray._cli.run import cluster_of, work_of
+from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._display import cost_text
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter
@@ -72,7 +70,7 @@ Exit codes of run, retry and status --wait:
   0    every row has succeeded
   1    rows have failed or were cancelled
   2    invalid arguments or configuration
-  3    the remaining rows wait for a decision or a repair
+  3    the remaining rows are waiting for a human or a service
   4    the batch is paused, for example by its budget or failure rate
   5    rows remain, and no process is running the batch
   130  interrupted; repeat the command to continue
@@ -85,10 +83,12 @@ def batch() -> None:
 
     \b
     Example:
-      agentraft batch run triage:pipeline tickets.parquet --name november --id-column ticket_id
-      --goal "Answer the ticket" agentraft batch status november agentraft batch retry november
+      agentraft batch run triage:pipeline tickets.parquet --name november \\
+          --id-column ticket_id --goal "Answer the ticket"
+      agentraft batch status november
+      agentraft batch retry november
       agentraft batch export november results.parquet
-    """
+    """  # noqa: D301
 
 
 batch.add_command(audit_command)
@@ -132,7 +132,7 @@ def _execution_options(command: Command) -> Command:
             "--output",
             "-o",
             metavar="PATH",
-            help="Export the results there at the end; see `batch export`.",
+            help="Export the results to this path at the end. See `batch export`.",
         ),
         click.option(
             "--budget",
@@ -149,30 +149,33 @@ def _execution_options(command: Command) -> Command:
             "--concurrency",
             "max_concurrency",
             type=click.IntRange(1),
-            help="The most rows in progress (default 100).",
+            help="The maximum number of rows in progress (default 100).",
         ),
         click.option(
             "--max-failure-rate",
             type=click.FloatRange(0, 1),
-            help="Pause above this share of failed rows (default 0.5).",
+            help="Pause if the share of failed rows exceeds this value (default 0.5).",
         ),
         click.option(
             "--canary",
             type=click.IntRange(0),
-            help="Start no other row until this many have ended within that rate.",
+            help=(
+                "Run this many rows first, and continue only if they stay within "
+                "--max-failure-rate."
+            ),
         ),
         click.option(
             "--verifier",
             default="",
             metavar="MODULE:VERIFIER",
-            help="The verifier (default: that of the last run, or as `wrap` finds it).",
+            help="The verifier (default: that of the last run, or the default of `wrap`).",
         ),
         click.option(
             "--cluster/--no-cluster",
             default=None,
             help="Run on Ray (default if RAY_ADDRESS is set) or in this process.",
         ),
-        click.option("--quiet", is_flag=True, help="Show no progress."),
+        click.option("--quiet", is_flag=True, help="Do not show progress."),
     )
     command = run_options(json_option(store_options(command)), budget_flag="--row-budget")
     for option in reversed(options):
@@ -203,10 +206,11 @@ def run(
 
     \b
     Examples:
-      agentraft batch run triage:pipeline in.csv --name test --goal "Answer the ticket" -o out.jsonl
-      agentraft batch run triage:pipeline s3://tickets/in/ --name november --id-column ticket_id
-      --budget usd=20 --canary 20 --cluster
-    """
+      agentraft batch run triage:pipeline in.csv --name test \\
+          --goal "Answer the ticket" -o out.jsonl
+      agentraft batch run triage:pipeline s3://tickets/in/ --name november \\
+          --id-column ticket_id --budget usd=20 --canary 20 --cluster
+    """  # noqa: D301
     job = _Job(name, **options)
     return job.execute(
         pipeline,
@@ -250,10 +254,11 @@ def retry(
 
     \b
     Examples:
-      agentraft batch retry november agentraft batch retry november --status failed --status waiting
-      --pipeline triage:with_new_prompt agentraft batch retry november --status succeeded --step
-      reply
-    """
+      agentraft batch retry november
+      agentraft batch retry november --status failed --status waiting \\
+          --pipeline triage:with_new_prompt
+      agentraft batch retry november --status succeeded --step reply
+    """  # noqa: D301
     job = _Job(name, **options)
     if all(value is None for value in filters.values()):
         filters["status"] = "failed"
@@ -280,13 +285,18 @@ class _Job:
         quiet: bool,
         settings: RunOptions,
         printer: Printer,
-        place: ClusterSettings,
+        deployment: ClusterSettings,
         **limits: Any,
     ) -> None:
-        from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - the runtime is slow to import
+        from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
 
         self._verifier, self._settings = verifier, settings
-        self._name, self._output, self._printer, self._place = name, output, printer, place
+        self._name, self._output, self._printer, self._deployment = (
+            name,
+            output,
+            printer,
+            deployment,
+        )
         self._on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
         self._line = None if quiet else ProgressLine()
         self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
@@ -298,11 +308,12 @@ class _Job:
         **source: Any,
     ) -> int:
         """Call `start` with the batch, print the result, and return the exit code."""
-        from agentraft_ray.batch._export import check_destination  # noqa: PLC0415 - the runtime is slow to import
+        from agentraft_ray.batch._export import check_destination  # noqa: PLC0415 - slow import
 
         if self._output is not None:
             check_destination(self._output, source.get("rows"))
-        sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
+        # A console script does not have the working directory on its path.
+        sys.path.insert(0, str(Path.cwd()))
         with (
             only_results_on_stdout(),
             _sigterm_as_ctrl_c(),
@@ -326,7 +337,7 @@ class _Job:
                     raise KeyboardInterrupt from None
         if self._line is not None:
             self._line.end(progress_text(status))
-        _print_status(self._printer, status, causes, advises=not is_interrupted)
+        _print_status(self._printer, status, causes, with_advice=not is_interrupted)
         if is_interrupted:
             rest = " Rows in progress continue while the cluster is up." if self._on_cluster else ""
             self._printer.note(f"Interrupted.{rest} {self._how_to_continue(status, source)}")
@@ -342,9 +353,7 @@ class _Job:
 
     @contextmanager
     def _warnings(self) -> Iterator[None]:
-        """Keep the tracebacks of thousands of failing rows off the terminal, unless the user has
-        configured logging.
-        """
+        """Limit repeated warnings and tracebacks, unless the user has configured logging."""
         logger, handler = (
             logging.getLogger("agentraft_ray"),
             _FirstWarnings(self._printer, self._line),
@@ -376,19 +385,23 @@ class _Job:
 
     @contextmanager
     def _coordinator(self, pipeline: str) -> Iterator[Coordinator]:
-        from agentraft_ray._api import coordinator_of  # noqa: PLC0415 - the runtime is slow to import
+        from agentraft_ray._api import coordinator_of  # noqa: PLC0415 - slow import
         from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
         from agentraft_ray.cluster._stores import cipher_of, store_of  # noqa: PLC0415
 
-        place = self._place
+        deployment = self._deployment
         path, verifier, settings = self._definition(pipeline)
         if self._on_cluster:
-            with cluster_of(place) as cluster:
+            with cluster_of(deployment) as cluster:
                 yield cluster.coordinator(path, verifier or None, settings, None)
             return
-        found, store = load_reference(path, verifier, settings), store_of(place)
+        found, store = load_reference(path, verifier, settings), store_of(deployment)
         coordinator = coordinator_of(
-            found.compiled, store, cipher_of(place), owns_store=True, lease_ttl_s=place.lease_ttl_s
+            found.compiled,
+            store,
+            cipher_of(deployment),
+            owns_store=True,
+            lease_ttl_s=deployment.lease_ttl_s,
         )
         coordinator.connection.block_on(
             coordinator.connection.call(keep(store, found)), may_block_loop=False
@@ -396,21 +409,19 @@ class _Job:
         yield coordinator
 
     def _definition(self, pipeline: str) -> tuple[str, str, RunSettings]:
-        """Return the pipeline, verifier and settings: those of the batch's last run, unless the
-        command gives others.
-        """
+        """Return the pipeline, verifier and settings, which default to the batch's last run."""
         try:
-            last = _with_client(self._place, self._last_definition, follows=True)
+            last = _with_client(self._deployment, self._last_definition, follows=True)
         except BatchNotFound:
             if not pipeline:
                 raise
             last = None
         if pipeline:
-            work = work_of(
+            work = resolve_invocation(
                 pipeline,
                 self._verifier,
                 self._settings,
-                self._place,
+                self._deployment,
                 None,
                 last.settings if last else None,
             )
@@ -441,7 +452,7 @@ class _Job:
 
 
 class _FirstWarnings(logging.Handler):
-    """Prints the first warnings of each kind, and the traceback of the first."""
+    """A log handler that prints only the first few warnings of each kind, with one traceback."""
 
     def __init__(self, printer: Printer, line: ProgressLine | None) -> None:
         super().__init__(logging.WARNING)
@@ -486,14 +497,14 @@ def _file_errors() -> Iterator[None]:
 @batch.command("list")
 @json_option
 @store_options
-def list_command(printer: Printer, place: ClusterSettings) -> int:
+def list_command(printer: Printer, deployment: ClusterSettings) -> int:
     """List the batches, newest first.
 
     \b
     Examples:
       agentraft batch list --json
-    """
-    found = _with_client(place, lambda client: client.batches())
+    """  # noqa: D301
+    found = _with_client(deployment, lambda client: client.batches())
     if printer.as_json:
         printer.document({"batches": [one.to_dict() for one in found]})
     elif not found:
@@ -534,18 +545,18 @@ def list_command(printer: Printer, place: ClusterSettings) -> int:
 @click.option(
     "--wait",
     is_flag=True,
-    help="Show the progress until no process runs the batch, and exit as `batch run` does.",
+    help="Show progress until the batch stops, then exit with the same code as `batch run`.",
 )
 @json_option
 @store_options
-def status_command(name: str, wait: bool, printer: Printer, place: ClusterSettings) -> int:
+def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterSettings) -> int:
     """Show the progress and cost of a batch, and why rows have failed or wait.
 
     \b
     Examples:
       agentraft batch status november
       agentraft batch status november --wait --json
-    """
+    """  # noqa: D301
 
     async def read(client: Client) -> tuple[BatchStatus, dict[str, int]]:
         one, line = client.batch(name), ProgressLine()
@@ -556,7 +567,7 @@ def status_command(name: str, wait: bool, printer: Printer, place: ClusterSettin
             line.end(progress_text(status))
         return await _summary(one)
 
-    status, causes = _with_client(place, read, follows=wait)
+    status, causes = _with_client(deployment, read, follows=wait)
     _print_status(printer, status, causes)
     return _exit_code(status) if wait else OK
 
@@ -566,22 +577,33 @@ def status_command(name: str, wait: bool, printer: Printer, place: ClusterSettin
 @_filter_options
 @click.option("--start", type=click.IntRange(0), default=0, help="The first position to consider.")
 @click.option(
-    "--limit", type=click.IntRange(1), default=50, show_default=True, help="The most rows to list."
+    "--limit",
+    type=click.IntRange(1),
+    default=50,
+    show_default=True,
+    help="The maximum number of rows to list.",
 )
 @json_option
 @store_options
 def rows_command(
-    name: str, filters: RowFilter, start: int, limit: int, printer: Printer, place: ClusterSettings
+    name: str,
+    filters: RowFilter,
+    start: int,
+    limit: int,
+    printer: Printer,
+    deployment: ClusterSettings,
 ) -> int:
-    """List rows with their runs, for `agentraft show`. --json adds their inputs and effects.
+    """List the rows of a batch with their run ids, for use with `agentraft show`.
+
+    --json also includes each row's inputs and effects.
 
     \b
     Examples:
       agentraft batch rows november --status failed
       agentraft batch rows november --id "ZD #4411" --json
-    """
+    """  # noqa: D301
     rows = _with_client(
-        place,
+        deployment,
         lambda client: client.batch(name).rows(
             start=start, limit=limit, with_inputs=printer.as_json, **filters
         ),
@@ -612,7 +634,7 @@ def rows_command(
 @json_option
 @store_options
 def export(
-    name: str, destination: str, filters: RowFilter, printer: Printer, place: ClusterSettings
+    name: str, destination: str, filters: RowFilter, printer: Printer, deployment: ClusterSettings
 ) -> int:
     """Write the results in the order of the input, replacing an earlier export.
 
@@ -623,14 +645,14 @@ def export(
     Examples:
       agentraft batch export november s3://tickets/out/
       agentraft batch export november failed.csv --status failed
-    """
+    """  # noqa: D301
 
     async def write(client: Client) -> tuple[int, BatchStatus]:
         one = client.batch(name)
         return await one.export(destination, **filters), await one.status(refresh=False)
 
     with _file_errors():
-        written, status = _with_client(place, write)
+        written, status = _with_client(deployment, write)
     if status.state != "finished":
         printer.note(f"The batch has not finished: {progress_text(status)}")
     return _print_count(printer, "Exported", written)
@@ -658,24 +680,24 @@ def approve(
     note: str,
     by: str,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> int:
-    """Approve the outputs and step starts that rows wait for. Questions need `agentraft answer`.
+    """Approve the outputs and step starts that rows are waiting on.
 
-    The rows continue automatically on a cluster or while the batch is running, and otherwise with
-    the next `batch run`.
+    To answer questions, use `agentraft answer`. The rows continue automatically on a cluster or
+    while the batch is running, and otherwise with the next `batch run`.
 
     \b
     Examples:
       agentraft batch approve november --cause approval:publish
       agentraft batch approve november --all --note "Checked a sample"
-    """
+    """  # noqa: D301
     _require_selection(filters, everything or step is not None)
     return _print_count(
         printer,
         "Approved",
         _with_client(
-            place, lambda client: client.batch(name).approve(step, by=by, note=note, **filters)
+            deployment, lambda client: client.batch(name).approve(step, by=by, note=note, **filters)
         ),
     )
 
@@ -698,7 +720,7 @@ def cancel(
     everything: bool,
     by: str,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> int:
     """Cancel rows that have not ended. `batch retry --status cancelled` runs them again.
 
@@ -706,12 +728,12 @@ def cancel(
     Examples:
       agentraft batch cancel november --status waiting
       agentraft batch cancel november --all
-    """
+    """  # noqa: D301
     _require_selection(filters, everything)
     return _print_count(
         printer,
         "Cancelled",
-        _with_client(place, lambda client: client.batch(name).cancel(by=by, **filters)),
+        _with_client(deployment, lambda client: client.batch(name).cancel(by=by, **filters)),
     )
 
 
@@ -721,10 +743,10 @@ def _require_selection(filters: RowFilter, everything: bool) -> None:
 
 
 def _with_client(
-    place: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False
+    deployment: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False
 ) -> T:
     async def call() -> T:
-        async with client_of(place, follows=follows) as client:
+        async with client_of(deployment, follows=follows) as client:
             return await work(client)
 
     return asyncio.run(call())
@@ -753,7 +775,7 @@ def _print_count(printer: Printer, verb: str, rows: int) -> int:
 
 
 def _print_status(
-    printer: Printer, status: BatchStatus, causes: Mapping[str, int], *, advises: bool = True
+    printer: Printer, status: BatchStatus, causes: Mapping[str, int], *, with_advice: bool = True
 ) -> None:
     if printer.as_json:
         printer.document(status.to_dict() | {"causes": causes})
@@ -774,7 +796,7 @@ def _print_status(
         )
     if len(causes) > _MAX_CAUSES:
         printer.note(f"--json lists all {len(causes):,} causes.")
-    for line in _advice(status) if advises else ():
+    for line in _advice(status) if with_advice else ():
         printer.note(line)
 
 

@@ -1,6 +1,4 @@
-"""The command `batch audit`: labels a random sample of a batch's outputs, and reports its error
-rate.
-"""
+"""The `batch audit` command, which estimates a batch's error rate from a labelled sample."""
 
 from __future__ import annotations
 
@@ -68,7 +66,7 @@ def audit_command(
     redraw: bool,
     seed: int | None,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> int:
     """Measure how many outputs of a batch are wrong, by labelling a random sample.
 
@@ -81,8 +79,8 @@ def audit_command(
       agentraft batch audit november
       agentraft batch audit november --count 0               # only the estimate
       agentraft batch audit november --cases cases.jsonl
-    """
-    with _opened(place, name) as (runner, audit):
+    """  # noqa: D301
+    with _open_audit(deployment, name) as (runner, audit):
         runner.run(audit.draw(seed=seed, again=redraw))
         for run_id, label in labels:
             runner.run(audit.label(run_id, label))
@@ -106,16 +104,22 @@ def audit_command(
 
 
 @contextmanager
-def _opened(place: ClusterSettings, name: str) -> Iterator[tuple[asyncio.Runner, BatchAudit]]:
-    """Yield an audit and its event loop. The loop does not run during a prompt, so that Ctrl-C can
-    interrupt the prompt.
+def _open_audit(
+    deployment: ClusterSettings, name: str
+) -> Iterator[tuple[asyncio.Runner, BatchAudit]]:
+    """Yield an audit and its event loop.
+
+    The loop does not run during a prompt, so that Ctrl-C can interrupt the prompt.
     """
-    from agentraft_ray.evaluation import BatchAudit  # noqa: PLC0415 - the runtime is slow to import
+    from agentraft_ray.evaluation import BatchAudit  # noqa: PLC0415 - slow import
 
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
         try:
-            yield runner, BatchAudit(runner.run(stack.enter_async_context(client_of(place))), name)
+            yield (
+                runner,
+                BatchAudit(runner.run(stack.enter_async_context(client_of(deployment))), name),
+            )
         finally:
             runner.run(stack.aclose())
 

@@ -1,4 +1,4 @@
-"""Commands about a cluster on Ray: up, down, status, fleet."""
+"""The commands that manage a cluster on Ray: up, down, status and fleet."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from agentraft_ray.extras import require_extra
 if TYPE_CHECKING:
     from agentraft_ray.cluster._settings import ClusterSettings
 
-__all__ = ["cluster", "find_here"]
+__all__ = ["cluster", "use_local_ray"]
 
-_DOWN_S = 60.0
-_UP_S = 180.0
+_SHUTDOWN_TIMEOUT_S = 60.0
+_STARTUP_TIMEOUT_S = 180.0
 _POLL_S = 0.1
 _LOG_TAIL_CHARS = 2_000
 
@@ -42,24 +42,27 @@ def cluster() -> None:
 
 @cluster.command()
 @click.option(
-    "--name", help="Of the deployment (default: as configured); several can share a Ray cluster."
+    "--name",
+    help="The name of the deployment (default: as configured). Several can share a Ray cluster.",
 )
 @click.option(
-    "--workers", type=click.IntRange(1), help="Workers for steps that ask for no resources."
+    "--workers",
+    type=click.IntRange(1),
+    help="The number of workers for steps that request no resources.",
 )
 @click.option(
     "--coordinators",
     type=click.IntRange(1),
-    help="Coordinators; runs are spread over them by their ids.",
+    help="The number of coordinators. Runs are distributed among them by id.",
 )
 @click.option(
     "--resume-all",
     is_flag=True,
     default=None,
-    help="Resume every unfinished run of the store, except those that wait for a person.",
+    help="Resume every unfinished run in the store, except those waiting for a human.",
 )
 @click.option(
-    "--detach", is_flag=True, help="Leave it running in the background; `cluster down` ends it."
+    "--detach", is_flag=True, help="Run in the background until `agentraft cluster down`."
 )
 @json_option
 @store_options
@@ -70,17 +73,19 @@ def up(
     resume_all: bool | None,
     detach: bool,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> None:
-    """Launch a deployment on the Ray cluster that RAY_ADDRESS names, or on a Ray that is started
-    here, and keep it up until Ctrl-C, which drains it: every run in progress is suspended.
+    """Launch a deployment on Ray, and keep it running until Ctrl-C.
+
+    The command uses the Ray cluster at RAY_ADDRESS, or else starts Ray on this machine. Ctrl-C
+    drains the deployment, which suspends every run in progress.
 
     \b
     Examples:
       agentraft cluster up
       agentraft cluster up --detach --workers 4 --resume-all
       RAY_ADDRESS=head:6379 agentraft cluster up --store redis://db:6379/0
-    """
+    """  # noqa: D301
     require_extra("A cluster", "cluster")
     given = {
         "name": name,
@@ -88,90 +93,101 @@ def up(
         "coordinators": coordinators,
         "resume_all": resume_all,
     }
-    settings: dict[str, Any] = {one: getattr(place, one) for one in place.model_fields_set}
+    settings: dict[str, Any] = {
+        one: getattr(deployment, one) for one in deployment.model_fields_set
+    }
     settings |= {one: value for one, value in given.items() if value is not None}
-    chosen = name or place.name
+    chosen = name or deployment.name
     if detach:
-        _detach(printer, place, chosen)
+        _detach(printer, deployment, chosen)
         return
     here = str(Path.cwd())
-    # For the workers of a Ray started here.
+    # Let the workers of a locally started Ray import from the working directory.
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
     sys.path.insert(0, here)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
     from agentraft_ray.cluster import _ray_session as ray_session  # noqa: PLC0415
 
-    with _alone(place, chosen) as note, Cluster.launch(**settings) as launched:
+    with (
+        _lock_state_file(deployment, chosen) as write_state,
+        Cluster.launch(**settings) as launched,
+    ):
         reached = {"address": ray_session.address(), "auth_mode": ray_session.auth_mode()}
-        note({"pid": os.getpid(), "name": launched.name, **reached, "is_ready": True})
+        write_state({"pid": os.getpid(), "name": launched.name, **reached, "is_ready": True})
         if printer.as_json:
             printer.document(
                 {"name": launched.name, "coordinators": launched.coordinators, "pid": os.getpid()}
             )
         else:
             printer.line(
-                f"cluster {launched.name!r} is up; programs join it with Cluster.connect(), "
-                "Ctrl-C drains and ends it"
+                f"cluster {launched.name!r} is up. Connect with Cluster.connect(). Press Ctrl-C "
+                "to drain and stop it."
             )
         sys.stdout.flush()
         wait_for_stop_signal()
 
 
 @cluster.command()
-@click.option("--name", help="Of the deployment (default: as configured).")
+@click.option("--name", help="The name of the deployment (default: as configured).")
 @json_option
 @store_options
-def down(name: str | None, printer: Printer, place: ClusterSettings) -> int:
-    """Drain and end the deployment that `cluster up` keeps up on this machine. Its runs can be
-    resumed afterwards.
+def down(name: str | None, printer: Printer, deployment: ClusterSettings) -> int:
+    """Drain and stop the deployment that `cluster up` started on this machine.
+
+    Its runs can be resumed later.
 
     \b
     Examples:
       agentraft cluster down
-    """
-    name = name or place.name
-    file = _file(place, name)
-    known = _known(file)
-    if known is None:
-        raise InvalidConfig(f"no `agentraft cluster up` of {name!r} runs here (see {file.parent})")
-    os.kill(int(known["pid"]), signal.SIGTERM)
-    deadline = time.monotonic() + _DOWN_S
-    while (still := _known(file)) is not None and time.monotonic() < deadline:
+    """  # noqa: D301
+    name = name or deployment.name
+    file = _state_file(deployment, name)
+    state = _read_state(file)
+    if state is None:
+        raise InvalidConfig(
+            f"cluster {name!r} is not running on this machine (checked {file.parent}). Start it "
+            "with `agentraft cluster up`."
+        )
+    os.kill(int(state["pid"]), signal.SIGTERM)
+    deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
+    while (remaining := _read_state(file)) is not None and time.monotonic() < deadline:
         time.sleep(_POLL_S)
     if printer.as_json:
-        printer.document({"name": name, "is_down": still is None})
+        printer.document({"name": name, "is_down": remaining is None})
     else:
         printer.line(
-            f"cluster {name!r} has ended"
-            if still is None
-            else f"cluster {name!r} still drains after {_DOWN_S:.0f} s"
+            f"cluster {name!r} has stopped"
+            if remaining is None
+            else f"cluster {name!r} is still draining after {_SHUTDOWN_TIMEOUT_S:.0f} s"
         )
-    return OK if still is None else FAILED
+    return OK if remaining is None else FAILED
 
 
 @cluster.command()
-@click.option("--name", help="Of the deployment (default: as configured).")
+@click.option("--name", help="The name of the deployment (default: as configured).")
 @click.option(
     "--address",
     help=(
-        "Of the Ray cluster (default: RAY_ADDRESS, else what `cluster up` keeps up here, else the "
-        "Ray found here)."
+        "The address of the Ray cluster (default: RAY_ADDRESS, then the cluster of `cluster up`, "
+        "then any local Ray)."
     ),
 )
 @json_option
 @store_options
-def status(name: str | None, address: str | None, printer: Printer, place: ClusterSettings) -> None:
-    """Show the actors of a deployment that runs, with their figures.
+def status(
+    name: str | None, address: str | None, printer: Printer, deployment: ClusterSettings
+) -> None:
+    """Show the actors of a running deployment, with their metrics.
 
     \b
     Examples:
       agentraft cluster status
       agentraft cluster status --json | jq 'keys'
-    """
-    name = name or place.name
+    """  # noqa: D301
+    name = name or deployment.name
     if address is None:
-        find_here(place, name)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray
+        use_local_ray(deployment, name)
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
 
     with Cluster.connect(address, name) as found:
         stats = found.stats()
@@ -180,14 +196,14 @@ def status(name: str | None, address: str | None, printer: Printer, place: Clust
         return
     printer.line(f"cluster {name!r}: {count(len(stats), 'actor')}")
     rows = []
-    for actor, figures in sorted(stats.items()):
+    for actor, metrics in sorted(stats.items()):
         text = ", ".join(
             f"{key} {value}"
-            for key, value in figures.items()
+            for key, value in metrics.items()
             if isinstance(value, int | float) and value
         )
         rows.append((actor, text))
-    printer.table(("actor", "figures"), rows)
+    printer.table(("actor", "metrics"), rows)
 
 
 @cluster.command()
@@ -195,18 +211,20 @@ def status(name: str | None, address: str | None, printer: Printer, place: Clust
 @click.option("--address", help="The address of the Ray cluster, as for `cluster status`.")
 @json_option
 @store_options
-def fleet(name: str | None, address: str | None, printer: Printer, place: ClusterSettings) -> None:
+def fleet(
+    name: str | None, address: str | None, printer: Printer, deployment: ClusterSettings
+) -> None:
     """Show the replicas of each model, and the live and shadow versions of deployed verifiers.
 
     \b
     Examples:
       agentraft cluster fleet
       agentraft cluster fleet --json | jq '.verifiers'
-    """
-    name = name or place.name
+    """  # noqa: D301
+    name = name or deployment.name
     if address is None:
-        find_here(place, name)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray
+        use_local_ray(deployment, name)
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
 
     with Cluster.connect(address, name) as found:
         current = found.fleet.status()
@@ -217,101 +235,105 @@ def fleet(name: str | None, address: str | None, printer: Printer, place: Cluste
         printer.line(line)
 
 
-def find_here(place: ClusterSettings, name: str) -> None:
-    """Point this process at the Ray that `cluster up` uses from here, unless RAY_ADDRESS names one.
-    Call it before Ray is imported, because Ray reads only then whether a token is required; an
-    address does not tell it.
+def use_local_ray(deployment: ClusterSettings, name: str) -> None:
+    """Point this process at the Ray cluster of `cluster up`, unless RAY_ADDRESS is set.
+
+    Call this before importing Ray, which reads its authentication mode only at import time.
     """
-    known = _known(_file(place, name)) or {}
-    if "address" in known and not os.environ.get("RAY_ADDRESS"):
-        os.environ["RAY_ADDRESS"] = known["address"]
-        os.environ.setdefault("RAY_AUTH_MODE", known["auth_mode"])
+    state = _read_state(_state_file(deployment, name)) or {}
+    if "address" in state and not os.environ.get("RAY_ADDRESS"):
+        os.environ["RAY_ADDRESS"] = state["address"]
+        os.environ.setdefault("RAY_AUTH_MODE", state["auth_mode"])
 
 
-def _detach(printer: Printer, place: ClusterSettings, name: str) -> None:
-    """Start the same command again in the background, and wait until it says that it is up."""
-    file = _file(place, name)
-    if _known(file) is not None:
-        raise _is_up(name)
+def _detach(printer: Printer, deployment: ClusterSettings, name: str) -> None:
+    """Start the same command in the background, and wait until it reports that it is ready."""
+    file = _state_file(deployment, name)
+    if _read_state(file) is not None:
+        raise _already_running(name)
     private_folder(file.parent)
-    words = [word for word in sys.argv[1:] if word != "--detach"]
+    arguments = [word for word in sys.argv[1:] if word != "--detach"]
     with open_private(file.with_suffix(".log"), "wb") as log:
-        process = subprocess.Popen(  # noqa: S603 - our own arguments
-            [sys.executable, "-m", "agentraft_ray", *words],
+        process = subprocess.Popen(  # noqa: S603 - reruns this same command
+            [sys.executable, "-m", "agentraft_ray", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-    deadline = time.monotonic() + _UP_S
+    deadline = time.monotonic() + _STARTUP_TIMEOUT_S
     while process.poll() is None and time.monotonic() < deadline:
-        known = _known(file)
-        if known is not None and known.get("is_ready") and known["pid"] == process.pid:
+        state = _read_state(file)
+        if state is not None and state.get("is_ready") and state["pid"] == process.pid:
             if printer.as_json:
-                printer.document(known)
+                printer.document(state)
             else:
                 printer.line(
-                    f"cluster {name!r} is up (process {process.pid}); `agentraft cluster down` "
-                    "ends it"
+                    f"cluster {name!r} is up (process {process.pid}). Stop it with `agentraft "
+                    "cluster down`."
                 )
             return
         time.sleep(_POLL_S)
     tail = file.with_suffix(".log").read_text(errors="replace")[-_LOG_TAIL_CHARS:]
     raise AgentRaftError(
-        f"cluster {name!r} did not come up; the end of {file.with_suffix('.log')}:\n{tail}"
+        f"cluster {name!r} did not start. The end of {file.with_suffix('.log')} follows:\n{tail}"
     )
 
 
-def _file(place: ClusterSettings, name: str) -> Path:
-    """Where the process that keeps a deployment up records it. The process holds a lock on the
-    file; without the lock, the file is stale.
+def _state_file(deployment: ClusterSettings, name: str) -> Path:
+    """Return the path of a deployment's state file.
+
+    The `cluster up` process holds a lock on this file. An unlocked file is stale.
     """
     from agentraft_ray.actors.rpc.names import check_deployment  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
 
-    return data_directory(place.directory) / f"cluster-{check_deployment(name)}.json"
+    return data_directory(deployment.directory) / f"cluster-{check_deployment(name)}.json"
 
 
 @contextlib.contextmanager
-def _alone(place: ClusterSettings, name: str) -> Iterator[Any]:
-    """Lock the file while the deployment is up; yields a function that writes to it. Raises
-    InvalidConfig where another one holds it.
+def _lock_state_file(deployment: ClusterSettings, name: str) -> Iterator[Any]:
+    """Lock a deployment's state file, and yield a function that writes to it.
+
+    Raises:
+        InvalidConfig: Another process holds the lock.
     """
-    file = _file(place, name)
+    file = _state_file(deployment, name)
     private_folder(file.parent)
     with open_private(file, "a+") as held:
         try:
             fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise _is_up(name) from None
+            raise _already_running(name) from None
 
-        def note(values: dict[str, Any]) -> None:
+        def write_state(values: dict[str, Any]) -> None:
             held.seek(0)
             held.truncate()
             held.write(json.dumps(values))
             held.flush()
 
-        note({"pid": os.getpid(), "name": name, "is_ready": False})
+        write_state({"pid": os.getpid(), "name": name, "is_ready": False})
         try:
-            yield note
+            yield write_state
         finally:
-            note({})
+            write_state({})
 
 
-def _is_up(name: str) -> InvalidConfig:
+def _already_running(name: str) -> InvalidConfig:
     return InvalidConfig(
-        f"a cluster {name!r} is kept up from here already; `agentraft cluster down` ends it"
+        f"cluster {name!r} is already running on this machine. Stop it with `agentraft cluster "
+        "down`."
     )
 
 
-def _known(file: Path) -> dict[str, Any] | None:
-    """What the process that holds the lock has written, None if there is no such process."""
+def _read_state(file: Path) -> dict[str, Any] | None:
+    """Return the contents of a state file, or None if no process holds its lock."""
     if not file.is_file():
         return None
     with file.open() as found:
         try:
             fcntl.flock(found, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            known: dict[str, Any] = json.loads(found.read() or "{}")
-            return known
+            state: dict[str, Any] = json.loads(found.read() or "{}")
+            return state
     return None

@@ -29,31 +29,30 @@ _NAMES = {
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @json_option
 def init(directory: Path, printer: Printer) -> None:
-    """Create a project: a pipeline of three steps that runs at once, a test of it, and the settings
-    to serve it.
+    """Create a project with a three-step example pipeline, a test and a configuration file.
 
     \b
     Examples:
       agentraft init demo && cd demo
       agentraft run memo --goal "rollbacks"
-    """
-    made = []
+    """  # noqa: D301
+    created = []
     files = {
         file: directory / _NAMES.get(file.name, file.name)
         for file in sorted(_TEMPLATE.iterdir())
         if file.is_file()
     }
-    there = [str(target) for target in files.values() if target.exists()]
-    if there:
-        raise click.UsageError(f"{there[0]} already exists; choose another directory")
+    existing = [str(target) for target in files.values() if target.exists()]
+    if existing:
+        raise click.UsageError(f"{existing[0]} already exists. Choose another directory.")
     directory.mkdir(parents=True, exist_ok=True)
     for source, target in files.items():
         target.write_text(source.read_text())
-        made.append(str(target))
+        created.append(str(target))
     if printer.as_json:
-        printer.document({"directory": str(directory), "files": made})
+        printer.document({"directory": str(directory), "files": created})
         return
-    for name in made:
+    for name in created:
         printer.line(f"  {name}")
     printer.line(f'\ncd {directory}\nagentraft run memo --goal "rollbacks"')
 
@@ -65,27 +64,27 @@ def config() -> None:
 
 @config.command()
 @click.option(
-    "--sources", is_flag=True, help="Show where each value comes from, and what it means."
+    "--sources", is_flag=True, help="Also show the source and description of each setting."
 )
 @click.option(
     "--config",
     "file",
     type=click.Path(exists=True, dir_okay=False),
-    help="A file of settings instead of agentraft.toml.",
+    help="A configuration file to use instead of agentraft.toml.",
 )
 @json_option
 def show(sources: bool, file: str | None, printer: Printer) -> None:
-    """Show every setting of the store, the cluster and the server. Secrets are shown as stars.
+    """Show every setting of the store, the cluster and the server. Secrets are masked.
 
-    Options win over environment variables (AGENTRAFT_WORKERS, AGENTRAFT_SERVE_PORT), those over
-    agentraft.toml (or the file that AGENTRAFT_CONFIG names), that over [tool.agentraft] in
-    pyproject.toml.
+    In order of precedence, settings come from command-line options, environment variables (such as
+    AGENTRAFT_WORKERS and AGENTRAFT_SERVE_PORT), agentraft.toml or the file in AGENTRAFT_CONFIG, and
+    [tool.agentraft] in pyproject.toml.
 
     \b
     Examples:
       agentraft config show --sources
       agentraft config show --json | jq .serve.port
-    """
+    """  # noqa: D301
     from agentraft_ray.cluster._settings import explain  # noqa: PLC0415
     from agentraft_ray.cluster._stores import explain_here  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
@@ -116,14 +115,14 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print the completion script of a shell.
+    """Print the completion script for a shell.
 
     \b
     Examples:
       eval "$(agentraft completion bash)"                       # now
       agentraft completion fish > ~/.config/fish/completions/agentraft.fish
-    """
-    from agentraft_ray._cli.main import cli  # noqa: PLC0415 - it loads this file
+    """  # noqa: D301
+    from agentraft_ray._cli.main import cli  # noqa: PLC0415 - circular import
 
     found = get_completion_class(shell)
     assert found is not None

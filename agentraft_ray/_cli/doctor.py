@@ -1,6 +1,4 @@
-"""Commands that check this machine: doctor says what is missing, and bench measures the store and
-the runtime.
-"""
+"""The `doctor` command, which checks the environment, and `bench`, which measures it."""
 
 from __future__ import annotations
 
@@ -29,67 +27,85 @@ _SIGNS = {"ok": "✓", "warning": "!", "missing": "✗"}
 @click.command()
 @json_option
 @store_options
-def doctor(printer: Printer, place: ClusterSettings) -> int:
-    """Check what runs need here: versions, the store with its durability, eviction and clock, runs
-    without an owner, credentials of model providers, GPUs, Ray, optional packages. Changes nothing.
-    Ends with 1 where something is missing that runs cannot do without.
+def doctor(printer: Printer, deployment: ClusterSettings) -> int:
+    """Check this machine and the store, and suggest a fix for each problem.
+
+    The checks cover versions, the store's durability, eviction policy and clock, runs without an
+    owner, model provider credentials, GPUs, Ray and optional packages. Nothing is changed. The exit
+    code is 1 if a requirement is missing.
 
     \b
     Examples:
       agentraft doctor
       agentraft doctor --store redis://db:6379/0 --json
-    """
+    """  # noqa: D301
     from agentraft_ray.cluster._checkup import checkup  # noqa: PLC0415
 
-    findings = asyncio.run(checkup(place))
-    is_well = all(one.state != "missing" for one in findings)
+    findings = asyncio.run(checkup(deployment))
+    is_healthy = all(one.state != "missing" for one in findings)
     if printer.as_json:
-        printer.document({"is_well": is_well, "findings": findings})
-        return OK if is_well else FAILED
+        printer.document({"is_healthy": is_healthy, "findings": findings})
+        return OK if is_healthy else FAILED
     for one in findings:
         printer.line(f"{_SIGNS[one.state]} {one.what:<12} {one.found}")
         if one.fix:
             printer.line(f"  {'':<12} → {one.fix}")
-    return OK if is_well else FAILED
+    return OK if is_healthy else FAILED
 
 
 _WRITES = 50
 
 
 @click.command()
-@click.option("--runs", type=click.IntRange(1), default=300, show_default=True, help="Runs in all.")
 @click.option(
-    "--steps", type=click.IntRange(1), default=10, show_default=True, help="Trivial steps of each."
+    "--runs",
+    type=click.IntRange(1),
+    default=300,
+    show_default=True,
+    help="The total number of runs.",
+)
+@click.option(
+    "--steps",
+    type=click.IntRange(1),
+    default=10,
+    show_default=True,
+    help="The number of trivial steps in each run.",
 )
 @click.option(
     "--concurrency",
-    "widths",
+    "concurrencies",
     multiple=True,
     type=click.IntRange(1),
     default=(1, 64),
     show_default=True,
-    help="Runs at once.",
+    help="The number of concurrent runs. May be repeated.",
 )
 @json_option
 @store_options
 def bench(
-    runs: int, steps: int, widths: tuple[int, ...], printer: Printer, place: ClusterSettings
+    runs: int,
+    steps: int,
+    concurrencies: tuple[int, ...],
+    printer: Printer,
+    deployment: ClusterSettings,
 ) -> None:
-    """Measure what a verified, durable step costs here: chains of trivial steps on the store, in
-    this process, beside one bare durable write. The runs are removed afterwards.
-    (`python -m benchmarks` in a checkout measures more.)
+    """Measure the overhead of a verified, durable step on this machine.
+
+    The command runs chains of trivial steps in this process, and times a single durable write for
+    comparison. It removes the runs afterwards. For more benchmarks, run `python -m benchmarks` in a
+    source checkout.
 
     \b
     Examples:
       agentraft bench
       agentraft bench --store redis://db:6379/0 --concurrency 256 --json
-    """
-    figures = asyncio.run(_measured(place, runs, steps, widths))
+    """  # noqa: D301
+    results = asyncio.run(_measure(deployment, runs, steps, concurrencies))
     if printer.as_json:
-        printer.document(figures)
+        printer.document(results)
         return
-    printer.line(f"{figures['store']}, {figures['cpus']} CPUs, Python {platform.python_version()}")
-    printer.line(f"a bare durable write: {figures['write_ms']:.2f} ms (median of {_WRITES})")
+    printer.line(f"{results['store']}, {results['cpus']} CPUs, Python {platform.python_version()}")
+    printer.line(f"one durable write: {results['write_ms']:.2f} ms (median of {_WRITES})")
     rows = [
         (
             one["max_concurrency"],
@@ -97,18 +113,18 @@ def bench(
             f"{one['step_ms']:.2f}",
             f"{one['cpu_us_per_step']:,.0f}",
         )
-        for one in figures["loads"]
+        for one in results["loads"]
     ]
-    printer.table(("runs at a time", "steps/s", "ms per step", "CPU us per step"), rows)
+    printer.table(("concurrency", "steps/s", "ms per step", "CPU us per step"), rows)
 
 
-async def _measured(
-    place: ClusterSettings, runs: int, steps: int, widths: tuple[int, ...]
+async def _measure(
+    deployment: ClusterSettings, runs: int, steps: int, concurrencies: tuple[int, ...]
 ) -> dict[str, Any]:
     from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
     from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
 
-    store = store_of(place.model_copy(update={"prefix": f"{place.prefix}-bench"}))
+    store = store_of(deployment.model_copy(update={"prefix": f"{deployment.prefix}-bench"}))
     try:
         await store.open()
         writes = []
@@ -117,8 +133,8 @@ async def _measured(
             await store.put_document("bench", b"")
             writes.append((time.perf_counter() - started) * 1e3)
         loads = [
-            await _load(store, runs if width > 1 else max(1, runs // 10), steps, width)
-            for width in widths
+            await _load(store, runs if concurrency > 1 else max(1, runs // 10), steps, concurrency)
+            for concurrency in concurrencies
         ]
     finally:
         await store.close()
@@ -130,35 +146,35 @@ async def _measured(
     }
 
 
-async def _load(store: RunStore, runs: int, steps: int, width: int) -> dict[str, Any]:
+async def _load(store: RunStore, runs: int, steps: int, concurrency: int) -> dict[str, Any]:
     from agentraft_ray import Pipeline, RulesVerifier, Step, Task, wrap  # noqa: PLC0415
 
     pipeline = Pipeline(
         [Step(f"s{number}", lambda ctx: ctx.step_name) for number in range(steps)], name="bench"
     )
-    room, stem = asyncio.Semaphore(width), f"bench-{secrets.token_hex(4)}"
-    taken: list[float] = []
+    slots, stem = asyncio.Semaphore(concurrency), f"bench-{secrets.token_hex(4)}"
+    step_ms: list[float] = []
     async with wrap(pipeline, verifier=RulesVerifier(), store=store) as coordinator:  # type: ignore[arg-type]
 
         async def one(number: int) -> None:
-            async with room:
+            async with slots:
                 started = time.perf_counter()
                 await coordinator.run(Task("bench", id=f"{stem}-{number}"))
-                taken.append((time.perf_counter() - started) * 1e3 / steps)
+                step_ms.append((time.perf_counter() - started) * 1e3 / steps)
 
         await one(-1)
-        taken.clear()
+        step_ms.clear()
         started, cpu = time.perf_counter(), time.process_time()
         await asyncio.gather(*map(one, range(runs)))
         wall_s, cpu_s = time.perf_counter() - started, time.process_time() - cpu
     for number in range(-1, runs):
         await store.delete_run(f"{stem}-{number}")
-    made = runs * steps
+    total_steps = runs * steps
     return {
-        "max_concurrency": width,
+        "max_concurrency": concurrency,
         "runs": runs,
-        "steps": made,
-        "steps_per_s": made / wall_s,
-        "step_ms": statistics.median(taken),
-        "cpu_us_per_step": cpu_s * 1e6 / made,
+        "steps": total_steps,
+        "steps_per_s": total_steps / wall_s,
+        "step_ms": statistics.median(step_ms),
+        "cpu_us_per_step": cpu_s * 1e6 / total_steps,
     }

@@ -1,4 +1,4 @@
-"""The command `eval`: fault injection into a pipeline, in this process or on a cluster."""
+"""The `eval` command, which injects faults into a pipeline in this process or on a cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from agentraft_ray._cli.output import (
     echo,
     only_results_on_stdout,
 )
-from agentraft_ray._cli.run import work_of
+from agentraft_ray._cli.run import resolve_invocation
 from agentraft_ray._in_evaluation import evaluation_process
 from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray.errors import InvalidConfig
@@ -63,7 +63,11 @@ _PROGRESS_S = 2.0
 
 @click.command("eval")
 @click.argument("pipeline", metavar="PIPELINE")
-@click.option("--tasks", type=_FILE, help='A line {"goal", "inputs", "id"} for each task.')
+@click.option(
+    "--tasks",
+    type=_FILE,
+    help='A JSONL file with one {"goal", "inputs", "id"} object for each task.',
+)
 @click.option(
     "--run",
     "run_ids",
@@ -75,7 +79,7 @@ _PROGRESS_S = 2.0
     "--recent",
     type=click.IntRange(1),
     metavar="N",
-    help="Start from the pipeline's N latest runs that succeeded.",
+    help="Start from the pipeline's N most recent successful runs.",
 )
 @click.option(
     "--fault",
@@ -92,36 +96,40 @@ _PROGRESS_S = 2.0
 @click.option(
     "--detect",
     is_flag=True,
-    help="Only ask whether verifiers and guards detect each fault. The agent makes no model call.",
+    help=(
+        "Only check whether verifiers and guards detect each fault. The agent makes no model calls."
+    ),
 )
 @click.option(
     "--scorer",
     metavar="MODULE:FUNCTION",
-    help="Decides whether a run is correct (default: equality with the clean run).",
+    help="A function that decides whether a run is correct (default: equality with the clean run).",
 )
 @click.option(
     "--controls",
     type=click.IntRange(0),
     default=1,
     show_default=True,
-    help="Fault-free repetitions of each task.",
+    help="The number of fault-free repetitions of each task.",
 )
 @click.option(
     "--unprotected", is_flag=True, help="Also score each task without verifiers and guards."
 )
 @click.option(
-    "--seed", type=click.IntRange(0), default=0, show_default=True, help="The seed of the faults."
+    "--seed",
+    type=click.IntRange(0),
+    default=0,
+    show_default=True,
+    help="The random seed for the faults.",
 )
 @click.option(
     "--repeats",
     type=click.IntRange(1),
     default=1,
     show_default=True,
-    help="Seeds for each fault and site.",
+    help="The number of seeds for each fault and injection site.",
 )
-@click.option(
-    "--trial", default="", metavar="ID", help="Make only this trial, and show it in full."
-)
+@click.option("--trial", default="", metavar="ID", help="Run only this trial, and show it in full.")
 @click.option(
     "--read-only",
     multiple=True,
@@ -137,7 +145,7 @@ _PROGRESS_S = 2.0
 @click.option(
     "--stubs",
     metavar="MODULE:DICT",
-    help="The results of effects by name, or functions of their arguments.",
+    help="A dict that maps effect names to stub results, or to functions of their arguments.",
 )
 @click.option(
     "--answer",
@@ -148,7 +156,7 @@ _PROGRESS_S = 2.0
     "--yes",
     "-y",
     is_flag=True,
-    help="Let undeclared tools, and I/O that bypasses the context, run again without asking.",
+    help="Let undeclared tools, and I/O that bypasses the context, run again without confirmation.",
 )
 @click.option(
     "--budget",
@@ -202,29 +210,32 @@ _PROGRESS_S = 2.0
     type=click.FloatRange(0, 1),
     help="Exit with code 1 if a larger share of the faults is silent.",
 )
-@click.option("--quiet", is_flag=True, help="Show no progress.")
+@click.option("--quiet", is_flag=True, help="Do not show progress.")
 @json_option
 @store_options
-def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> int:
-    """Inject faults into a pipeline, and report which of them its verifiers and guards catch.
-    PIPELINE is as for `run`.
+def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) -> int:
+    """Inject faults into a pipeline, and report which ones its verifiers and guards catch.
+
+    PIPELINE is the same as for `agentraft run`.
 
     Each task runs once without a fault. For each fault, that run is replayed up to the fault and
     continued from there, with and without verification. Declared effects never run. Other tools,
-    and I/O that bypasses the step's context, do run, so the command asks first.
+    and I/O that bypasses the step's context, do run, so the command asks for confirmation first.
 
     \b
     Examples:
-      agentraft eval support:pipeline --tasks tickets.jsonl --read-only lookup_order --report
-      report.html agentraft eval support:pipeline --recent 200 --detect agentraft eval
-      support:pipeline --tasks tickets.jsonl --yes --budget usd=5 --max-silent-rate 0.05
-    """
-    from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - the runtime is slow to import
+      agentraft eval support:pipeline --tasks tickets.jsonl \\
+          --read-only lookup_order --report report.html
+      agentraft eval support:pipeline --recent 200 --detect
+      agentraft eval support:pipeline --tasks tickets.jsonl --yes \\
+          --budget usd=5 --max-silent-rate 0.05
+    """  # noqa: D301
+    from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
     from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415
     from agentraft_ray.evaluation._engine import Campaign, new_name, run_campaign  # noqa: PLC0415
 
     if not (options["tasks"] or options["run_ids"] or options["recent"]):
-        raise click.UsageError("give the tasks: --tasks FILE, --run ID or --recent N")
+        raise click.UsageError("No tasks were given. Pass --tasks FILE, --run ID or --recent N.")
     _check_reports(options["reports"])
     sys.path.insert(0, str(Path.cwd()))
     earlier = (
@@ -234,11 +245,13 @@ def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> in
         options["name"] or new_name(),
         {} if options["max_retries"] is None else {"max_retries": options["max_retries"]},
     )
-    work = work_of(options["pipeline"], options["verifier"], RunOptions(retries), place, None)
+    work = resolve_invocation(
+        options["pipeline"], options["verifier"], RunOptions(retries), deployment, None
+    )
     compile_pipeline = partial(_compiled, work.pipeline, work.verifier, work.settings)
     with only_results_on_stdout(), evaluation_process():
         recent = (
-            asyncio.run(_recent(place, compile_pipeline().pipeline.name, options["recent"]))
+            asyncio.run(_recent(deployment, compile_pipeline().pipeline.name, options["recent"]))
             if options["recent"]
             else []
         )
@@ -255,11 +268,11 @@ def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> in
             options["ignore_code_changes"],
         )
         experiment = _experiment(compile_pipeline, options, work.pipeline, _command(name))
-        with _deployment(place, options["cluster"]) as deploy:
+        with _configured_wrap(deployment, options["cluster"]) as deploy:
             evaluation = asyncio.run(run_campaign(experiment, campaign, deploy, None))
     try:
         report = EvaluationReport(evaluation, earlier)
-    except InvalidConfig:  # the comparison is impossible, but the results have been paid for
+    except InvalidConfig:  # The comparison is impossible, but the results are still reported.
         _report(printer, EvaluationReport(evaluation), options)
         raise
     return _report(printer, report, options)
@@ -329,11 +342,12 @@ def _constant(answer: str, _: str) -> str:
 
 
 def _command(name: str) -> str:
-    """Return the command line with the options that a trial depends on. The engine adds the stored
-    runs that it needs.
+    """Return the command line that reproduces a trial.
+
+    It includes only the options that affect a trial. The engine appends the stored runs it needs.
     """
     ctx = click.get_current_context()
-    words = ["agentraft", "eval", ctx.params["pipeline"]]
+    parts = ["agentraft", "eval", ctx.params["pipeline"]]
     for option in ctx.command.params[1:]:
         key = option.name or ""
         if (
@@ -343,21 +357,21 @@ def _command(name: str) -> str:
             continue
         value = ctx.params[key]
         if isinstance(value, bool):
-            words += option.opts[:1] if value else option.secondary_opts[:1]
+            parts += option.opts[:1] if value else option.secondary_opts[:1]
         else:
-            words += [
+            parts += [
                 word
                 for one in (value if isinstance(value, tuple) else [value])
                 for word in (option.opts[0], str(one))
             ]
-    return shlex.join([*words, "--name", name])
+    return shlex.join([*parts, "--name", name])
 
 
-async def _recent(place: ClusterSettings, pipeline: str, count: int) -> list[str]:
+async def _recent(deployment: ClusterSettings, pipeline: str, count: int) -> list[str]:
     from agentraft_ray.client import RunFilter  # noqa: PLC0415
 
     found: list[str] = []
-    async with client_of(place) as client:
+    async with client_of(deployment) as client:
         page = await client.page(wanted := RunFilter(frozenset({"succeeded"}), pipeline))
         while (
             len(found := found + [run.run_id for run in page.runs]) < count
@@ -366,42 +380,46 @@ async def _recent(place: ClusterSettings, pipeline: str, count: int) -> list[str
             page = await client.page(wanted, after=page.next)
     if not found:
         raise InvalidConfig(
-            f"the store must have a run of pipeline {pipeline!r} that has succeeded, got none. "
-            "Use --tasks."
+            f"The store has no successful run of pipeline {pipeline!r}. Use --tasks instead of "
+            "--recent."
         )
     return found[:count]
 
 
 @contextmanager
-def _deployment(
-    place: ClusterSettings, on_cluster: bool | None
+def _configured_wrap(
+    deployment: ClusterSettings, on_cluster: bool | None
 ) -> Iterator[Callable[..., Coordinator]]:
-    """Yield `wrap` with the store or the cluster of the settings."""
+    """Yield `wrap`, bound to the configured store or cluster."""
     from agentraft_ray._api import wrap  # noqa: PLC0415
 
     if not (bool(os.environ.get("RAY_ADDRESS")) if on_cluster is None else on_cluster):
         from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
 
-        key = None if place.encryption_key is None else place.encryption_key.get_secret_value()
-        yield partial(wrap, store=store_of(place), encryption_key=key)
+        key = (
+            None
+            if deployment.encryption_key is None
+            else deployment.encryption_key.get_secret_value()
+        )
+        yield partial(wrap, store=store_of(deployment), encryption_key=key)
         return
-    from agentraft_ray._cli.cluster import find_here  # noqa: PLC0415
+    from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
 
-    find_here(place, place.name)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - imports Ray
+    use_local_ray(deployment, deployment.name)
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
 
     with Cluster.auto(
         **{
             name: value
-            for name in place.model_fields_set
-            if (value := getattr(place, name)) is not None
+            for name in deployment.model_fields_set
+            if (value := getattr(deployment, name)) is not None
         }
     ) as cluster:
         yield partial(wrap, cluster=cluster)
 
 
 class _Confirmation:
-    """Explains what would run again, and asks whether it may."""
+    """A prompt that lists the tools that would run again and asks for confirmation."""
 
     def __init__(self, printer: Printer, name: str, *, is_given: bool) -> None:
         self._printer = printer
@@ -422,7 +440,7 @@ class _Confirmation:
             )
         try:
             is_confirmed = self._is_given or click.confirm("Continue?", err=True)
-        except click.Abort:  # there is no input
+        except click.Abort:  # There is no input to read.
             is_confirmed = False
         if is_confirmed and self._is_first:
             self._printer.note(f"To resume after an interruption, add --name {self._name}")
@@ -466,8 +484,9 @@ def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, An
 
 
 def _tasks_of(file: Path) -> list[Task]:
-    """Return the tasks in a file. The default id is derived from the file's name, the line number
-    and the task.
+    """Read tasks from a JSONL file.
+
+    A task's default id is derived from the file name, the line number and the task's content.
     """
     try:
         text = file.read_text(encoding="utf-8-sig")
@@ -478,20 +497,20 @@ def _tasks_of(file: Path) -> list[Task]:
         if not line.strip():
             continue
         try:
-            words = json.loads(line)
-            goal, inputs = words["goal"], words.get("inputs", {})
-            unknown = set(words) - {"goal", "inputs", "id"}
+            entry = json.loads(line)
+            goal, inputs = entry["goal"], parts.get("inputs", {})
+            unknown = set(entry) - {"goal", "inputs", "id"}
         except (json.JSONDecodeError, KeyError, TypeError, AttributeError) as error:
             raise click.UsageError(
-                f'{file}, line {number}: a task is {{"goal": ..., "inputs": {{...}}, "id": ...}}: '
-                f"{error!r}"
+                f'{file}, line {number}: a task must be {{"goal": ..., "inputs": {{...}}, "id": '
+                f"...}}: {error!r}"
             ) from None
         if unknown or not isinstance(goal, str) or not isinstance(inputs, dict):
             raise click.UsageError(
-                f"{file}, line {number}: a task has a goal (text), inputs (an object) and an id, "
-                "nothing else"
+                f"{file}, line {number}: a task must have only a goal (text), inputs (an object) "
+                "and an id."
             )
-        given = words.get("id")
+        given = entry.get("id")
         tasks.append(
             Task(
                 goal,
@@ -502,7 +521,7 @@ def _tasks_of(file: Path) -> list[Task]:
             )
         )
     if not tasks:
-        raise click.UsageError(f"{file} holds no task")
+        raise click.UsageError(f"{file} contains no tasks.")
     return tasks
 
 

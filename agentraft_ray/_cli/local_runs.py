@@ -1,6 +1,4 @@
-"""Runs in the process of a command: one store, one coordinator per pipeline, a limited number of
-runs at a time, and a clean stop at Ctrl-C.
-"""
+"""Execution of runs in the command's own process, with a clean shutdown on Ctrl-C."""
 
 from __future__ import annotations
 
@@ -39,7 +37,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class RetryOptions(NamedTuple):
-    """How a run is tried again; see `Coordinator.retry`."""
+    """The keyword arguments for `Coordinator.retry`."""
 
     budget: Budget | None
     by: str
@@ -47,16 +45,20 @@ class RetryOptions(NamedTuple):
 
 
 class LocalDriver:
-    """An async context: inside, runs are driven; the first Ctrl-C or SIGTERM puts all of them
-    aside, the second one ends the process.
+    """An async context manager that executes runs with one coordinator for each pipeline.
+
+    The first Ctrl-C or SIGTERM suspends all runs, and the second ends the process.
     """
 
     def __init__(
-        self, place: ClusterSettings, settings: RunSettings, hook: Callable[[Event], None] | None
+        self,
+        deployment: ClusterSettings,
+        settings: RunSettings,
+        hook: Callable[[Event], None] | None,
     ) -> None:
-        self._store = store_of(place)
-        self._cipher = cipher_of(place)
-        self._lease_ttl_s = place.lease_ttl_s
+        self._store = store_of(deployment)
+        self._cipher = cipher_of(deployment)
+        self._lease_ttl_s = deployment.lease_ttl_s
         self._settings = settings
         self._hook = hook
         self._coordinators: dict[bytes, Coordinator] = {}
@@ -67,7 +69,7 @@ class LocalDriver:
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
         for number in _SIGNALS:
-            loop.add_signal_handler(number, self._interrupted)
+            loop.add_signal_handler(number, self._on_signal)
         await self._store.open()
         return self
 
@@ -85,52 +87,63 @@ class LocalDriver:
             asyncio.get_running_loop().remove_signal_handler(number)
 
     async def drive(
-        self, what: Task | str, pipeline: str, verifier: str, again: RetryOptions | None = None
+        self,
+        item: Task | str,
+        pipeline: str,
+        verifier: str,
+        retry_options: RetryOptions | None = None,
     ) -> RunResult:
-        """Run a task with the named pipeline, or resume a run by its id: with that pipeline, or
-        with the one that the store has recorded.
+        """Run a task, or resume a run by its id.
 
-        `again`: that run has failed, and is tried again.
+        If `pipeline` is empty, a resumed run uses the pipeline that the store has recorded. If
+        `retry_options` is given, the failed run is retried with those options.
         """
-        coordinator = await self._coordinator_for(what, pipeline, verifier)
-        if again is not None and not isinstance(what, Task):
-            return await coordinator.retry(what, **again._asdict())
-        return await follow_item(coordinator, what, None)
+        coordinator = await self._coordinator_for(item, pipeline, verifier)
+        if retry_options is not None and not isinstance(item, Task):
+            return await coordinator.retry(item, **retry_options._asdict())
+        return await follow_item(coordinator, item, None)
 
-    async def _coordinator_for(self, what: Task | str, pipeline: str, verifier: str) -> Coordinator:
-        check_run_id(what.id if isinstance(what, Task) else what)
-        if pipeline or isinstance(what, Task):
+    async def _coordinator_for(self, item: Task | str, pipeline: str, verifier: str) -> Coordinator:
+        check_run_id(item.id if isinstance(item, Task) else item)
+        if pipeline or isinstance(item, Task):
             return await self.named(pipeline, verifier)
-        return self._coordinator(await reference_of_run(self._store, self._cipher, what, _served()))
+        return self._coordinator(
+            await reference_of_run(self._store, self._cipher, item, _configured_pipelines())
+        )
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether it was interrupted."""
+        """Whether Ctrl-C or SIGTERM has been received."""
         return self._interrupt.is_set()
 
     async def drive_all(
-        self, wanted: Sequence[Task | str], pipeline: str, verifier: str
+        self, requested: Sequence[Task | str], pipeline: str, verifier: str
     ) -> list[RunResult]:
-        """`drive` several runs in turn. Return their results, with the runs that wait for a human
-        last.
+        """Execute several runs one at a time, and return their results.
+
+        Runs that are waiting for a human come last.
         """
 
-        async def follow(what: Task | str, on_waiting: OnWaiting) -> RunResult:
+        async def follow(item: Task | str, on_waiting: OnWaiting) -> RunResult:
             return await follow_item(
-                await self._coordinator_for(what, pipeline, verifier), what, on_waiting
+                await self._coordinator_for(item, pipeline, verifier), item, on_waiting
             )
 
         window = RunWindow(follow, lambda run_ids: undecided(self._store, run_ids), 1)
         return [
             result
             async for result in window.results(
-                itertools.takewhile(lambda _: not self.is_interrupted, wanted)
+                itertools.takewhile(lambda _: not self.is_interrupted, requested)
             )
         ]
 
     async def named(self, pipeline: str, verifier: str) -> Coordinator:
-        """The coordinator of the named pipeline. Raises InvalidConfig, InvalidPipeline,
-        VerifierUnavailable.
+        """Return the coordinator for the pipeline that was given on the command line.
+
+        Raises:
+            InvalidConfig: The pipeline or verifier cannot be imported, or a setting is invalid.
+            InvalidPipeline: The pipeline is invalid.
+            VerifierUnavailable: The verifier cannot be created.
         """
         if self._named is None:
             found = load_reference(pipeline, verifier, self._settings)
@@ -146,22 +159,22 @@ class LocalDriver:
             )
         return known
 
-    def _interrupted(self) -> None:
+    def _on_signal(self) -> None:
         if self._interrupt.is_set():
             for number in _SIGNALS:
                 asyncio.get_running_loop().remove_signal_handler(number)
             signal.raise_signal(signal.SIGINT)
         self._interrupt.set()
-        self._ending = asyncio.create_task(self._drain(), name="putting runs aside")
+        self._ending = asyncio.create_task(self._drain(), name="suspending runs")
 
     async def _drain(self) -> None:
         await asyncio.gather(*(coordinator.close() for coordinator in self._coordinators.values()))
 
 
-def _served() -> Iterator[PipelineReference]:
-    """The pipelines that the settings of a server name, as far as they can be imported here."""
+def _configured_pipelines() -> Iterator[PipelineReference]:
+    """Yield the pipelines under [serve.pipelines] that can be imported in this process."""
     from agentraft_ray.cluster._settings import made  # noqa: PLC0415
-    from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - only where the store does not know a pipeline
+    from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
 
     for name, one in made(ServeSettings).pipelines.items():
         try:

@@ -1,5 +1,6 @@
-"""The entry point: the commands, their order, and how errors of AgentRaft end a command. Imports
-nothing heavy.
+"""The CLI entry point: the list of commands, and the mapping of errors to exit codes.
+
+This module avoids slow imports, so that `--help` starts quickly.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ __all__ = ["main"]
 
 
 class _Command(NamedTuple):
-    """A command: where it is, and what it does in a line."""
+    """The location of a command's implementation, and its one-line description."""
 
     module: str
     attribute: str
@@ -29,55 +30,57 @@ class _Command(NamedTuple):
 
 _COMMANDS: dict[str, dict[str, _Command]] = {
     "Run": {
-        "init": _Command("config", "init", "Make a project that runs."),
+        "init": _Command("config", "init", "Create an example project."),
         "run": _Command("run", "run", "Run a pipeline on a task."),
         "batch": _Command(
             "batch", "batch", "Run a pipeline on each row of a table, and export the results."
         ),
         "resume": _Command("run", "resume", "Resume a run from its log."),
-        "retry": _Command("run", "retry", "Try a run again that has failed."),
+        "retry": _Command("run", "retry", "Retry a failed or cancelled run."),
         "eval": _Command(
-            "eval", "eval_command", "Inject faults into a pipeline, and measure what gets through."
+            "eval",
+            "eval_command",
+            "Inject faults into a pipeline, and measure how many are caught.",
         ),
     },
-    "Look": {
+    "Inspect": {
         "ls": _Command("show", "ls", "List runs, newest first."),
-        "show": _Command("show", "show", "Show one run: its steps, verdicts and log."),
+        "show": _Command("show", "show", "Show a run's steps, verdicts and log."),
         "tail": _Command("show", "tail", "Follow the events of a run."),
         "monitor": _Command("serve", "monitor", "Show runs in a browser."),
     },
-    "Decide": {
-        "approve": _Command("approve", "approve", "Approve what a run waits for."),
-        "deny": _Command("approve", "deny", "Refuse what a run waits for."),
-        "answer": _Command("approve", "answer", "Answer a question that a step of a run asks."),
-        "cancel": _Command("approve", "cancel", "End a run."),
+    "Review": {
+        "approve": _Command(
+            "approve", "approve", "Approve an output or step that is waiting for review."
+        ),
+        "deny": _Command("approve", "deny", "Deny an output or step that is waiting for review."),
+        "answer": _Command("approve", "answer", "Answer a question from a run."),
+        "cancel": _Command("approve", "cancel", "Cancel a run."),
         "fork": _Command(
-            "approve", "fork", "Begin a new run that shares the first steps of another."
+            "approve", "fork", "Create a copy of a run that restarts at a given step."
         ),
     },
-    "Care": {
-        "audit": _Command("audit", "audit", "Check logs: hash chain, certificates, outputs."),
+    "Maintenance": {
+        "audit": _Command("audit", "audit", "Check the hash chain, verdicts and outputs of logs."),
         "archive": _Command("audit", "archive", "Move finished runs to the archive."),
         "prune": _Command("audit", "prune", "Remove the logs of finished runs."),
-        "doctor": _Command("doctor", "doctor", "Say what is missing here, and how to fix it."),
-        "bench": _Command("doctor", "bench", "Measure the store and the runtime here."),
+        "doctor": _Command("doctor", "doctor", "Check the environment and suggest fixes."),
+        "bench": _Command("doctor", "bench", "Measure the speed of the store and the runtime."),
         "config": _Command("config", "config", "Show the settings and where they come from."),
     },
     "Train": {
-        "verifier": _Command(
-            "verifier", "verifier", "Make a small verifier of your own, and measure it."
-        ),
+        "verifier": _Command("verifier", "verifier", "Train and evaluate your own small verifier."),
     },
     "Serve": {
         "serve": _Command("serve", "serve", "Serve the HTTP API and the monitor."),
         "cluster": _Command("cluster", "cluster", "Start, inspect and stop a cluster on Ray."),
-        "completion": _Command("config", "completion", "Print the completion script of a shell."),
+        "completion": _Command("config", "completion", "Print the completion script for a shell."),
     },
 }
 
 
 class _Group(click.Group):
-    """Loads a command when it is called; the overview needs none of them."""
+    """A command group that imports each command only when it is invoked."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [name for family in _COMMANDS.values() for name in family]
@@ -95,11 +98,12 @@ class _Group(click.Group):
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            # The reader of `agentraft tail` has closed the pipe; click would call that a failure.
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            # For what they still hold when the process ends.
+            # The reader of `agentraft tail` has closed the pipe, which click would report as a
+            # failure.
+            null_fd = os.open(os.devnull, os.O_WRONLY)
+            # Discard any output that is still buffered when the process exits.
             for stream in (sys.stdout, sys.stderr):
-                os.dup2(nowhere, stream.fileno())
+                os.dup2(null_fd, stream.fileno())
             return OK
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -115,23 +119,23 @@ class _Group(click.Group):
 )
 @click.version_option(__version__, prog_name="agentraft")
 def cli() -> None:
-    """Run agent pipelines whose every step is verified, fenced and durable before it counts.
+    """Run agent pipelines in which every step is verified before it is committed.
 
     \b
-    A first run:
+    Getting started:
       agentraft init demo && cd demo
       agentraft run memo --goal "rollbacks"
       agentraft ls
       agentraft monitor
 
-    Runs live in a store: a server of our own in .agentraft, or the one that --store,
-    AGENTRAFT_STORE, agentraft.toml or REDIS_URL names. All commands but `verifier` and `completion`
-    take --json.
-    """
+    Runs are kept in a store. By default this is an embedded server with its data in .agentraft.
+    Select another with --store, AGENTRAFT_STORE, agentraft.toml or REDIS_URL. All commands except
+    `verifier` and `completion` accept --json.
+    """  # noqa: D301
 
 
 def main(arguments: Sequence[str] | None = None) -> Any:
-    """The console script. Ends the process with one of the documented exit codes."""
+    """Run the command line, and exit with one of the documented exit codes."""
     try:
         sys.exit(
             cli.main(

@@ -1,4 +1,4 @@
-"""Options that many commands share: where the store is, how to print, and the settings of runs."""
+"""Options that several commands share: the store, the output format and run settings."""
 
 from __future__ import annotations
 
@@ -36,85 +36,85 @@ __all__ = [
 Command = Callable[..., Any]
 
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
-_PLACE = ("store", "directory", "prefix", "durability")
+_STORE_OPTIONS = ("store", "directory", "prefix", "durability")
 
 
 def store_options(command: Command) -> Command:
-    """``--store``, ``--directory`` ... : the command gets the settings as `place`."""
+    """Add the options that select the store, and pass the resulting settings as `deployment`."""
 
     @click.option(
         "--store",
         metavar="URL",
-        help="A Redis or Valkey server, or 'embedded': a server of our own on this machine.",
+        help="The URL of a Redis or Valkey server, or 'embedded' for a local server.",
     )
     @click.option(
         "--directory",
         type=click.Path(path_type=Path),
-        help="Data directory of the embedded store (default .agentraft).",
+        help="The data directory of the embedded store (default .agentraft).",
     )
-    @click.option("--prefix", help="How the store's keys begin (default agentraft).")
+    @click.option("--prefix", help="The prefix of the store's keys (default agentraft).")
     @click.option(
         "--durability",
-        help="What the store must promise: fsync, replicated(n), memory or trust-server.",
+        help="The required durability: fsync, replicated(n), memory or trust-server.",
     )
     @click.option(
         "--config",
         type=click.Path(exists=True, dir_okay=False),
-        help="A file of settings instead of agentraft.toml.",
+        help="A configuration file to use instead of agentraft.toml.",
     )
     @functools.wraps(command)
-    def with_place(*args: Any, config: str | None, **words: Any) -> Any:
-        from agentraft_ray.cluster._stores import settings_here  # noqa: PLC0415 - pydantic takes its time
+    def with_deployment(*args: Any, config: str | None, **kwargs: Any) -> Any:
+        from agentraft_ray.cluster._stores import settings_here  # noqa: PLC0415 - slow import
 
         if config is not None:
             os.environ["AGENTRAFT_CONFIG"] = config
-        given = {name: value for name in _PLACE if (value := words.pop(name)) is not None}
-        _refuse_password(given.get("store", ""))
-        return command(*args, place=settings_here(**given), **words)
+        given = {name: value for name in _STORE_OPTIONS if (value := kwargs.pop(name)) is not None}
+        _reject_password(given.get("store", ""))
+        return command(*args, deployment=settings_here(**given), **kwargs)
 
-    return with_place
+    return with_deployment
 
 
-def _refuse_password(url: str) -> None:
+def _reject_password(url: str) -> None:
     from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
 
     if redact(url) != url:
         raise click.UsageError(
-            "--store with a password shows it to every user of this machine, in the list of "
-            "processes: set AGENTRAFT_STORE, or write store = ... to a file that only you can "
-            "read, and name that by --config"
+            "--store must not contain a password, because other users can see it in the process "
+            "list. Set AGENTRAFT_STORE, or put store = ... in a private file and pass that file "
+            "with --config."
         )
 
 
 def json_option(command: Command) -> Command:
-    """``--json``: the command gets a `printer`."""
+    """Add ``--json``, and pass the matching `Printer` to the command as `printer`."""
 
-    @click.option("--json", "as_json", is_flag=True, help="Print JSON, for programs.")
+    @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
     @functools.wraps(command)
-    def with_printer(*args: Any, as_json: bool, **words: Any) -> Any:
-        return command(*args, printer=Printer(as_json), **words)
+    def with_printer(*args: Any, as_json: bool, **kwargs: Any) -> Any:
+        return command(*args, printer=Printer(as_json), **kwargs)
 
     return with_printer
 
 
 def by_option(command: Command) -> Command:
-    """``--by``: who decides, for the log."""
+    """Add ``--by``, the reviewer's name that is recorded in the log."""
     return click.option(
         "--by",
         default=lambda: os.environ.get("USER", ""),
-        help="Who decides, for the log (default: $USER).",
+        help="The name to record in the log for this decision (default: $USER).",
     )(command)
 
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """The settings of runs that were given as options, by the names that `wrap` has for them."""
+    """The run settings that were given as options, keyed by the parameter names of `wrap`."""
 
     given: Mapping[str, Any]
 
     def over(self, base: RunSettings) -> RunSettings:
         """Return `base` with the options that were given. Raises InvalidConfig."""
-        from agentraft_ray.cluster._pipeline_references import with_settings  # noqa: PLC0415 - the runtime is slow to import
+        from agentraft_ray.cluster._pipeline_references import with_settings  # noqa: PLC0415 - slow import
         from agentraft_ray.limits import Price, RateLimit  # noqa: PLC0415
 
         tables = {
@@ -158,29 +158,32 @@ def _with_fields(
 
 
 def budget_option(command: Command, flag: str = "--budget") -> Command:
-    """``--budget``: the command gets the limits by their names."""
+    """Add the budget option, and pass its limits to the command as the dict `budget`."""
     return click.option(
         flag,
         "budget",
         multiple=True,
         metavar="NAME=N",
         callback=lambda _, __, given: dict(map(pair, given)),
-        help="Limits of a run: attempts, tokens, usd, seconds, reserve_tokens, reserve_usd.",
+        help=(
+            "A limit for each run: attempts, tokens, usd, seconds, reserve_tokens or reserve_usd. "
+            "May be repeated."
+        ),
     )(command)
 
 
 def run_options(command: Command, budget_flag: str = "--budget") -> Command:
-    """``--max-retries``, ``--budget`` ... : the command gets them as `settings`, a `RunOptions`."""
+    """Add the options for run settings, and pass them as `settings`, a `RunOptions`."""
 
     @click.option(
         "--max-retries",
         type=click.IntRange(0),
-        help="Retries per step (default 2, advised at most 3).",
+        help="Retries per step (default 2; more than 3 is not recommended).",
     )
     @click.option(
         "--failure-threshold",
         type=click.IntRange(1),
-        help="Rejections in a row that open a step's breaker (default 5).",
+        help="Consecutive rejections that open a step's breaker (default 5).",
     )
     @click.option(
         "--cooldown",
@@ -191,13 +194,13 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
     @click.option(
         "--on-breaker-open",
         type=click.Choice(["fail", "park"]),
-        help="What a run does at an open breaker (default park: it waits).",
+        help="Whether a run waits (park, the default) or fails when a breaker is open.",
     )
     @click.option(
         "--outage-timeout",
         "outage_timeout_s",
         type=click.FloatRange(0),
-        help="Seconds that a run waits by itself for a service (default 900).",
+        help="Seconds to keep retrying when a service is unavailable (default 900).",
     )
     @functools.partial(budget_option, flag=budget_flag)
     @click.option(
@@ -224,16 +227,16 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
         "--require-model",
         is_flag=True,
         default=None,
-        help="Refuse to judge HIGH steps by rules alone.",
+        help="Fail if only rules would verify a HIGH step.",
     )
     @click.option(
         "--keep-rejected",
         is_flag=True,
         default=None,
-        help="Keep rejected outputs beside the log, for `agentraft verifier logs`.",
+        help="Store rejected outputs, for `agentraft verifier logs`.",
     )
     @functools.wraps(command)
-    def with_settings(*args: Any, **words: Any) -> Any:
+    def with_settings(*args: Any, **kwargs: Any) -> Any:
         names = (
             "max_retries",
             "failure_threshold",
@@ -243,37 +246,42 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
             "require_model",
             "keep_rejected",
         )
-        given = {name: value for name in names if (value := words.pop(name)) is not None}
+        given = {name: value for name in names if (value := kwargs.pop(name)) is not None}
         given |= {
             name: value
             for name in ("budget", "prices", "rate_limits")
-            if (value := words.pop(name))
+            if (value := kwargs.pop(name))
         }
-        return command(*args, settings=RunOptions(given), **words)
+        return command(*args, settings=RunOptions(given), **kwargs)
 
     return with_settings
 
 
 @asynccontextmanager
-async def client_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIterator[Client]:
-    """The client of the store that the settings name, open. Who `follows` runs waits for a store as
-    long as they do, others but a moment.
+async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> AsyncIterator[Client]:
+    """Yield an open client for the configured store.
 
-    Raises InvalidConfig, StoreUnavailable, DurabilityUnverified.
+    If `follows` is true, the client waits for an unavailable store as long as a run would.
+    Otherwise it gives up quickly.
+
+    Raises:
+        InvalidConfig: A setting is invalid.
+        StoreUnavailable: The store does not respond.
+        DurabilityUnverified: The store does not provide the required durability.
     """
     from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
     from agentraft_ray.client import Client  # noqa: PLC0415
     from agentraft_ray.cluster._stores import LOOK_S, cipher_of, store_of  # noqa: PLC0415
 
-    has_runs = place.store != "embedded" or data_directory(place.directory).is_dir()
-    # A look makes no directory.
+    has_runs = deployment.store != "embedded" or data_directory(deployment.directory).is_dir()
+    # A read-only command must not create the data directory.
     store = (
-        store_of(place, wait_s=None if follows else LOOK_S)
+        store_of(deployment, wait_s=None if follows else LOOK_S)
         if has_runs
         else InMemoryCheckpointStore()
     )
-    client = Client(store, cipher_of(place), lease_ttl_s=place.lease_ttl_s)
+    client = Client(store, cipher_of(deployment), lease_ttl_s=deployment.lease_ttl_s)
     try:
         await store.open()
         yield client
@@ -283,7 +291,7 @@ async def client_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIt
 
 
 class Duration(click.ParamType[float]):
-    """Seconds from ``90s``, ``15m``, ``12h``, ``7d``."""
+    """A duration such as ``90s``, ``15m``, ``12h`` or ``7d``, converted to seconds."""
 
     name = "duration"
 
@@ -294,13 +302,13 @@ class Duration(click.ParamType[float]):
             return value
         match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", str(value))
         if match is None:
-            self.fail(f"{value!r} is no duration; write 90s, 15m, 12h or 7d", param, ctx)
+            self.fail(f"must be a duration such as 90s, 15m, 12h or 7d, got {value!r}.", param, ctx)
         return float(match[1]) * _UNITS[match[2]]
 
 
 def pair(text: str) -> tuple[str, str]:
-    """A name and a value from ``NAME=VALUE``."""
+    """Split ``NAME=VALUE`` into the name and the value."""
     name, mark, value = text.partition("=")
     if not mark or not name:
-        raise click.BadParameter(f"{text!r} is no NAME=VALUE")
+        raise click.BadParameter(f"must be NAME=VALUE, got {text!r}.")
     return name, value

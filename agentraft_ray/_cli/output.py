@@ -1,6 +1,4 @@
-"""The output of commands: exit codes, JSON documents for programs, tables and lines for people,
-colours only on a terminal.
-"""
+"""Command output: exit codes, JSON documents, tables and lines of text."""
 
 from __future__ import annotations
 
@@ -54,12 +52,12 @@ INTERRUPTED = 130
 
 EXIT_CODES = """\b
 Exit codes:
-  0    it succeeded
-  1    a run failed or was cancelled, or an audit or a check found something
-  2    the command cannot be understood, or a setting cannot be
-  3    a run waits for an approval
-  4    a breaker or a budget has stopped a run
-  5    a run was suspended: it waits for a verifier or the store; resume it
+  0    success
+  1    a run failed or was cancelled, or an audit or check found a problem
+  2    invalid arguments or configuration
+  3    a run is waiting for an approval or an answer
+  4    an open breaker or an exhausted budget stopped a run
+  5    a run is waiting for a verifier or the store, and can be resumed
   130  interrupted; the runs in progress were suspended
 """
 
@@ -69,7 +67,7 @@ _BY_SEVERITY = (INTERRUPTED, FAILED, STOPPED, SUSPENDED, APPROVAL, OK)
 
 
 def exit_of(result: RunResult) -> int:
-    """The exit code that says how a run ended."""
+    """Return the exit code for a run's result."""
     if result.success:
         return OK
     if result.status != "waiting":
@@ -81,16 +79,12 @@ def exit_of(result: RunResult) -> int:
 
 
 def worst(codes: Iterable[int]) -> int:
-    """The one that says most of several runs."""
+    """Return the most severe of several exit codes."""
     found = set(codes)
     return next((code for code in _BY_SEVERITY if code in found), OK)
 
 
-# What commands print: JSON documents for programs, tables and lines for people, colours only on a
-# terminal.
-#
-# Texts of runs come from models and other people; none of their control characters reaches a
-# terminal.
+# The colours of statuses in a terminal.
 
 _STYLES = {
     "succeeded": "green",
@@ -107,29 +101,33 @@ _STYLES = {
 
 
 class Printer:
-    """Prints what one command has to say: `as_json` decides for whom."""
+    """A printer for a command's output, as JSON if `as_json` is true and otherwise as text.
+
+    Text from runs may come from models or third parties, so control characters are always escaped.
+    """
 
     def __init__(self, as_json: bool) -> None:
         self.as_json = as_json
 
     def document(self, value: Any) -> None:
-        """One JSON document."""
+        """Print a value as one JSON document."""
         plain = msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=str)
         echo(as_json(plain, indent=2 if sys.stdout.isatty() else None))
 
     def line(self, text: str = "") -> None:
-        """A line for people."""
+        """Print a line of text to standard output."""
         echo(clean(text))
 
     def note(self, text: str) -> None:
-        """A line beside the result, on standard error."""
+        """Print a message to standard error."""
         echo(clean(text), err=True)
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        """Print rows in aligned columns. click removes the colours unless the output is a terminal."""
+        """Print rows in aligned columns. Colours appear only in a terminal."""
         texts = [[_cell(one) for one in row] for row in rows]
         widths = [
-            max(len(row[place]) for row in [list(columns), *texts]) for place in range(len(columns))
+            max(len(row[column]) for row in [list(columns), *texts])
+            for column in range(len(columns))
         ]
         echo(
             click.style(
@@ -149,21 +147,24 @@ class Printer:
 
 
 def echo(text: str, *, err: bool = False) -> None:
-    """Print a line. A reader that closes the pipe changes nothing: the command continues, and its
-    exit code gives the outcome.
+    """Print a line, ignoring a closed pipe.
+
+    If the reader closes the pipe, the command still finishes and reports the outcome in its exit
+    code.
     """
     try:
         click.echo(text, err=err)
     except BrokenPipeError:
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, (sys.stderr if err else sys.stdout).fileno())
-        os.close(nowhere)
+        null_fd = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(null_fd, (sys.stderr if err else sys.stdout).fileno())
+        os.close(null_fd)
 
 
 @contextmanager
 def only_results_on_stdout() -> Iterator[None]:
-    """What steps print, and the programs that they call, goes to standard error: the next program
-    in a pipe expects the result alone.
+    """Redirect the standard output of steps and their subprocesses to standard error.
+
+    The next program in a pipe then receives only the command's result.
     """
     sys.stdout.flush()
     kept = os.dup(1)
@@ -177,22 +178,24 @@ def only_results_on_stdout() -> Iterator[None]:
 
 
 def as_json(plain: Any, indent: int | None = None) -> str:
-    """JSON for programs that a terminal can show as well: control and direction characters are
-    escaped, letters stay as they are.
+    """Serialize data as JSON that is safe to display in a terminal.
+
+    Control and bidirectional characters are escaped. Non-ASCII letters are kept.
     """
     text = json.dumps(plain, indent=indent, ensure_ascii=False, default=str)
     return written_out(text, lambda char, times: json.dumps(char)[1:-1] * times)
 
 
 def clean(text: str) -> str:
-    """A text for people: what a terminal would take for a command, and what hides, is written as
-    its code point. Lines and tabs stay.
+    """Replace control and invisible characters with their code points, for safe display.
+
+    Newlines and tabs are kept.
     """
     return written_out(text.replace("\r\n", "\n"), coded)
 
 
 def ago(at: float) -> str:
-    """How long ago something was, shortly: 12s, 5m, 3h, 2d."""
+    """Format the time since `at` as a short string, such as 12s, 5m, 3h or 2d."""
     seconds = max(0.0, time.time() - at)
     for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds >= length:
@@ -200,17 +203,17 @@ def ago(at: float) -> str:
     return f"{seconds:.0f}s"
 
 
-def count(number: int, what: str) -> str:
-    """A number of things in words."""
-    return f"{number:,} {what}" + ("" if number == 1 else "s")
+def count(number: int, noun: str) -> str:
+    """Format a count with a singular or plural noun, such as "1 run" or "2 runs"."""
+    return f"{number:,} {noun}" + ("" if number == 1 else "s")
 
 
 def describe_action(action: Action | ActionView, run_id: str) -> str:
     """Return one line about an action of the run `run_id` or of one of its child runs."""
     arguments = abbreviated(as_json(json_value(dict(action.arguments))), _MAX_ARGUMENT_CHARS)
-    place = action.step if action.run_id == run_id else f"{action.step} of {action.run_id}"
+    step = action.step if action.run_id == run_id else f"{action.step} of {action.run_id}"
     error = f": {abbreviated(action.error, _MAX_ARGUMENT_CHARS)}" if action.error else ""
-    return f"{action.name} {arguments} in step {place}: {action.status}{error}".replace("\n", " ")
+    return f"{action.name} {arguments} in step {step}: {action.status}{error}".replace("\n", " ")
 
 
 def describe_block(call: BlockedAction | BlockedView, run_id: str) -> str:

@@ -1,4 +1,4 @@
-"""Commands that run pipelines: run and resume, in this process or on a cluster."""
+"""The commands that execute runs, in this process or on a cluster: run, resume and retry."""
 
 from __future__ import annotations
 
@@ -48,39 +48,39 @@ if TYPE_CHECKING:
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.events import Event
 
-__all__ = ["cluster_of", "resume", "retry", "run", "work_of"]
+__all__ = ["cluster_of", "resolve_invocation", "resume", "retry", "run"]
 
 
 @click.command()
 @click.argument("pipeline", metavar="PIPELINE")
-@click.option("--goal", help="What the run is to do.")
+@click.option("--goal", help="The goal of the task.")
 @click.option(
     "--input",
     "inputs",
     multiple=True,
     metavar="NAME=VALUE",
-    help="An input of the task: JSON, or else text. May be repeated.",
+    help="An input of the task. VALUE is parsed as JSON if possible. May be repeated.",
 )
 @click.option(
     "--id",
     "run_id",
     help=(
-        "The run's id. With your own id it is safe to repeat the command: the run resumes, or "
-        "answers from its log."
+        "The id of the run. Repeating the command with the same id resumes the run, or returns "
+        "its stored result."
     ),
 )
 @click.option(
     "--verifier",
     default="",
     metavar="MODULE:VERIFIER",
-    help="What judges the outputs (default: as `wrap` finds it).",
+    help="The verifier (default: the default of `wrap`).",
 )
 @click.option(
     "--cluster/--no-cluster",
     default=None,
-    help="Run on Ray (default: where RAY_ADDRESS is set) or in this process.",
+    help="Run on Ray (default if RAY_ADDRESS is set) or in this process.",
 )
-@click.option("--quiet", is_flag=True, help="Show no events while it runs.")
+@click.option("--quiet", is_flag=True, help="Do not show events during the run.")
 @run_options
 @json_option
 @store_options
@@ -94,29 +94,33 @@ def run(
     quiet: bool,
     settings: RunOptions,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> int:
-    """Run a pipeline on one task. PIPELINE is its import path, module:variable, or its name under
-    [serve.pipelines] in agentraft.toml; either way it has the verifier and the settings that are
-    defined there.
+    """Run a pipeline on one task.
 
-    The run is stored from its first step on: `ls`, `show` and `tail` see it, and after a crash or
-    Ctrl-C `resume` continues it. To run a file of tasks, use `agentraft batch run`.
+    PIPELINE is an import path (module:variable) or a name under [serve.pipelines] in
+    agentraft.toml. In both cases, the verifier and settings in that file apply.
+
+    The run is stored from its first step, so `ls`, `show` and `tail` can see it, and `resume`
+    continues it after a crash or Ctrl-C. To run a file of tasks, use `agentraft batch run`.
 
     \b
     Examples:
       agentraft run memo --goal "Write the Q3 board memo" --input quarter=3
       agentraft run pipeline:pipeline --goal g --budget tokens=50000
       agentraft run pipeline:pipeline --goal g --cluster --json | jq .output
-    """
+    """  # noqa: D301
     if goal is None:
         raise click.UsageError(
-            "give the task: --goal TEXT. For a file of tasks, use `agentraft batch run`."
+            "--goal is required. For a file of tasks, use `agentraft batch run`."
         )
-    sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
+    # A console script does not have the working directory on its path.
+    sys.path.insert(0, str(Path.cwd()))
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
-    work = work_of(pipeline, verifier, settings, place, None if quiet or printer.as_json else _tell)
-    results, interrupted = _carried_out(work, [_task(goal, inputs, run_id)], on_cluster=on_cluster)
+    work = resolve_invocation(
+        pipeline, verifier, settings, deployment, None if quiet or printer.as_json else _print_event
+    )
+    results, interrupted = _execute(work, [_task(goal, inputs, run_id)], on_cluster=on_cluster)
     return _report(printer, results, is_single=True, interrupted=interrupted)
 
 
@@ -126,20 +130,20 @@ def run(
     "--pipeline",
     default="",
     metavar="MODULE:PIPELINE",
-    help="Where its pipeline is, if the store does not know.",
+    help="The import path of the pipeline, if the store has not recorded it.",
 )
 @click.option(
     "--verifier",
     default="",
     metavar="MODULE:VERIFIER",
-    help="What judges the outputs, with --pipeline.",
+    help="The verifier. Requires --pipeline.",
 )
 @click.option(
     "--cluster/--no-cluster",
     default=None,
-    help="Resume on Ray (default: where RAY_ADDRESS is set) or in this process.",
+    help="Resume on Ray (default if RAY_ADDRESS is set) or in this process.",
 )
-@click.option("--quiet", is_flag=True, help="Show no events while it runs.")
+@click.option("--quiet", is_flag=True, help="Do not show events during the run.")
 @run_options
 @json_option
 @store_options
@@ -151,28 +155,29 @@ def resume(
     quiet: bool,
     settings: RunOptions,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> int:
-    """Resume runs from their logs: after a crash, an approval, a breaker's cooldown, or as forks.
-    What has been committed is not done again. The store remembers where the pipeline of a run is
-    imported from, and under which settings it runs.
+    """Resume runs after a crash, an approval, a breaker's cooldown or a fork.
+
+    Committed steps do not run again. The store records the import path and the settings of each
+    run's pipeline.
 
     \b
     Examples:
       agentraft resume memo-17
       agentraft resume memo-17 memo-18 --json
       agentraft resume old-run --pipeline pipeline:pipeline
-    """
+    """  # noqa: D301
     if not pipeline and (verifier or settings.given):
         raise click.UsageError(
-            "--verifier and the settings of runs go with --pipeline; else a run keeps those that "
-            "it started with"
+            "--verifier and run settings require --pipeline. Without it, a run keeps the settings "
+            "that it started with."
         )
     sys.path.insert(0, str(Path.cwd()))
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
-    hook = None if quiet or printer.as_json else _tell
-    work = work_of(pipeline, verifier, settings, place, hook)
-    results, interrupted = _carried_out(work, run_ids, on_cluster=on_cluster)
+    hook = None if quiet or printer.as_json else _print_event
+    work = resolve_invocation(pipeline, verifier, settings, deployment, hook)
+    results, interrupted = _execute(work, run_ids, on_cluster=on_cluster)
     return _report(printer, results, is_single=len(run_ids) == 1, interrupted=interrupted)
 
 
@@ -182,13 +187,13 @@ def resume(
     "--pipeline",
     default="",
     metavar="MODULE:PIPELINE",
-    help="Where its pipeline is, if the store does not know.",
+    help="The import path of the pipeline, if the store has not recorded it.",
 )
 @click.option(
     "--verifier",
     default="",
     metavar="MODULE:VERIFIER",
-    help="What judges the outputs, with --pipeline.",
+    help="The verifier. Requires --pipeline.",
 )
 @budget_option
 @click.option(
@@ -200,9 +205,9 @@ def resume(
 @click.option(
     "--cluster/--no-cluster",
     default=None,
-    help="Resume on Ray (default: where RAY_ADDRESS is set) or in this process.",
+    help="Retry on Ray (default if RAY_ADDRESS is set) or in this process.",
 )
-@click.option("--quiet", is_flag=True, help="Show no events while it runs.")
+@click.option("--quiet", is_flag=True, help="Do not show events during the run.")
 @json_option
 @store_options
 def retry(
@@ -215,11 +220,12 @@ def retry(
     cluster: bool | None,
     quiet: bool,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> int:
-    """Try a run again that has failed or was cancelled, under its own id and with its idempotency
-    keys. What has been committed is not done again; the step that failed gets fresh retries. What
-    the run has spent counts on: --budget raises its limits.
+    """Retry a failed or cancelled run, with the same id and idempotency keys.
+
+    Committed steps do not run again, and the failed step's retry count is reset. Earlier spending
+    still counts against the budget. Use --budget to raise it.
 
     \b
     Examples:
@@ -227,60 +233,68 @@ def retry(
       agentraft retry memo-17 --fresh
       agentraft retry memo-17 --budget tokens=200000
       agentraft retry old-run --pipeline pipeline:pipeline
-    """
-    from agentraft_ray._cli.local_runs import RetryOptions  # noqa: PLC0415 - the runtime
+    """  # noqa: D301
+    from agentraft_ray._cli.local_runs import RetryOptions  # noqa: PLC0415 - slow import
     from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415
 
     if verifier and not pipeline:
         raise click.UsageError(
-            "--verifier goes with --pipeline; else a run keeps the one that it started with"
+            "--verifier requires --pipeline. Without it, a run keeps the verifier that it started "
+            "with."
         )
     sys.path.insert(0, str(Path.cwd()))
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
-    work = work_of(
-        pipeline, verifier, RunOptions({}), place, None if quiet or printer.as_json else _tell
+    work = resolve_invocation(
+        pipeline,
+        verifier,
+        RunOptions({}),
+        deployment,
+        None if quiet or printer.as_json else _print_event,
     )
-    work.again = RetryOptions(budget_of(budget), by, fresh)
-    results, interrupted = _carried_out(work, [run_id], on_cluster=on_cluster)
+    work.retry_options = RetryOptions(budget_of(budget), by, fresh)
+    results, interrupted = _execute(work, [run_id], on_cluster=on_cluster)
     return _report(printer, results, is_single=True, interrupted=interrupted)
 
 
-class _Work:
-    """What a command line asks for, beside the tasks."""
+class _Invocation:
+    """The pipeline, verifier and settings that a command line selects."""
 
     def __init__(
         self,
         pipeline: str,
         verifier: str,
         settings: RunSettings,
-        place: ClusterSettings,
+        deployment: ClusterSettings,
         hook: Callable[[Event], None] | None,
     ) -> None:
         self.pipeline = pipeline
         self.verifier = verifier
         self.settings = settings
-        self.place = place
+        self.deployment = deployment
         self.hook = hook
-        self.again: RetryOptions | None = None
+        self.retry_options: RetryOptions | None = None
 
 
-def work_of(
+def resolve_invocation(
     pipeline: str,
     verifier: str,
     settings: RunOptions,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
     hook: Callable[[Event], None] | None,
     base: RunSettings | None = None,
-) -> _Work:
-    """A pipeline by its path, or by the name that the settings of a server give it. A path that
-    these name once, without a verifier beside it, has theirs. Raises InvalidConfig for a name that
-    nothing has.
+) -> _Invocation:
+    """Resolve a pipeline's import path or configured name, with its verifier and settings.
 
-    `base` has the settings that neither the options nor the file give.
+    An import path that appears exactly once under [serve.pipelines] uses that entry's verifier and
+    settings, unless `verifier` is given. `base` supplies the settings that neither the options nor
+    the file set.
+
+    Raises:
+        InvalidConfig: `pipeline` is neither an import path nor a configured name.
     """
     from agentraft_ray._runtime.compiled_pipeline import RunSettings  # noqa: PLC0415
     from agentraft_ray.cluster._settings import made  # noqa: PLC0415
-    from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - pydantic, which `ls` does without
+    from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
 
     known = made(ServeSettings).pipelines if pipeline else {}
     found = (
@@ -290,101 +304,97 @@ def work_of(
     )
     if len(found) == 1:
         [named] = found
-        return _Work(
+        return _Invocation(
             named.path,
             verifier or named.verifier,
             settings.over(named.run_settings(base)),
-            place,
+            deployment,
             hook,
         )
     if ":" in pipeline or not pipeline:
-        return _Work(pipeline, verifier, settings.over(base or RunSettings()), place, hook)
-    there = ", ".join(sorted(known)) or "none"
+        return _Invocation(
+            pipeline, verifier, settings.over(base or RunSettings()), deployment, hook
+        )
+    names = ", ".join(sorted(known)) or "none"
     raise InvalidConfig(
-        f"{pipeline!r} is neither module:variable nor a name in [serve.pipelines] of "
-        f"agentraft.toml; there are: {there}"
+        "PIPELINE must be module:variable or a name under [serve.pipelines] in agentraft.toml, "
+        f"got {pipeline!r}. Configured names: {names}"
     )
 
 
-def _carried_out(
-    work: _Work, wanted: Sequence[Task | str], *, on_cluster: bool
+def _execute(
+    work: _Invocation, items: Sequence[Task | str], *, on_cluster: bool
 ) -> tuple[list[RunResult], bool]:
-    """Tasks are run, ids are resumed. The results in the order in which they came, and whether the
-    command was interrupted.
+    """Run tasks or resume run ids.
+
+    Return the results in order of completion, and whether the command was interrupted.
     """
     with only_results_on_stdout():
-        return _on_cluster(work, wanted) if on_cluster else asyncio.run(_here(work, wanted))
+        return _on_cluster(work, items) if on_cluster else asyncio.run(_in_process(work, items))
 
 
-# --- in this process ---
+async def _in_process(
+    work: _Invocation, items: Sequence[Task | str]
+) -> tuple[list[RunResult], bool]:
+    from agentraft_ray._cli.local_runs import LocalDriver  # noqa: PLC0415 - slow import
 
-
-async def _here(work: _Work, wanted: Sequence[Task | str]) -> tuple[list[RunResult], bool]:
-    from agentraft_ray._cli.local_runs import LocalDriver  # noqa: PLC0415 - the runtime and the store's client
-
-    async with LocalDriver(work.place, work.settings, work.hook) as driving:
-        if work.pipeline:  # what is wrong with it is wrong for every run
-            await driving.named(work.pipeline, work.verifier)
-        if len(wanted) == 1:
+    async with LocalDriver(work.deployment, work.settings, work.hook) as driver:
+        if work.pipeline:  # An invalid pipeline would fail every run, so report it first.
+            await driver.named(work.pipeline, work.verifier)
+        if len(items) == 1:
             return [
-                await driving.drive(wanted[0], work.pipeline, work.verifier, work.again)
-            ], driving.is_interrupted
-        results = await driving.drive_all(wanted, work.pipeline, work.verifier)
-        return results, driving.is_interrupted
+                await driver.drive(items[0], work.pipeline, work.verifier, work.retry_options)
+            ], driver.is_interrupted
+        results = await driver.drive_all(items, work.pipeline, work.verifier)
+        return results, driver.is_interrupted
 
 
-# --- on a cluster ---
+def cluster_of(deployment: ClusterSettings) -> Cluster:
+    """Connect to the configured deployment, or launch it."""
+    from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
 
-
-def cluster_of(place: ClusterSettings) -> Cluster:
-    """Connect to the deployment that the settings name, or launch it."""
-    from agentraft_ray._cli.cluster import find_here  # noqa: PLC0415
-
-    find_here(place, place.name)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray, only where it is asked for
+    use_local_ray(deployment, deployment.name)
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
 
     return Cluster.auto(
         **{
             name: value
-            for name in place.model_fields_set
-            if (value := getattr(place, name)) is not None
+            for name in deployment.model_fields_set
+            if (value := getattr(deployment, name)) is not None
         }
     )
 
 
-def _on_cluster(work: _Work, wanted: Sequence[Task | str]) -> tuple[list[RunResult], bool]:
+def _on_cluster(work: _Invocation, items: Sequence[Task | str]) -> tuple[list[RunResult], bool]:
     from agentraft_ray._runtime.window import refused  # noqa: PLC0415
 
     results: list[RunResult] = []
-    with cluster_of(work.place) as cluster:
+    with cluster_of(work.deployment) as cluster:
         try:
             named = (
                 cluster.coordinator(work.pipeline, work.verifier or None, work.settings, work.hook)
                 if work.pipeline
                 else None
             )
-            if named is not None and isinstance(wanted[0], Task):
-                return [named.run_sync(wanted[0])], False
-            for run_id in map(str, wanted):
+            if named is not None and isinstance(items[0], Task):
+                return [named.run_sync(items[0])], False
+            for run_id in map(str, items):
                 try:
                     coordinator = named or cluster.handle(run_id).handle.coordinator
-                    again = work.again
+                    retry_options = work.retry_options
                     call = (
                         coordinator.resume(run_id)
-                        if again is None
-                        else coordinator.retry(run_id, **again._asdict())
+                        if retry_options is None
+                        else coordinator.retry(run_id, **retry_options._asdict())
                     )
                     results.append(cluster.background.run(call))
                 except AgentRaftError as error:
-                    if len(wanted) == 1:
+                    if len(items) == 1:
                         raise
                     results.append(refused(run_id, error))
         except KeyboardInterrupt:
             return results, True
     return results, False
-
-
-# --- what they are made of ---
 
 
 def _task(goal: str, inputs: Sequence[str], run_id: str | None) -> Task:
@@ -399,7 +409,7 @@ def _value(text: str) -> Any:
         return text
 
 
-def _tell(event: Event) -> None:
+def _print_event(event: Event) -> None:
     if event.type.value != "step_verifying":
         echo(clean(event_line(event)), err=True)
 
@@ -425,19 +435,19 @@ def _report(
         rest = [result for result in results if not result.success]
         if rest:
             printer.table(
-                ("run", "status", "why"),
+                ("run", "status", "reason"),
                 [(one.run_id, one.status, abbreviated(one.error or "")) for one in rest],
             )
         if any(wait.kind == "approval" for result in rest for wait in result.waits):
             printer.note(
-                "agentraft show RUN --outputs; agentraft approve RUN; then the same command "
-                "resumes it"
+                "To continue: agentraft show RUN --outputs; agentraft approve RUN; then repeat "
+                "this command."
             )
     if interrupted:
-        aside = [result.run_id for result in results if not result.success]
+        suspended = [result.run_id for result in results if not result.success]
         printer.note(
-            f"interrupted; resume with: agentraft resume {' '.join(aside[:5])}"
-            if aside
+            f"interrupted; resume with: agentraft resume {' '.join(suspended[:5])}"
+            if suspended
             else "interrupted; repeat the command to resume"
         )
         return INTERRUPTED
@@ -483,7 +493,7 @@ def _print_result(printer: Printer, result: RunResult) -> None:
         f"{count(result.rollbacks, 'rollback')}, {result.elapsed_ms / 1000:.1f} s"
     )
     if result.status in ("failed", "cancelled"):
-        printer.note(f"agentraft retry {result.run_id} tries it again from where it ended")
+        printer.note(f"To retry from the failed step: agentraft retry {result.run_id}")
     name = result.run_id
     for kind in sorted({wait.kind for wait in result.waits}):
         if kind == "approval":

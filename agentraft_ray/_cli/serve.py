@@ -1,4 +1,4 @@
-"""Commands that serve: the HTTP API with the monitor, and the monitor alone."""
+"""The `serve` command for the HTTP API and the monitor, and `monitor` for the monitor alone."""
 
 from __future__ import annotations
 
@@ -23,44 +23,53 @@ __all__ = ["monitor", "serve"]
 
 @click.command()
 @click.option(
-    "--host", help="Where to listen (default 127.0.0.1); beyond loopback only with --tokens-file."
+    "--host",
+    help=(
+        "The address to listen on (default 127.0.0.1). Non-loopback addresses require "
+        "--tokens-file."
+    ),
 )
 @click.option(
     "--port",
     type=click.IntRange(0, 65_535),
-    help="The port (default 8700); 0 takes one that is free.",
+    help="The port (default 8700). 0 selects a free port.",
 )
 @click.option(
     "--pipeline",
     "pipelines",
     multiple=True,
     metavar="MODULE:PIPELINE",
-    help="What may be submitted, besides [serve.pipelines].",
+    help="A pipeline that clients may run, in addition to [serve.pipelines]. May be repeated.",
 )
 @click.option(
     "--tokens-file",
     type=click.Path(path_type=Path),
-    help="Who may do what: a line 'NAME SCOPES SHA256' for each token.",
+    help="A file with one line 'NAME SCOPES SHA256' for each access token.",
 )
 @click.option(
     "--new-token",
     metavar="NAME",
-    help="Make a token: print it, and its line for --tokens-file; serves nothing.",
+    help="Create a token, print it and its line for --tokens-file, and exit.",
 )
 @click.option(
     "--scope",
     "scopes",
     multiple=True,
     type=click.Choice(["read", "submit", "operate"]),
-    help="Of the new token (default: all).",
+    help="A scope of the new token (default: all). May be repeated.",
 )
 @click.option(
-    "--allow-host", "hosts", multiple=True, help="A name under which the server is reached."
+    "--allow-host",
+    "hosts",
+    multiple=True,
+    help="A host name that clients use to reach the server. May be repeated.",
 )
 @click.option(
-    "--cluster", is_flag=True, help="Let a cluster drive the runs: join it, or launch one."
+    "--cluster",
+    is_flag=True,
+    help="Execute runs on a cluster. The server joins one or launches one.",
 )
-@click.option("--ray-serve", is_flag=True, help="Serve by Ray Serve, on the cluster.")
+@click.option("--ray-serve", is_flag=True, help="Deploy the server on the cluster with Ray Serve.")
 @json_option
 @store_options
 def serve(
@@ -74,22 +83,24 @@ def serve(
     cluster: bool,
     ray_serve: bool,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> None:
-    """Serve the HTTP API and the monitor. Submitted runs are executed here (or, with --cluster, by
-    a cluster); so are runs of the same pipelines that have no owner. Ctrl-C suspends the runs in
-    progress; the next `serve` resumes them.
+    """Serve the HTTP API and the monitor.
 
-    Only pipelines that are listed can be submitted. Every request needs a token. Without tokens of
-    your own the server only listens to this machine, and makes one when it starts: it is in the
-    link to the monitor, and --json prints it.
+    The server executes submitted runs in this process, or on a cluster with --cluster. It also
+    adopts runs of the same pipelines that have no owner. Ctrl-C suspends the runs in progress, and
+    the next `serve` resumes them.
+
+    Clients can run only the listed pipelines, and every request needs a token. If you configure no
+    tokens, the server accepts only local connections and generates a token at startup. That token
+    is part of the monitor's link, and --json prints it.
 
     \b
     Examples:
       agentraft serve
       agentraft serve --new-token ann --scope read --scope operate
       agentraft serve --host 0.0.0.0 --tokens-file t --allow-host a.example
-    """
+    """  # noqa: D301
     if new_token is not None:
         _print_token(printer, new_token, scopes)
         return
@@ -111,25 +122,25 @@ def serve(
         ServeSettings, **given, pipelines={**listed, **{path: {"path": path} for path in pipelines}}
     )
     if cluster or ray_serve:
-        from agentraft_ray._cli.cluster import find_here  # noqa: PLC0415
+        from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
 
-        find_here(place, place.name)
+        use_local_ray(deployment, deployment.name)
     if ray_serve:
         from agentraft_ray.serve import _ray_serve as on_ray  # noqa: PLC0415
 
-        on_ray.run(settings, place, lambda address: _ready(printer, address))
+        on_ray.run(settings, deployment, lambda address: _print_address(printer, address))
         return
     from agentraft_ray.serve._server import run  # noqa: PLC0415
 
     if cluster:
-        from agentraft_ray.serve._cluster_host import opened_on_cluster  # noqa: PLC0415
+        from agentraft_ray.serve._cluster_host import cluster_services  # noqa: PLC0415
 
-        opening = opened_on_cluster(settings, place)
+        opening = cluster_services(settings, deployment)
     else:
-        from agentraft_ray.serve._services import opened_here  # noqa: PLC0415
+        from agentraft_ray.serve._services import local_services  # noqa: PLC0415
 
-        opening = opened_here(settings, place)
-    run(settings, opening, lambda address: _ready(printer, address))
+        opening = local_services(settings, deployment)
+    run(settings, opening, lambda address: _print_address(printer, address))
 
 
 @click.command()
@@ -137,61 +148,68 @@ def serve(
     "--port",
     type=click.IntRange(0, 65_535),
     default=0,
-    help="The port; by default one that is free.",
+    help="The port (default: a free port).",
 )
 @click.option(
-    "--open/--no-open", "opens", default=True, help="Open it in a browser, where there is one."
+    "--open/--no-open",
+    "opens",
+    default=True,
+    help="Open the monitor in a browser, if one is available.",
 )
 @json_option
 @store_options
-def monitor(port: int, opens: bool, printer: Printer, place: ClusterSettings) -> None:
-    """Show the runs of a store in a browser, wherever they run, and decide about them. Executes no
-    runs: an approval stays in the run's inbox until a coordinator reads it.
+def monitor(port: int, opens: bool, printer: Printer, deployment: ClusterSettings) -> None:
+    """Inspect and review the runs of a store in a browser.
+
+    This command does not execute runs. An approval stays in the run's inbox until a coordinator
+    reads it.
 
     \b
     Examples:
       agentraft monitor
       agentraft monitor --store redis://localhost:6379/0 --port 8701 --no-open
-    """
+    """  # noqa: D301
     require_extra("The monitor", "serve")
     from agentraft_ray.cluster._settings import made  # noqa: PLC0415
     from agentraft_ray.serve._server import run  # noqa: PLC0415
-    from agentraft_ray.serve._services import opened_here  # noqa: PLC0415
+    from agentraft_ray.serve._services import local_services  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
-    # Whatever [serve] contains: it answers only this machine, and imports nothing.
-    nothing: dict[str, Any] = {
+    # Regardless of [serve], the monitor accepts only local connections and imports no pipelines.
+    overrides: dict[str, Any] = {
         "pipelines": {},
         "tokens_file": None,
         "tokens": None,
         "proxy_token": "",
         "approvers": 1,
     }
-    settings = made(ServeSettings, host="127.0.0.1", port=port).model_copy(update=nothing)
+    settings = made(ServeSettings, host="127.0.0.1", port=port).model_copy(update=overrides)
 
     with TemporaryDirectory(prefix="agentraft-") as private:
 
         def ready(address: ListenAddress) -> None:
-            _ready(printer, address)
+            _print_address(printer, address)
             if opens:
-                webbrowser.open(_way_to(address, Path(private)))
+                webbrowser.open(_write_redirect_page(address, Path(private)))
 
-        run(settings, opened_here(settings, place), ready)
+        run(settings, local_services(settings, deployment), ready)
 
 
-def _ready(printer: Printer, address: ListenAddress) -> None:
+def _print_address(printer: Printer, address: ListenAddress) -> None:
     if printer.as_json:
         printer.document({"url": address.url} | ({"token": address.token} if address.token else {}))
     else:
         printer.line(
-            f"{address.link}  the monitor;  {address.url}/v1/openapi.json  the API;  Ctrl-C stops"
+            f"Monitor: {address.link}\nAPI:     {address.url}/v1/openapi.json\nPress Ctrl-C to "
+            "stop."
         )
     sys.stdout.flush()
 
 
-def _way_to(address: ListenAddress, private: Path) -> str:
-    """A page that leads to the monitor: everybody on this machine can read how a browser was
-    called, but not what is in that folder.
+def _write_redirect_page(address: ListenAddress, private: Path) -> str:
+    """Write a page that redirects to the monitor, and return its URL.
+
+    The link contains a token. Other users can read a browser's command line, but not this folder.
     """
     page = private / "monitor.html"
     page.write_text(
@@ -210,6 +228,6 @@ def _print_token(printer: Printer, name: str, scopes: tuple[str, ...]) -> None:
         return
     printer.line(secret)
     printer.note(
-        "this is shown once; keep it secret. The line that makes it known, for the file of tokens:"
+        "The token is shown only once. Keep it secret, and add this line to the tokens file:"
     )
     printer.note(line)

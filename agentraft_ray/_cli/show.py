@@ -1,4 +1,4 @@
-"""Commands that only read: ls, show, tail."""
+"""The read-only commands: ls, show and tail."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ _MARKS = {
     "--status",
     multiple=True,
     type=click.Choice(_STATUSES),
-    help="Only runs of this status; may be given several times.",
+    help="Only runs with this status. May be repeated.",
 )
 @click.option("--pipeline", default="", help="Only runs of this pipeline.")
 @click.option("--text", default="", help="Only runs with this text in their id or goal.")
@@ -80,10 +80,10 @@ _MARKS = {
     type=click.IntRange(1, 500),
     default=50,
     show_default=True,
-    help="How many to list at the most.",
+    help="The maximum number of runs to list.",
 )
-@click.option("--after", help="Where the page before has ended: its 'next'.")
-@click.option("--all", "is_all", is_flag=True, help="List every one there is.")
+@click.option("--after", help="Continue from this cursor, the 'next' value of the previous page.")
+@click.option("--all", "is_all", is_flag=True, help="List all runs, ignoring --limit.")
 @json_option
 @store_options
 def ls(
@@ -94,27 +94,27 @@ def ls(
     after: str | None,
     is_all: bool,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> None:
-    """List runs, newest first: those that have not finished, then the others.
+    """List unfinished runs and then finished runs, newest first.
 
     \b
     Examples:
       agentraft ls
       agentraft ls --status waiting --pipeline memo
       agentraft ls --all --json | jq '.runs[].run_id'
-    """
+    """  # noqa: D301
     from agentraft_ray.client import RunFilter, statuses_of  # noqa: PLC0415
 
     wanted = RunFilter(statuses_of(status), pipeline, text)
 
     async def read() -> tuple[list[RunSummary], str | None]:
-        async with client_of(place) as client:
+        async with client_of(deployment) as client:
             page = await client.page(wanted, limit=_PAGE if is_all else limit, after=after)
             runs = list(page.runs)
             while page.next is not None and (is_all or len(runs) < limit):
-                room = _PAGE if is_all else limit - len(runs)
-                page = await client.page(wanted, limit=room, after=page.next)
+                page_size = _PAGE if is_all else limit - len(runs)
+                page = await client.page(wanted, limit=page_size, after=page.next)
                 runs += page.runs
             return runs, page.next
 
@@ -123,18 +123,18 @@ def ls(
         printer.document({"runs": runs, "next": next_page})
         return
     if not runs:
-        where = _where(place)
+        where = _store_location(deployment)
         printer.note(
-            f"no such runs in {where}"
+            f"no matching runs in {where}"
             if status or pipeline or text
-            else f"no runs in {where} yet; `agentraft run` makes one"
+            else f"no runs in {where} yet. Start one with `agentraft run`."
         )
         return
     printer.table(
         ("run", "pipeline", "status", "steps", "age", "goal"), [_row(run) for run in runs]
     )
     if next_page is not None:
-        printer.note(f"there are more: --after {next_page}, or --all")
+        printer.note(f"For more runs, use --after {next_page} or --all")
 
 
 @click.command()
@@ -172,10 +172,9 @@ def show(
     attempt: int | None,
     full: bool,
     printer: Printer,
-    place: ClusterSettings,
+    deployment: ClusterSettings,
 ) -> None:
-    """Show one run: its status, input, output, effects, steps and log, or the transcript of its
-    calls.
+    """Show a run's status, input, output, effects, steps and log, or its transcript.
 
     \b
     Examples:
@@ -184,13 +183,13 @@ def show(
       agentraft show memo-17 --transcript
       agentraft show memo-17 --step draft --attempt 0 --full
       agentraft show memo-17 --json | jq .waits
-    """
+    """  # noqa: D301
     if attempt is not None and step is None:
         raise click.UsageError("--attempt requires --step.")
     transcript = transcript or step is not None
 
     async def read() -> _Report:
-        async with client_of(place) as client:
+        async with client_of(deployment) as client:
             report = await _read_report(
                 client, run_id, log=not transcript if log is None else log, outputs=outputs
             )
@@ -214,9 +213,7 @@ def show(
 
 @dataclass
 class _Report:
-    """The data that `show` prints. `is_decided` is True if a decision is waiting in the run's
-    inbox.
-    """
+    """The data that `show` prints. `is_decided` is True if the run's inbox holds a decision."""
 
     view: RunView
     is_decided: bool
@@ -255,7 +252,7 @@ async def _read_transcripts(
     client: Client, view: RunView, step: str | None, attempt: int | None
 ) -> list[tuple[Transcript, OutputView | None]]:
     names = [step] if step is not None else [one.name for one in view.steps_shown if one.attempts]
-    if len(names) > _MAX_TRANSCRIPTS:  # each one reads the whole log
+    if len(names) > _MAX_TRANSCRIPTS:  # Each transcript reads the whole log.
         raise click.UsageError(
             f"--transcript shows at most {_MAX_TRANSCRIPTS} steps, but this run has started more. "
             "Choose one with --step."
@@ -298,25 +295,30 @@ def _print_report(printer: Printer, report: _Report, *, full: bool) -> None:
 @click.option(
     "--follow/--no-follow", default=True, help="Wait for further events until the run ends."
 )
-@click.option("--after", metavar="EVENT", help="Only what comes behind the event with this id.")
+@click.option("--after", metavar="EVENT", help="Show only the events after the event with this id.")
 @json_option
 @store_options
 def tail(
-    run_id: str | None, follow: bool, after: str | None, printer: Printer, place: ClusterSettings
+    run_id: str | None,
+    follow: bool,
+    after: str | None,
+    printer: Printer,
+    deployment: ClusterSettings,
 ) -> None:
-    """Follow the events of a run, the newest one if none is named. Each event comes once; Ctrl-C
-    stops looking, not the run.
+    """Follow the events of a run, by default the newest run.
+
+    Each event is printed once. Ctrl-C stops this command, but not the run.
 
     \b
     Examples:
       agentraft tail
       agentraft tail memo-17 --no-follow
       agentraft tail memo-17 --json --after memo-17:12:0
-    """
+    """  # noqa: D301
 
     async def read() -> None:
-        async with client_of(place, follows=follow) as client:
-            wanted = run_id or await _newest(client, place)
+        async with client_of(deployment, follows=follow) as client:
+            wanted = run_id or await _newest(client, deployment)
             events = client.follow(wanted, after) if follow else client.events(wanted, after)
             async for event in events:
                 if printer.as_json:
@@ -328,11 +330,11 @@ def tail(
 
 
 def event_line(event: Event) -> str:
-    """An event as people follow it."""
+    """Format an event as one line of text."""
     kind = event.type.value
     about = event.step_name or event.run_id
     verdict = event.verification
-    words = {
+    description = {
         "step_start": "",
         "step_committed": "COMMITTED",
         "step_failed": verdict.error_type.value
@@ -340,9 +342,9 @@ def event_line(event: Event) -> str:
         else "FAILED",
         "step_rollback": f"rollback → {event.detail}" if event.detail else "rollback",
         "step_retry": f"retry {event.detail}".rstrip(),
-        "step_waiting": "waits",
+        "step_waiting": "waiting",
         "step_call": event.detail,
-        "run_parked": f"waits for {in_words([event.detail])}",
+        "run_parked": f"waiting for {in_words([event.detail])}",
         "command_taken": _without_id(event.detail),
         "action_blocked": event.detail,
         "suspect_cleared": f"kept, {event.detail}",
@@ -350,33 +352,35 @@ def event_line(event: Event) -> str:
     more = ""
     if kind in {"step_committed", "step_failed", "step_waiting"}:
         more = _remarks(verdict.reasoning, verdict.hint) if verdict is not None else event.detail
-    return f"{_time(event.at)}  {_MARKS.get(kind, '·')} {about} {words}".rstrip() + (
+    return f"{_time(event.at)}  {_MARKS.get(kind, '·')} {about} {description}".rstrip() + (
         f"  {more}" if more else ""
     )
 
 
 def _without_id(command: str) -> str:
-    """``approve (no effect)`` of ``approve 9f86d081 (no effect)``."""
+    """Remove the id from a command: ``approve 9f86d081 (x)`` becomes ``approve (x)``."""
     kind, _, rest = command.partition(" ")
     return f"{kind} {rest.partition(' ')[2]}".rstrip()
 
 
-def _where(place: ClusterSettings) -> str:
-    """The store, as people know it: looking in another directory than the one of the runs is an
-    easy mistake.
-    """
+def _store_location(deployment: ClusterSettings) -> str:
+    """Return the store's directory or URL, so that users notice if they are in the wrong one."""
     from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
 
     return (
-        str(data_directory(place.directory)) if place.store == "embedded" else redact(place.store)
+        str(data_directory(deployment.directory))
+        if deployment.store == "embedded"
+        else redact(deployment.store)
     )
 
 
-async def _newest(client: Client, place: ClusterSettings) -> str:
+async def _newest(client: Client, deployment: ClusterSettings) -> str:
     page = await client.page(limit=_PAGE)
     if not page.runs:
-        raise click.UsageError(f"no runs in {_where(place)} yet; `agentraft run` makes one")
+        raise click.UsageError(
+            f"no runs in {_store_location(deployment)} yet. Start one with `agentraft run`."
+        )
     return max(page.runs, key=lambda run: run.started_at).run_id
 
 
@@ -437,7 +441,7 @@ def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None
         printer.line(f"parent    {view.parent}; this run continues when its parent is resumed")
     _print_waits(printer, view)
     if is_decided:
-        printer.line(f"decided   already; to resume: agentraft resume {view.run_id}")
+        printer.line(f"decision  recorded; to resume: agentraft resume {view.run_id}")
     if view.error:
         printer.line(f"error     {view.error}".replace("\n", "\n          | "))
 
@@ -447,7 +451,7 @@ def _print_steps(printer: Printer, view: RunView) -> None:
     rows = []
     for step in view.steps_shown:
         verdict = step.verdict
-        said = (
+        outcome = (
             ""
             if verdict is None
             else verdict.kind
@@ -459,7 +463,7 @@ def _print_steps(printer: Printer, view: RunView) -> None:
                 step.name,
                 step.status,
                 step.attempts,
-                said,
+                outcome,
                 verdict.verifier if verdict else "",
                 f"{step.cost.seconds * 1e3:,.0f}",
             )
@@ -467,16 +471,16 @@ def _print_steps(printer: Printer, view: RunView) -> None:
     printer.table(("step", "status", "attempts", "verdict", "verifier", "ms"), rows)
     for step in view.steps_shown:
         if step.traceback:
-            printer.line(f"\n--- {step.name}: where the last attempt failed\n{step.traceback}")
+            printer.line(f"\n--- {step.name}: traceback of the last attempt\n{step.traceback}")
     if view.steps > len(view.steps_shown):
         printer.note(f"Showing the first {len(view.steps_shown):,} of {view.steps:,} steps.")
 
 
 def _print_waits(printer: Printer, view: RunView) -> None:
-    """What the run waits for, or that it has no owner, and the command that resumes it."""
+    """Print why the run is waiting or that it has no owner, and the command to continue it."""
     if view.waiting_for:
         since = f", for {ago(view.waits_since)}" if view.waits_since else ""
-        # Questions follow in full.
+        # Questions are printed in full below.
         reasons = [
             abbreviated(one) if one.startswith("answer:") else one for one in view.waiting_for
         ]
@@ -496,7 +500,7 @@ def _print_waits(printer: Printer, view: RunView) -> None:
     for wait in waits:
         if wait.run_id != view.run_id:
             printer.line(f"child     {wait.run_id}, step {wait.step}")
-        # An abstention is what it waits for, with its reasons.
+        # An abstention and its reasons were already printed as the reason for waiting.
         if wait.verdict is not None and wait.verdict.kind != "abstain":
             printer.line(f"          {_verdict(wait.verdict)}")
         if wait.about == "question":
@@ -512,37 +516,39 @@ def _print_question(printer: Printer, wait: WaitView) -> None:
     for line in clean(wait.question).split("\n"):
         printer.line(f"        | {line}")
     if wait.form is not None:
-        printer.line(f"          the answer is {_form_in_words(wait.form)}")
+        printer.line(f"          the answer must be {_describe_schema(wait.form)}")
     first, *others = map(shlex.quote, wait.options or ("ANSWER",))
     more = f"   (or {', '.join(others)})" if others else ""
     printer.line(f"          agentraft answer {wait.run_id} {first} --question {wait.digest}{more}")
 
 
-def _form_in_words(form: dict[str, Any]) -> str:
-    """What a JSON Schema asks for, in short: ``{"street": string, "zip": integer}``."""
+def _describe_schema(form: dict[str, Any]) -> str:
+    """Summarize a JSON Schema, for example as ``{"street": string, "zip": integer}``."""
     known = form.get("$defs", {})
 
-    def said(one: dict[str, Any]) -> str:
+    def describe(one: dict[str, Any]) -> str:
         one = known.get(one.get("$ref", "").rpartition("/")[2], one)
         if "properties" in one:
             return (
                 "{"
-                + ", ".join(f'"{name}": {said(part)}' for name, part in one["properties"].items())
+                + ", ".join(
+                    f'"{name}": {describe(part)}' for name, part in one["properties"].items()
+                )
                 + "}"
             )
         if "enum" in one:
             return " or ".join(map(json.dumps, one["enum"]))
         return (
-            " or ".join(map(said, one["anyOf"]))
+            " or ".join(map(describe, one["anyOf"]))
             if "anyOf" in one
             else str(one.get("format") or one.get("type", "any value"))
         )
 
-    return said(form)
+    return describe(form)
 
 
 def _print_output(printer: Printer, run_id: str, output: OutputView) -> None:
-    said = (
+    summary = (
         f", {_verdict(output.verdict)}"
         if output.state == "rejected" and output.verdict is not None
         else ""
@@ -551,20 +557,22 @@ def _print_output(printer: Printer, run_id: str, output: OutputView) -> None:
     kind = "text" if output.is_text else "data"
     printer.line(
         f"\n--- {output.step} ({output.state}{attempt}, {kind} of {output.size_bytes:,} "
-        f"bytes){said}"
+        f"bytes){summary}"
     )
     echo(highlighted(output))
     if output.state == "proposed":
         printer.line(
-            f"--- to approve exactly this: agentraft approve {run_id} {output.step} --digest "
-            f"{output.digest}"
+            f"--- to approve exactly this output: agentraft approve {run_id} {output.step} "
+            f"--digest {output.digest}"
         )
 
 
 def _verdict(verdict: VerdictView) -> str:
-    """Who said what, and why."""
-    said = f"{verdict.verifier}: {verdict.error_type if verdict.kind == 'reject' else verdict.kind}"
-    return "  ".join(filter(None, [said, _remarks(verdict.reasoning, verdict.hint)]))
+    """Format a verdict as the verifier's name, its decision and its reasons."""
+    summary = (
+        f"{verdict.verifier}: {verdict.error_type if verdict.kind == 'reject' else verdict.kind}"
+    )
+    return "  ".join(filter(None, [summary, _remarks(verdict.reasoning, verdict.hint)]))
 
 
 def _remarks(reasoning: str, hint: str | None) -> str:
@@ -572,11 +580,11 @@ def _remarks(reasoning: str, hint: str | None) -> str:
 
 
 def _entry_line(entry: EntryView) -> str:
-    place = (
+    location = (
         f"{entry.step} #{entry.attempt}" if entry.step and entry.kind != "command" else entry.step
     )
     parts = filter(
-        None, [place, "" if entry.verdict is None else _verdict(entry.verdict), entry.detail]
+        None, [location, "" if entry.verdict is None else _verdict(entry.verdict), entry.detail]
     )
     return (
         (f"{entry.position:>5}  {_time(entry.at)}  {entry.kind:<11} {'  '.join(parts)}")

@@ -1,5 +1,6 @@
-"""Prints transcripts for ``agentraft show``. Every line of a value starts with a bar, so that it
-cannot imitate the command's own lines.
+"""Printing of transcripts for ``agentraft show``.
+
+Every line of a value starts with a bar, so that a value cannot imitate the command's own output.
 """
 
 from __future__ import annotations
@@ -27,9 +28,7 @@ _LABEL_WIDTH = 10
 def print_transcript(
     printer: Printer, transcript: Transcript, output: OutputView | None, *, full: bool
 ) -> None:
-    """Print the calls and the outcome of one attempt. Long values are shortened unless `full` is
-    set.
-    """
+    """Print the calls and outcome of one attempt, shortening long values unless `full`."""
     totals = ", ".join([count(transcript.total, "call"), *_usage(transcript.cost)])
     printer.line(
         f"\n--- {transcript.step}, attempt {transcript.attempt}: "
@@ -72,8 +71,9 @@ def print_value(printer: Printer, label: str, value: Any, *, full: bool, indent:
 
 
 def highlighted(output: OutputView) -> str:
-    """Return the text of an output without control characters. The offending words are in reverse
-    video, which only a terminal receives.
+    """Return an output's text with control characters escaped and offending words highlighted.
+
+    The highlighting appears only in a terminal.
     """
     pieces, end = [], 0
     for start, stop in output.highlights:

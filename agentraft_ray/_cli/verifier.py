@@ -1,6 +1,4 @@
-"""The command that trains judges on labelled outputs; its arguments are defined by
-`agentraft_ray._training`.
-"""
+"""The `verifier` command, which forwards its arguments to `agentraft_ray._training`."""
 
 from __future__ import annotations
 
@@ -15,10 +13,10 @@ __all__ = ["verifier"]
     add_help_option=False,
     context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
 )
-@click.argument("words", nargs=-1, type=click.UNPROCESSED)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.pass_context
-def verifier(ctx: click.Context, words: tuple[str, ...]) -> None:
-    """Find outputs that were judged wrongly, label them, and make a judge of the labels."""
-    # Beside the library: nothing of it is used here.
+def verifier(ctx: click.Context, arguments: tuple[str, ...]) -> None:
+    """Find and label incorrect verdicts, and train a verifier on the labels."""
+    # Imported by name, because the library does not depend on the training package.
     program = importlib.import_module("agentraft_ray._training.__main__")
-    ctx.exit(program.main(list(words) or ["--help"]))
+    ctx.exit(program.main(list(arguments) or ["--help"]))

@@ -1,5 +1,6 @@
-"""Circuit breakers: the plain one, and the scoped one that many runs share. State machines only, no
-I/O.
+"""Circuit breakers: a plain breaker, and scoped breakers that many runs share.
+
+Both are state machines without I/O.
 """
 
 from agentraft_ray.breaker._plain import BreakerState, CircuitBreaker

@@ -1,4 +1,4 @@
-"""The plain circuit breaker: failures in a row, an injected clock, nothing else."""
+"""A plain circuit breaker that counts consecutive failures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ __all__ = ["BreakerState", "CircuitBreaker"]
 
 
 class BreakerState(str, Enum):
-    """CLOSED lets everything through, OPEN nothing, HALF_OPEN tries whether the trouble is over."""
+    """The state of a circuit breaker.
+
+    CLOSED allows all work, OPEN rejects all work, and HALF_OPEN allows work to test for recovery.
+    """
 
     CLOSED = "closed"
     OPEN = "open"
@@ -20,11 +23,18 @@ class BreakerState(str, Enum):
 
 
 class CircuitBreaker:
-    """Opens after `failure_threshold` failures in a row and is half-open `cooldown_seconds` later.
+    """A circuit breaker that opens after a number of consecutive failures.
 
-    It counts plainly: no runs, no permits; in half-open everything passes, a success closes it and
-    a failure opens it again. With `cooldown_seconds=0` it is half-open at the next read. Not
-    thread-safe; `clock` returns seconds and never goes back.
+    After the cooldown, the breaker is half-open and allows all work. A success then closes it, and
+    a failure opens it again. It does not distinguish between runs, and it is not thread-safe.
+
+    Args:
+        failure_threshold: The number of consecutive failures that opens the breaker.
+        cooldown_seconds: How long the breaker stays open. With 0, it is half-open immediately.
+        clock: A monotonic clock that returns seconds.
+
+    Raises:
+        InvalidConfig: `failure_threshold` is less than 1, or `cooldown_seconds` is negative.
 
     >>> breaker = CircuitBreaker(failure_threshold=1, cooldown_seconds=0)
     >>> breaker.record_failure(); breaker.state
@@ -39,9 +49,9 @@ class CircuitBreaker:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         if failure_threshold < 1:
-            raise InvalidConfig(f"a breaker needs failure_threshold >= 1, not {failure_threshold}")
+            raise InvalidConfig(f"failure_threshold must be at least 1, got {failure_threshold}.")
         if cooldown_seconds < 0:
-            raise InvalidConfig(f"a breaker needs cooldown_seconds >= 0, not {cooldown_seconds}")
+            raise InvalidConfig(f"cooldown_seconds must not be negative, got {cooldown_seconds}.")
         self.failure_threshold = failure_threshold
         self.cooldown_seconds = cooldown_seconds
         self._clock = clock
@@ -50,7 +60,7 @@ class CircuitBreaker:
 
     @property
     def state(self) -> BreakerState:
-        """The state at this moment; an open breaker becomes half-open by the passing of time alone."""
+        """The current state. An open breaker becomes half-open when its cooldown has passed."""
         if self._opened_at is None:
             return BreakerState.CLOSED
         return (
@@ -59,29 +69,32 @@ class CircuitBreaker:
 
     @property
     def consecutive_failures(self) -> int:
-        """Failures since the last success."""
+        """The number of failures since the last success."""
         return self._failures
 
     def check(self) -> None:
-        """Return if work may start. Raises CircuitBreakerOpen (never in half-open) with
-        `retry_after_s`.
+        """Check that work may start.
+
+        Raises:
+            CircuitBreakerOpen: The breaker is open. `retry_after_s` is the remaining cooldown.
         """
         if self._opened_at is not None and (wait_s := self._remaining_s(self._opened_at)) > 0:
             raise CircuitBreakerOpen(
-                f"the circuit breaker is open after {self._failures} failures in a row; try again "
-                f"in {wait_s:.1f} s",
+                f"the circuit breaker is open after {self._failures} consecutive failures. Try "
+                f"again in {wait_s:.1f} s.",
                 scope="",
                 retry_after_s=wait_s,
             )
 
     def record_success(self) -> None:
-        """Close the breaker and forget all failures."""
+        """Close the breaker and reset its failure count."""
         self._failures = 0
         self._opened_at = None
 
     def record_failure(self) -> None:
-        """Count a failure; the one that reaches the threshold, and any while it is not closed,
-        restarts the cooldown.
+        """Count a failure, and open the breaker if the threshold is reached.
+
+        A failure while the breaker is open or half-open restarts the cooldown.
         """
         self._failures += 1
         if self._failures >= self.failure_threshold or self._opened_at is not None:

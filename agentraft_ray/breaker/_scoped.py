@@ -1,8 +1,8 @@
-"""Breakers by scope that many runs share: a pure state machine. Time comes in as an argument;
-nothing is random, nothing waits.
+"""Circuit breakers that many runs share, one for each scope (such as a step or a model).
 
-So the in-process runtime, the simulator and an actor can host it alike, and a restarted host
-continues from a snapshot.
+This is a deterministic state machine that takes the time as an argument and never waits. The
+in-process runtime, the simulator and an actor can therefore all host it, and a restarted host can
+continue from a snapshot.
 """
 
 from __future__ import annotations
@@ -28,78 +28,90 @@ __all__ = [
     "provider_policy",
 ]
 
-_PROBE_TTL_IN_CALLS = 1.5  # a probe of a provider must outlive its request
+_PROBE_TTL_IN_CALLS = 1.5  # A probe's permit must outlive its request to the provider.
 
 Outcome = Literal["success", "failure", "error", "released"]
-"""How the work under a permit ended. "error" (the code broke) and "released" say nothing about a
-scope; the plain breaker counts errors.
+"""The outcome of the work done under a permit.
+
+Scoped breakers ignore "error" (the code raised) and "released". The plain breaker counts errors.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class BreakerPolicy:
-    """When a scope opens, for how long, and how long a permit is waited for.
+    """The rules for when a scope's breaker opens, and for how long.
 
-    A scope opens when either holds, counting only failures that come from at least `runs_min`
+    A breaker opens if either condition holds, and the failures come from at least `runs_min`
     different runs:
 
-    - `failure_threshold` failures in a row;
-    - `failure_share` of the last `window` outcomes failed, of which there are at least
-      `samples_min`, so that a success now and then does not hide a cascade. Both numbers follow
-      from the threshold (8 and 4 times), so that raising the one relaxes the other; with the
-      defaults that is half of the last 20 to 40 outcomes.
+    - There were `failure_threshold` consecutive failures.
+    - At least `failure_share` of the last `window` outcomes are failures, and there are at least
+      `samples_min` outcomes. This keeps occasional successes from hiding a cascade. With the
+      defaults, that is half of the last 20 to 40 outcomes.
 
-    One run alone, however often it fails, opens nothing unless `runs_min=1`.
+    Attributes:
+        failure_threshold: The number of consecutive failures that opens the breaker. `window` and
+            `samples_min` scale with it, so raising it relaxes both conditions.
+        cooldown_s: How long the breaker stays open, in seconds.
+        runs_min: The minimum number of different runs that must have failed. A single run can open
+            the breaker only if this is 1.
+        failure_share: The share of failures in the window that opens the breaker.
+        permit_ttl_s: How long a permit is valid, in seconds.
+        probe_ttl_s: How long the first probe of a half-open breaker is valid, in seconds.
+        max_scopes: The maximum number of scopes to track.
+        max_counted: The number of attempts to remember, so that none is counted twice.
     """
 
     failure_threshold: int = 5
     cooldown_s: float = 30.0
     runs_min: int = 3
     failure_share: float = 0.5
-    # Longer than a step may sensibly take; only bounds what lost permits occupy.
+    # Longer than any reasonable step. It only bounds the memory that lost permits occupy.
     permit_ttl_s: float = 3600.0
-    # Doubled for every probe lost in a row, so that a step slower than this can still report.
+    # Doubles after each consecutive lost probe, so that a slower step can still report its outcome.
     probe_ttl_s: float = 60.0
-    max_scopes: int = 10_000  # the oldest closed scope is forgotten for a new one
-    max_counted: int = 10_000  # attempts remembered so that none counts twice
+    max_scopes: int = 10_000  # A new scope evicts the oldest closed scope.
+    max_counted: int = 10_000
 
     def __post_init__(self) -> None:
-        least = {
+        minimums = {
             "failure_threshold": 1,
             "runs_min": 1,
             "max_scopes": 1,
             "max_counted": 1,
             "cooldown_s": 0,
         }
-        for name, low in least.items():
+        for name, low in minimums.items():
             if getattr(self, name) < low:
                 raise InvalidConfig(
-                    f"breaker policy: {name}={getattr(self, name)} must be at least {low}"
+                    f"BreakerPolicy.{name} must be at least {low}, got {getattr(self, name)}."
                 )
         if not 0 < self.failure_share <= 1:
             raise InvalidConfig(
-                f"breaker policy: failure_share={self.failure_share} must be over 0 and at most 1"
+                "BreakerPolicy.failure_share must be greater than 0 and at most 1, got "
+                f"{self.failure_share}."
             )
         if not 0 < self.probe_ttl_s <= self.permit_ttl_s:
             raise InvalidConfig(
-                f"breaker policy: need 0 < probe_ttl_s <= permit_ttl_s, not {self.probe_ttl_s} "
-                f"and {self.permit_ttl_s}"
+                "BreakerPolicy.probe_ttl_s must be positive and at most permit_ttl_s "
+                f"({self.permit_ttl_s}), got {self.probe_ttl_s}."
             )
 
     @property
     def window(self) -> int:
-        """How many outcomes the failure share looks back over."""
+        """The number of recent outcomes over which the failure share is computed."""
         return 8 * self.failure_threshold
 
     @property
     def samples_min(self) -> int:
-        """How many outcomes the failure share needs to count."""
+        """The minimum number of outcomes before the failure share can open the breaker."""
         return 4 * self.failure_threshold
 
 
 def provider_policy(limits: ProviderLimits) -> BreakerPolicy:
-    """The policy for requests to a provider's model. One run is enough to open it: what stops its
-    requests stops everybody's.
+    """Return the breaker policy for requests to a provider's model.
+
+    A single run can open this breaker, because a provider failure affects all runs alike.
     """
     probe_ttl_s = min(_PROBE_TTL_IN_CALLS * limits.call_timeout_s, BreakerPolicy().permit_ttl_s)
     return BreakerPolicy(
@@ -108,11 +120,11 @@ def provider_policy(limits: ProviderLimits) -> BreakerPolicy:
 
 
 class Permit(msgspec.Struct, frozen=True, gc=False):
-    """Permit for one attempt to work in a scope. Every permit is unique by its `number`;
-    generations are never used twice.
+    """Permission for one attempt to work in a scope.
 
-    The outcome counts only before `expires_at_s` (the time that the host passes in) and only while
-    the scope is in `generation`.
+    Each permit has a unique `number`, and generations are never reused. The attempt's outcome
+    counts only before `expires_at_s` on the host's clock, and only while the scope is in
+    `generation`.
     """
 
     scope: str
@@ -125,8 +137,9 @@ class Permit(msgspec.Struct, frozen=True, gc=False):
 
 
 class LocalPermit(msgspec.Struct, frozen=True, gc=False):
-    """Permit for one attempt in a closed scope, of which the breakers keep no record. Its outcome
-    counts by `observe`, in `generation`.
+    """Permission for one attempt in a closed scope, which the breakers do not track.
+
+    Report its outcome with `ScopedBreakers.observe`.
     """
 
     scope: str
@@ -136,18 +149,20 @@ class LocalPermit(msgspec.Struct, frozen=True, gc=False):
 
 
 class Denied(msgspec.Struct, frozen=True, gc=False):
-    """No permit now; asking again before `retry_at_s` is pointless."""
+    """A rejected request for a permit. Do not retry before `retry_at_s`."""
 
     scope: str
     retry_at_s: float
 
 
 class ScopeStatus(msgspec.Struct, frozen=True, gc=False):
-    """The state of a scope, for a host elsewhere. Permits that it issues in a closed scope carry
-    this `generation`.
+    """The state of a scope, as reported to a remote host.
 
-    `retry_at_s`: when it makes sense to ask for a permit; now or earlier in a closed scope, and in
-    a half-open one without a probe.
+    Attributes:
+        generation: The generation for the permits that the host issues while the scope is closed.
+        state: The state of the scope's breaker.
+        retry_at_s: The earliest time at which a permit may be granted. It is not in the future if
+            the scope is closed, or is half-open without a probe in flight.
     """
 
     generation: int
@@ -157,12 +172,10 @@ class ScopeStatus(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(slots=True)
 class Window:
-    """The outcomes of a closed scope that may open it: the failures in a row, and the last `window`
-    outcomes.
-    """
+    """The consecutive failures and recent outcomes of a closed scope."""
 
     in_a_row: int = 0
-    runs_in_a_row: set[str] = field(default_factory=set)  # never more than runs_min
+    runs_in_a_row: set[str] = field(default_factory=set)  # Holds at most runs_min runs.
     outcomes: deque[tuple[str, bool]] = field(default_factory=deque)  # (run, failed), oldest first
     failures_by_run: Counter[str] = field(default_factory=Counter)
 
@@ -193,39 +206,41 @@ class Window:
 
 
 _SNAPSHOT_VERSION = 2
-_SAY_NOTHING = frozenset({"error", "released"})
+_UNCOUNTED_OUTCOMES = frozenset({"error", "released"})
 _Counted = tuple[str, int, str]  # scope, generation, attempt
 
 
 @dataclass(slots=True)
 class _Scope:
-    """One scope. `tripped_at_s` is None while it is closed; open and half-open differ only by the
-    time that has passed.
+    """The state of one scope.
 
-    `open_s` = for how long it is open where that is not the policy's cooldown.
+    `tripped_at_s` is None while the scope is closed. The time since then distinguishes open from
+    half-open. `open_s`, if set, overrides the policy's cooldown.
     """
 
     generation: int
     tripped_at_s: float | None = None
     probe: Permit | None = None
     probes_lost: int = 0
-    # Attempt -> (permit, run), oldest first; closed only.
+    # The permit and run id of each attempt, oldest first. Used only while the scope is closed.
     granted: dict[str, tuple[Permit, str]] = field(default_factory=dict)
     window: Window = field(default_factory=Window)
     open_s: float | None = None
 
 
 class ScopedBreakers:
-    """Breakers by scope, shared by many runs: permits out, outcomes in, nothing else changes them.
+    """A set of circuit breakers, one for each scope, that issue permits and count outcomes.
 
-    `now_s` is any clock that all callers of one instance share (the server's, say); a clock that
-    went back delays nothing by more than one cooldown. One instance has one policy; a host that
-    wants another policy for another kind of scope holds another one.
+    Methods take the time as `now_s`, from any clock that all callers share, such as the server's.
+    If that clock jumps back, work is delayed by at most one cooldown.
 
-    A scope that nothing is known of is closed in `first_generation`. That number changes whenever a
-    scope is forgotten, so that earlier attempts cannot count when the scope exists again.
-    `after_generation`: no generation will be lower; a host that cannot read its snapshot passes a
-    number that no earlier incarnation can have reached.
+    An unknown scope is closed and in `first_generation`. That number changes whenever a scope is
+    evicted, so that earlier attempts do not count if the scope is created again.
+
+    Args:
+        policy: The policy for all scopes. Use a separate instance for each policy.
+        after_generation: The lowest generation to use. A host that cannot read its snapshot passes
+            a number that none of its predecessors can have reached.
     """
 
     def __init__(self, policy: BreakerPolicy | None = None, *, after_generation: int = 0) -> None:
@@ -244,11 +259,16 @@ class ScopedBreakers:
 
     @property
     def first_generation(self) -> int:
-        """The generation of a closed scope that nothing is known of."""
+        """The generation of any scope that is not tracked."""
         return self._first_generation
 
     def state(self, scope: str, now_s: float) -> BreakerState:
-        """The state of a scope; CLOSED for an unknown one."""
+        """Return the state of a scope's breaker. An unknown scope is closed.
+
+        Args:
+            scope: The name of the scope.
+            now_s: The current time, in seconds.
+        """
         found = self._scopes.get(scope)
         if found is None or found.tripped_at_s is None:
             return BreakerState.CLOSED
@@ -261,16 +281,27 @@ class ScopedBreakers:
     def acquire(
         self, scope: str, attempt_id: str, owner: str, run_id: str, now_s: float
     ) -> Permit | Denied:
-        """A permit for `attempt_id`, or when to ask again.
+        """Request a permit for an attempt.
 
-        Closed: always granted. Open: denied. Half-open: one probe at a time. Asking again for an
-        attempt with a valid permit gives the same owner the same permit; in a closed scope a new
-        owner of the attempt gets a new one, and the old one is void.
+        A closed scope always grants it, an open scope denies it, and a half-open scope grants one
+        probe at a time. If the same owner repeats a request, it receives the same permit while that
+        is valid. In a closed scope, a new owner of the attempt receives a new permit, which
+        invalidates the old one.
+
+        Args:
+            scope: The name of the scope.
+            attempt_id: The unique id of the attempt.
+            owner: The coordinator that executes the attempt.
+            run_id: The id of the attempt's run.
+            now_s: The current time, in seconds.
+
+        Returns:
+            The permit, or a denial with the time at which to retry.
         """
-        found = self._scopes.get(scope) or self._open_scope(scope)
+        found = self._scopes.get(scope) or self._create_scope(scope)
         if found.tripped_at_s is not None:
-            # A clock that went back restarts the cooldown, or the scope would stay open until time
-            # has caught up.
+            # If the clock has jumped back, restart the cooldown. Otherwise the scope would stay
+            # open until the clock catches up.
             found.tripped_at_s = min(found.tripped_at_s, now_s)
             retry_at_s = found.tripped_at_s + self._open_s(found)
             if now_s < retry_at_s:
@@ -289,19 +320,23 @@ class ScopedBreakers:
         return permit
 
     def closed_generation(self, scope: str) -> int | None:
-        """The generation of a closed scope, for a `LocalPermit`; None for one that is open or
-        half-open.
-        """
-        found = self._scopes.get(scope) or self._open_scope(scope)
+        """Return a closed scope's generation for a `LocalPermit`, or None if it is not closed."""
+        found = self._scopes.get(scope) or self._create_scope(scope)
         return found.generation if found.tripped_at_s is None else None
 
     def settle(self, permit: Permit, outcome: Outcome, now_s: float) -> BreakerState | None:
-        """Report how the work under `permit` ended; "released" and "error" free it and count
-        nothing.
+        """Report the outcome of the work done under a permit.
 
-        Returns OPEN or CLOSED if this outcome moved the scope there, else None. A permit that is
-        expired, void, of an earlier generation, or settled before changes nothing; in one
-        generation an attempt counts once, however many permits it had.
+        A permit is ignored if it is expired, invalidated, already settled or from an earlier
+        generation. An attempt counts once in each generation, however many permits it had.
+
+        Args:
+            permit: The permit that `acquire` returned.
+            outcome: The outcome. "released" and "error" free the permit without being counted.
+            now_s: The current time, in seconds.
+
+        Returns:
+            OPEN or CLOSED if this outcome changed the scope to that state, and otherwise None.
         """
         found = self._scopes.get(permit.scope)
         if found is None or found.generation != permit.generation:
@@ -312,7 +347,7 @@ class ScopedBreakers:
         if known is None or known[0] != permit:
             return None
         del found.granted[permit.attempt_id]
-        if outcome in _SAY_NOTHING or now_s >= permit.expires_at_s:
+        if outcome in _UNCOUNTED_OUTCOMES or now_s >= permit.expires_at_s:
             return None
         return self._count(
             found, permit.scope, permit.attempt_id, known[1], outcome == "failure", now_s
@@ -321,28 +356,42 @@ class ScopedBreakers:
     def observe(
         self, scope: str, generation: int, attempt_id: str, run_id: str, failed: bool, now_s: float
     ) -> BreakerState | None:
-        """Count an outcome in a closed scope for which another host issued the permit, based on
-        `standing`; none was issued here.
+        """Count the outcome of an attempt that ran under a `LocalPermit`.
 
-        Returns OPEN if it opened the scope, else None. It counts once per attempt and only while
-        the scope is closed in `generation`.
+        The outcome counts once for each attempt, and only while the scope is closed in
+        `generation`.
+
+        Args:
+            scope: The name of the scope.
+            generation: The generation of the permit.
+            attempt_id: The unique id of the attempt.
+            run_id: The id of the attempt's run.
+            failed: Whether the attempt failed.
+            now_s: The current time, in seconds.
+
+        Returns:
+            OPEN if this outcome opened the breaker, and otherwise None.
         """
         found = self._scopes.get(scope)
         if found is None and generation == self._first_generation:
-            found = self._open_scope(scope)
+            found = self._create_scope(scope)
         if found is None or found.generation != generation or found.tripped_at_s is not None:
             return None
         return self._count(found, scope, attempt_id, run_id, failed, now_s)
 
-    def shut(self, scope: str, for_s: float, now_s: float) -> None:
-        """Open a scope for `for_s` seconds, whatever its outcomes were: its service asked for the
-        pause.
+    def open_for(self, scope: str, for_s: float, now_s: float) -> None:
+        """Open a scope's breaker regardless of outcomes, because its service requested a pause.
 
-        One that stays open for longer anyway stays as it is.
+        A breaker that would stay open for longer anyway is left unchanged.
+
+        Args:
+            scope: The name of the scope.
+            for_s: How long the breaker stays open, in seconds.
+            now_s: The current time, in seconds.
         """
         found = self._scopes.get(scope)
         if found is None:
-            self._make_room()
+            self._evict_if_full()
         elif (
             found.tripped_at_s is not None
             and min(found.tripped_at_s, now_s) + self._open_s(found) >= now_s + for_s
@@ -350,9 +399,12 @@ class ScopedBreakers:
             return
         self._scopes[scope] = _Scope(self._next_generation(), tripped_at_s=now_s, open_s=for_s)
 
-    def standing(self, scope: str, now_s: float) -> ScopeStatus:
-        """The state of a scope, for a host elsewhere that issues permits in its place while it is
-        closed.
+    def status(self, scope: str, now_s: float) -> ScopeStatus:
+        """Return a scope's status, for a remote host that issues permits while it is closed.
+
+        Args:
+            scope: The name of the scope.
+            now_s: The current time, in seconds.
         """
         found = self._scopes.get(scope)
         if found is None:
@@ -367,7 +419,7 @@ class ScopedBreakers:
         return ScopeStatus(found.generation, BreakerState.HALF_OPEN, max(retry_at_s, now_s))
 
     def is_healthy(self, scope: str) -> bool:
-        """Whether the window of a scope is full of successes. More of them change nothing."""
+        """Return True if a scope's window is full of successes, so more need not be reported."""
         found = self._scopes.get(scope)
         return (
             found is not None
@@ -375,12 +427,12 @@ class ScopedBreakers:
             and not found.window.failures_by_run
         )
 
-    def standings(self, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
-        """Every known scope: its state, and how many of its last outcomes failed, of how many."""
+    def statuses(self, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
+        """Return the status, recent failure count and recent outcome count of each scope."""
         windows = {scope: found.window for scope, found in self._scopes.items()}
         return {
             scope: (
-                self.standing(scope, now_s),
+                self.status(scope, now_s),
                 window.failures_by_run.total(),
                 len(window.outcomes),
             )
@@ -388,7 +440,7 @@ class ScopedBreakers:
         }
 
     def changed_scopes(self) -> list[str]:
-        """Return the scopes that differ from an unknown one, which is closed in `first_generation`."""
+        """Return the scopes that have left `first_generation`, the state of an unknown scope."""
         return [
             scope
             for scope, found in list(self._scopes.items())
@@ -396,7 +448,7 @@ class ScopedBreakers:
         ]
 
     def snapshot(self) -> dict[str, Any]:
-        """All state as plain data (JSON or msgpack), for `restore`. The policy is not in it."""
+        """Return the state as plain data for `restore`. The policy is not included."""
         return {
             "version": _SNAPSHOT_VERSION,
             "generations": self._generations,
@@ -407,13 +459,15 @@ class ScopedBreakers:
         }
 
     def restore(self, data: dict[str, Any]) -> None:
-        """Replace all state by that of a `snapshot`. Raises InvalidConfig for another version of
-        it.
+        """Replace the state with a snapshot.
+
+        Raises:
+            InvalidConfig: The snapshot has an unsupported version.
         """
         if data.get("version") != _SNAPSHOT_VERSION:
             raise InvalidConfig(
-                f"breaker snapshot of version {data.get('version')!r}; this release reads "
-                f"{_SNAPSHOT_VERSION}"
+                f"A breaker snapshot must have version {_SNAPSHOT_VERSION}, got "
+                f"{data.get('version')!r}."
             )
         self._generations = data["generations"]
         self._first_generation = data["first_generation"]
@@ -425,15 +479,16 @@ class ScopedBreakers:
         self._scopes = {name: _scope_from_plain(plain) for name, plain in data["scopes"].items()}
 
     def recall(self, data: dict[str, Any]) -> None:
-        """Add what a `snapshot` from before a restart knows, found only now. Scopes that have
-        opened since the restart are kept.
+        """Merge a snapshot from before a restart that could not be read at startup.
+
+        Scopes that have opened since the restart keep their current state.
         """
         earlier = ScopedBreakers(self.policy)
         earlier.restore(data)
         for name, found in earlier._scopes.items():
-            mine = self._scopes.get(name)
-            if mine is None or (
-                mine.tripped_at_s is None and mine.generation == self._first_generation
+            current = self._scopes.get(name)
+            if current is None or (
+                current.tripped_at_s is None and current.generation == self._first_generation
             ):
                 self._scopes[name] = found
         self._generations = max(self._generations, earlier._generations)
@@ -473,7 +528,7 @@ class ScopedBreakers:
         if found.probe != permit or now_s >= permit.expires_at_s:
             return None
         found.probe = None
-        if outcome in _SAY_NOTHING:
+        if outcome in _UNCOUNTED_OUTCOMES:
             return None
         if outcome == "failure":
             return self._trip(permit.scope, now_s)
@@ -484,12 +539,12 @@ class ScopedBreakers:
         self._scopes[scope] = _Scope(self._next_generation(), tripped_at_s=now_s)
         return BreakerState.OPEN
 
-    def _open_scope(self, scope: str) -> _Scope:
-        self._make_room()
-        made = self._scopes[scope] = _Scope(self._first_generation)
-        return made
+    def _create_scope(self, scope: str) -> _Scope:
+        self._evict_if_full()
+        created = self._scopes[scope] = _Scope(self._first_generation)
+        return created
 
-    def _make_room(self) -> None:
+    def _evict_if_full(self) -> None:
         if len(self._scopes) < self.policy.max_scopes:
             return
         closed = (name for name, found in self._scopes.items() if found.tripped_at_s is None)
@@ -512,7 +567,7 @@ class ScopedBreakers:
         )
 
     def _drop_expired(self, found: _Scope, now_s: float) -> None:
-        # All permits of a closed scope live equally long, so the oldest expire first.
+        # All permits of a closed scope have the same lifetime, so the oldest expire first.
         while found.granted:
             attempt_id = next(iter(found.granted))
             if now_s < found.granted[attempt_id][0].expires_at_s:
@@ -528,7 +583,8 @@ class ScopedBreakers:
         )
 
     def _is_awaited(self, found: _Scope, probe: Permit, now_s: float) -> bool:
-        # A probe that expires later than it could is from before the clock went back: lost as well.
+        # A probe that expires later than its lifetime allows was issued before the clock jumped
+        # back, and also counts as lost.
         return now_s < probe.expires_at_s <= now_s + self._probe_ttl_s(found)
 
     def _next_generation(self) -> int:

@@ -1,13 +1,11 @@
-"""Reading the runs of a store and deciding about them: shared by the command line, the HTTP API and
-the monitor.
-"""
+"""The client for reading and managing runs, used by the CLI, the HTTP API and the monitor."""
 
 from agentraft_ray.client._audit import AuditReport, audit_file
 from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import BlockingRunHandle
 from agentraft_ray.client._scoreboard import VerifierScore
-from agentraft_ray.client._summaries import PAGE_RUNS_MAX, STATUSES, RunFilter, statuses_of
+from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, statuses_of
 from agentraft_ray.client._transcripts import CallView, Transcript
 from agentraft_ray.client._views import (
     ActionView,
@@ -25,7 +23,7 @@ from agentraft_ray.client._views import (
 )
 
 __all__ = [
-    "PAGE_RUNS_MAX",
+    "MAX_PAGE_RUNS",
     "STATUSES",
     "ActionView",
     "AuditReport",

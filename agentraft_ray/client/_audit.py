@@ -1,12 +1,12 @@
-"""An audit of one log, from its bytes alone: the hash chain is whole, every record follows from
-those before it, every commit has a passing verdict about exactly its output and its step's trace,
-and all outputs and arguments match their digests. Needs no code of the pipeline and no cluster.
+"""Auditing of a run's log, without the pipeline's code or a cluster.
 
-Every guarded effect must also have started with a passing verdict on exactly its arguments from
-each of its rules.
+An audit checks that the hash chain is intact, that each record is valid after the records before
+it, and that all outputs and arguments match their digests. Every commit must have a passing verdict
+on exactly its output and its step's trace. Every guarded effect must have started with a passing
+verdict from each of its rules on exactly its arguments.
 
-It cannot see whether a verifier was right, or whether a log was forged as a whole by someone who
-can write to the store.
+An audit cannot tell whether a verdict was correct, or whether someone with write access to the
+store has forged the whole log.
 """
 
 from __future__ import annotations
@@ -34,24 +34,37 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, payloads_of
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
-from agentraft_ray.client._subscriptions import RECORDS_FIRST, records_next, refuse_absent
+from agentraft_ray.client._subscriptions import FIRST_READ_RECORDS, next_read_size, require_run
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted
 
 __all__ = ["AuditReport", "audit", "audit_file", "export"]
 
 _FORMAT = "agentraft-log.1"
-_PROBLEMS_MAX = 100
+_MAX_PROBLEMS = 100
 
 Blob = Callable[[Payload], Awaitable[bytes | None]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditReport:
-    """What an audit found. `head` = the hash over the whole log, hex; compare it with one that was
-    written down earlier. `verdicts` counts passing verdicts of present and former commits by who
-    gave them; `approvals` are those that persons gave; `rollbacks` = those of `RunResult`.
-    `guarded_effects` counts the starts of effects whose verdicts were checked, and `blocked` the
-    blocked calls.
+    """The result of auditing a run's log.
+
+    Attributes:
+        run_id: The id of the run.
+        pipeline: The name of the run's pipeline.
+        records: The number of records that were checked.
+        head: The hash of the whole log, in hex. Compare it with a hash that you recorded earlier.
+        outcome: The final status of the run, or "" if it has not finished.
+        owners: The number of times that a coordinator claimed the run.
+        commits: The number of commits, including those that were rolled back.
+        rejections: The number of rejected attempts.
+        rollbacks: The number of rollbacks, counted as in `RunResult.rollbacks`.
+        approvals: The number of approvals by humans.
+        outputs_checked: The number of outputs that matched their digests.
+        guarded_effects: The number of effects whose guard verdicts were checked.
+        blocked: The number of blocked calls.
+        verdicts: The number of commits that each verifier passed.
+        problems: Descriptions of the problems found, up to 100.
     """
 
     run_id: str
@@ -72,33 +85,40 @@ class AuditReport:
 
     @property
     def is_sound(self) -> bool:
-        """Whether nothing is wrong."""
+        """Whether the audit found no problems."""
         return not self.problems
 
 
 async def audit(logs: RunLogs, run_id: str) -> AuditReport:
-    """Audit a run of a store. Raises RunNotFound, RunExpired, StoreUnavailable; what is wrong with
-    the log is in the report.
+    """Audit a run in a store. Problems with the log are returned in the report.
+
+    Raises:
+        RunNotFound: There is no such run.
+        RunExpired: The run's log has expired.
+        StoreUnavailable: The store does not respond.
     """
-    meta = await refuse_absent(logs, run_id)
+    meta = await require_run(logs, run_id)
 
     async def blob(payload: Payload) -> bytes | None:
         return await logs.blob(run_id, payload.digest)
 
-    report = await _audited(run_id, _records(logs, run_id), logs.cipher, blob)
-    # A run that continues while it is audited is compared with nothing.
+    report = await _audit_records(run_id, _records(logs, run_id), logs.cipher, blob)
+    # If the run advanced during the audit, its metadata cannot be compared with the log.
     moved = await logs.meta(run_id) != meta
-    return report if moved else _compared(report, meta.index, meta.head.hex(), _ending(meta))
+    return (
+        report
+        if moved
+        else _compare_with_metadata(report, meta.index, meta.head.hex(), _outcome_of(meta))
+    )
 
 
 async def export(logs: RunLogs, run_id: str) -> str:
-    """The run as text that `audit_file` can audit anywhere: its stored records, the stored head,
-    and its blobs.
+    """Export a run's records, head hash and blobs as text that `audit_file` can check.
 
-    An encrypted log stays encrypted. Raises RunNotFound, RunExpired, LogCorrupted,
+    An encrypted log stays encrypted. Raises RunNotFound, RunExpired, LogCorrupted or
     StoreUnavailable.
     """
-    meta = await refuse_absent(logs, run_id)
+    meta = await require_run(logs, run_id)
     stored = [one async for one in _records(logs, run_id)][: meta.index]
     lines = [
         json.dumps(
@@ -107,7 +127,7 @@ async def export(logs: RunLogs, run_id: str) -> str:
                 "run_id": run_id,
                 "records": meta.index,
                 "head": meta.head.hex(),
-                "outcome": _ending(meta),
+                "outcome": _outcome_of(meta),
             }
         )
     ]
@@ -120,10 +140,21 @@ async def export(logs: RunLogs, run_id: str) -> str:
 
 
 async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
-    """Audit what `export` wrote. Raises InvalidConfig for text that is no such file."""
+    """Audit an exported log, without a store.
+
+    Args:
+        text: The output of `Client.export` or `agentraft audit --export`.
+        cipher: The cipher with which the log was encrypted, if any.
+
+    Returns:
+        The report, which lists any problems with the log.
+
+    Raises:
+        InvalidConfig: The text is not an exported log in a supported format.
+    """
     try:
         head, *rest = [json.loads(line) for line in text.splitlines()]
-        is_ours = head["format"] == _FORMAT
+        is_supported = head["format"] == _FORMAT
         run_id, expected = (
             str(head["run_id"]),
             (int(head["records"]), str(head["head"]), head.get("outcome")),
@@ -138,11 +169,12 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
         }
     except (KeyError, TypeError, ValueError) as error:
         raise InvalidConfig(
-            f"this is no exported log ({error}); `agentraft audit RUN --export FILE` writes one"
+            f"The file is not an exported log ({error}). Create one with `agentraft audit RUN "
+            "--export FILE`."
         ) from None
-    if not is_ours:
+    if not is_supported:
         raise InvalidConfig(
-            f"this log was exported as {head['format']!r:.100}; this release reads {_FORMAT!r}"
+            f"An exported log must have the format {_FORMAT!r}, got {head['format']!r:.100}."
         )
     opened = cipher or NoCipher()
 
@@ -156,12 +188,12 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
                 return opened.decrypt_blob(run_id, name, blobs[name])
         return None
 
-    report = await _audited(run_id, records(), opened, blob)
-    return _compared(report, *expected)
+    report = await _audit_records(run_id, records(), opened, blob)
+    return _compare_with_metadata(report, *expected)
 
 
 class _Findings:
-    """What an audit has counted so far."""
+    """The counts and problems that an audit has collected so far."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
@@ -171,7 +203,7 @@ class _Findings:
     def note(self, record: Record) -> None:
         """Count one record."""
         self.counts[type(record).__name__] += 1
-        # A person approved the others.
+        # A commit without a passing verdict was approved by a human.
         if isinstance(record, StepCommitted) and record.certificate.passed:
             self.verdicts[record.certificate.verifier] += 1
         elif isinstance(record, CommandTaken) and record.applied and record.kind == "approve":
@@ -183,13 +215,13 @@ class _Findings:
         ):
             self.counts["guarded"] += 1
 
-    def problem(self, index: int, what: str) -> None:
-        """Something is wrong with a record."""
-        if len(self.problems) < _PROBLEMS_MAX:
-            self.problems.append(f"record {index}: {what}")
+    def problem(self, index: int, description: str) -> None:
+        """Record a problem with the record at `index`."""
+        if len(self.problems) < _MAX_PROBLEMS:
+            self.problems.append(f"record {index}: {description}")
 
 
-async def _audited(
+async def _audit_records(
     run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, blob: Blob
 ) -> AuditReport:
     state, found = RunState(run_id), _Findings()
@@ -198,10 +230,10 @@ async def _audited(
         index = state.index
         try:
             record = decode_record(cipher.decrypt(run_id, index, data, state.head))
-            state.apply(record, data)  # refuses a commit whose certificate is not about exactly it
+            state.apply(record, data)  # Rejects a commit that its certificate does not match.
         except LogCorrupted as error:
             found.problem(index, str(error))
-            break  # what follows cannot be judged without it
+            break  # Later records cannot be checked without this one.
         if isinstance(record, RunAdmitted):
             admitted = record
         found.note(record)
@@ -231,27 +263,30 @@ async def _audited(
 async def _check_output(
     found: _Findings, index: int, record: Record, payload: Payload, blob: Blob
 ) -> None:
-    """An output's bytes exist and match its digest; blobs are checked only here."""
+    """Check that a payload exists and matches its digest. No other code audits blobs."""
     try:
         data = payload.data if payload.data is not None else await blob(payload)
     except AgentRaftError as error:
-        found.problem(index, f"its blob cannot be opened: {error}")
+        found.problem(index, f"its blob cannot be read: {error}")
         return
     if data is None:
         found.problem(index, f"its output of {payload.size:,} bytes is missing")
     elif digest(data) != payload.digest or len(data) != payload.size:
-        found.problem(index, "its output is not the one that its verdict is about")
+        found.problem(index, "its output does not match the digest that was verified")
     elif isinstance(record, StepCommitted | OutputProposed):
         found.counts["outputs"] += 1
 
 
-def _ending(meta: RunMeta) -> str:
-    """How a run has ended by what the store holds beside its log, "" for one that has not."""
+def _outcome_of(meta: RunMeta) -> str:
+    """Return a run's outcome according to its metadata, or "" if it has not finished."""
     return (meta.outcome or "finished") if meta.status == "finished" else ""
 
 
-def _compared(report: AuditReport, records: int, head: str, outcome: str | None) -> AuditReport:
-    """With what the store holds beside the log, or an export says, compared with what was read.
+def _compare_with_metadata(
+    report: AuditReport, records: int, head: str, outcome: str | None
+) -> AuditReport:
+    """Add a problem to the report if the log disagrees with its stored or exported metadata.
+
     Older exports have no `outcome`.
     """
     if report.problems:
@@ -259,13 +294,13 @@ def _compared(report: AuditReport, records: int, head: str, outcome: str | None)
     if (report.records, report.head) != (records, head):
         ending = f"{records} records and {head[:16]}..."
         problem = (
-            f"the chain over {report.records} records ends in {report.head[:16]}..., but {ending} "
-            "are on file"
+            f"the hash chain of {report.records} records ends in {report.head[:16]}..., but the "
+            f"metadata has {ending}"
         )
     elif outcome is not None and report.outcome != outcome:
         problem = (
-            f"by its log the run has {report.outcome or 'not ended'}, but on file it has "
-            f"{outcome or 'not ended'}"
+            f"the outcome is {report.outcome or 'unfinished'} in the log, but "
+            f"{outcome or 'unfinished'} in the metadata"
         )
     else:
         return report
@@ -273,16 +308,16 @@ def _compared(report: AuditReport, records: int, head: str, outcome: str | None)
 
 
 async def _records(logs: RunLogs, run_id: str) -> AsyncIterator[bytes]:
-    """The stored records of a run, of which only a few are in memory at a time."""
-    start, count = 0, RECORDS_FIRST
+    """Yield the stored records of a run, reading them in batches to bound memory use."""
+    start, count = 0, FIRST_READ_RECORDS
     while True:
         batch = await logs.store.read(run_id, start, count)
         for stored in batch:
             yield stored
         if len(batch) < count:
             return
-        start, count = start + len(batch), records_next(batch)
-        await asyncio.sleep(0)  # a store in memory answers at once, and others need the loop
+        start, count = start + len(batch), next_read_size(batch)
+        await asyncio.sleep(0)  # An in-memory store never yields to the event loop.
 
 
 async def _blob_names(logs: RunLogs, run_id: str, stored: Iterable[bytes]) -> list[bytes]:

@@ -1,8 +1,8 @@
-"""The change feed of a store, for any number of subscribers: one poll serves all, as often as it is
-cheap, and none runs without subscribers.
+"""A feed of changes to the runs in a store, shared by any number of subscribers.
 
-A poll reads no logs, only their lengths. Coordinators in this process report which runs have
-changed, so that these are read at once; all others are found by scanning the unfinished ones.
+One polling task serves all subscribers, and stops when there are none. It reads the lengths of
+logs, not their records. Runs that a coordinator in this process reports as changed are read in the
+next poll. Other changes are found by periodically scanning the unfinished runs.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ _log = logging.getLogger("agentraft_ray")
 
 _UNFINISHED = frozenset({"running", "waiting"})
 _CHUNK = 500
-_CHANGES_MAX = 2_000  # in one update; beyond it the subscriber has to list again
-_QUEUED_UPDATES_MAX = 30
-_SCAN_SHARE = 0.1  # of the time that full scans may take
-_SCAN_S_MAX = 10.0  # between two of them, however long they take
-_RUNS_KEPT_MAX = 20_000  # of which it is known that they ended
+_MAX_CHANGES = 2_000  # In one update. With more, the subscriber must list the runs again.
+_MAX_QUEUED_UPDATES = 30
+_SCAN_SHARE = 0.1  # The share of the time that full scans may take.
+_MAX_SCAN_INTERVAL_S = 10.0  # The longest interval between two scans.
+_MAX_REMEMBERED_RUNS = 20_000  # The number of finished runs to remember.
 
 
 class Change(NamedTuple):
-    """A run that has changed: its state now, and the number of its records."""
+    """A run that has changed, with its current status and its number of records."""
 
     run_id: str
     status: RunStatusName
@@ -44,9 +44,20 @@ class Change(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FeedUpdate:
-    """One update of the feed. `running`, `waiting`, `succeeded`, `failed` and `cancelled` count the
-    runs of the whole store. Rates are per second. `is_partial`: more has changed than is listed, so
-    list again.
+    """One update from the change feed.
+
+    Attributes:
+        number: The sequence number of the update.
+        at: The time of the update, in seconds since the epoch.
+        running: The number of running runs in the store.
+        waiting: The number of waiting runs in the store.
+        succeeded: The number of successful runs in the store.
+        failed: The number of failed runs in the store.
+        cancelled: The number of cancelled runs in the store.
+        records_per_s: The rate at which records were appended since the previous update.
+        ended_per_s: The rate at which runs finished since the previous update.
+        changed: The runs that have changed since the previous update.
+        is_partial: Whether `changed` is incomplete, so that the subscriber must list runs again.
     """
 
     number: int
@@ -63,16 +74,17 @@ class FeedUpdate:
 
 
 class ChangeFeed:
-    """Sends an update every `update_s` seconds while it has subscribers. Scans all runs every
-    `scan_s`, less often if that is slow.
+    """A feed that sends an update to its subscribers every `update_s` seconds.
+
+    It scans all unfinished runs every `scan_s` seconds, or less often if a scan is slow.
     """
 
     def __init__(self, logs: RunLogs, *, update_s: float = 0.5, scan_s: float = 2.0) -> None:
         self._logs = logs
         self._update_s = update_s
         self._scan_s = scan_s
-        self._known: dict[str, tuple[RunStatusName, int]] = {}  # unfinished runs
-        self._ended: dict[str, int] = {}  # runs that were reported, and how many records they had
+        self._known: dict[str, tuple[RunStatusName, int]] = {}  # The unfinished runs.
+        self._ended: dict[str, int] = {}  # The record counts of finished runs already reported.
         self._ended_until: RunPlace | None = None
         self._moved: set[str] = set()
         self._subscribers: set[asyncio.Queue[FeedUpdate]] = set()
@@ -82,15 +94,17 @@ class ChangeFeed:
         self._counts: dict[RunPart, int] = {}
 
     def moved(self, run_id: str) -> None:
-        """A run that is driven in this process has moved."""
+        """Mark a run in this process as changed, so that the next poll reads it."""
         if self._subscribers:
             self._moved.add(run_id)
 
     async def updates(self) -> AsyncIterator[FeedUpdate]:
-        """Every update from now on; the first one has the current state, and comes at once if the
-        feed is running already.
+        """Yield every update from now on.
+
+        The first update has the current state. It arrives immediately if the feed is already
+        running.
         """
-        queue: asyncio.Queue[FeedUpdate] = asyncio.Queue(_QUEUED_UPDATES_MAX)
+        queue: asyncio.Queue[FeedUpdate] = asyncio.Queue(_MAX_QUEUED_UPDATES)
         if self._subscribers:
             queue.put_nowait(replace(self._last, changed=(), is_partial=True))
         self._subscribers.add(queue)
@@ -103,13 +117,11 @@ class ChangeFeed:
             self._subscribers.discard(queue)
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop polling."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-
-    # --- polling ---
 
     async def _run(self) -> None:
         self._known.clear()
@@ -128,13 +140,13 @@ class ChangeFeed:
                 is_lost = False
             except StoreError as error:
                 if not is_lost:
-                    _log.warning("the changes of the store cannot be read: %s; trying again", error)
+                    _log.warning("Could not read the store's changes; retrying: %s", error)
                 is_lost, changed, records = True, {}, 0
             else:
                 now = time.monotonic()
                 if started >= scan_at:
                     scan_at = now + max(
-                        self._scan_s, min(_SCAN_S_MAX, (now - started) / _SCAN_SHARE)
+                        self._scan_s, min(_MAX_SCAN_INTERVAL_S, (now - started) / _SCAN_SHARE)
                     )
                 self._publish(changed, records, now - sent_at, is_first)
                 sent_at, is_first = now, False
@@ -146,13 +158,13 @@ class ChangeFeed:
         known, seen, before = self._known, {}, None
         changed: dict[str, Change] = {}
         records = 0
-        while places := await self._logs.store.list_runs("unfinished", _CHUNK, before):
-            before = places[-1]
-            for run_id, meta in await self._metas([place.run_id for place in places]):
+        while entries := await self._logs.store.list_runs("unfinished", _CHUNK, before):
+            before = entries[-1]
+            for run_id, meta in await self._metas([entry.run_id for entry in entries]):
                 if meta.status == "finished":
                     continue
                 seen[run_id] = current = (status_of(meta), meta.index)
-                self._ended.pop(run_id, None)  # it is tried again
+                self._ended.pop(run_id, None)  # A finished run may have been retried.
                 if known.get(run_id) != current and not is_first:
                     changed[run_id] = Change(run_id, *current)
                     records += meta.index - known.get(run_id, ("", 0))[1]
@@ -166,7 +178,7 @@ class ChangeFeed:
         return changed, records
 
     async def _read_moved(self) -> tuple[dict[str, Change], int]:
-        """Read the runs that are reported as changed."""
+        """Read the runs that were marked as changed."""
         run_ids, self._moved = list(self._moved), set()
         changed: dict[str, Change] = {}
         records = 0
@@ -194,9 +206,10 @@ class ChangeFeed:
         return found
 
     async def _newly_ended(self, is_first: bool) -> list[str]:
-        """Runs that have finished since the last scan."""
+        """Return the ids of the runs that have finished since the last scan."""
         until = self._ended_until
-        for count in (1, _CHUNK // 10 + 1, _CHUNK):  # older runs may be in the archive
+        # Start small, because older runs may be in the archive.
+        for count in (1, _CHUNK // 10 + 1, _CHUNK):
             newest = await self._logs.store.list_runs("finished", count)
             if is_first or len(newest) < count or (until is not None and newest[-1] <= until):
                 break
@@ -205,9 +218,9 @@ class ChangeFeed:
             []
             if is_first
             else [
-                place.run_id
-                for place in newest
-                if (until is None or place > until) and place.run_id not in self._ended
+                entry.run_id
+                for entry in newest
+                if (until is None or entry > until) and entry.run_id not in self._ended
             ]
         )
 
@@ -231,11 +244,11 @@ class ChangeFeed:
             cancelled=counts["cancelled"],
             records_per_s=records / elapsed_s,
             ended_per_s=ended / elapsed_s,
-            changed=tuple(itertools.islice(changed.values(), _CHANGES_MAX)),
-            is_partial=is_first or len(changed) > _CHANGES_MAX,
+            changed=tuple(itertools.islice(changed.values(), _MAX_CHANGES)),
+            is_partial=is_first or len(changed) > _MAX_CHANGES,
         )
         for queue in self._subscribers:
-            if queue.full():  # a subscriber that is this slow lists again
+            if queue.full():  # A subscriber that falls this far behind must list the runs again.
                 queue.get_nowait()
                 while not queue.empty():
                     queue.get_nowait()
@@ -245,8 +258,8 @@ class ChangeFeed:
 
 
 def _remember(known: dict[str, int], run_id: str, records: int) -> None:
-    """Remember how many records a run has; the oldest entries are dropped."""
+    """Store a run's record count, evicting the oldest entry if there are too many."""
     known.pop(run_id, None)
     known[run_id] = records
-    if len(known) > _RUNS_KEPT_MAX:
+    if len(known) > _MAX_REMEMBERED_RUNS:
         del known[next(iter(known))]

@@ -1,9 +1,7 @@
-"""The client: every log of a store, for people and programs that read runs and decide about them.
-Runs no step.
+"""`Client`, which reads the runs in a store and sends decisions to them.
 
-It reads the store and writes to inboxes, from any process, wherever the runs execute; only
-cancelling a run without an owner, forking and pruning change logs from here, each under the store's
-own rules.
+A client executes no steps, and works from any process. It sends decisions through each run's inbox.
+It writes to a log only to fork, retry or prune a run, or to cancel a run that has no owner.
 """
 
 from __future__ import annotations
@@ -60,13 +58,13 @@ from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client._scoreboard import StoreScores
-from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold, follow, refuse_absent
+from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold, follow, require_run
 from agentraft_ray.client._summaries import RunFilter, list_page, summaries_of
 from agentraft_ray.client._traces import trace_of_attempt
 from agentraft_ray.client._transcripts import Transcript, transcript
 from agentraft_ray.client._views import (
-    CHILD_RUNS_SHOWN_MAX,
-    STEPS_SHOWN_MAX,
+    MAX_SHOWN_CHILD_RUNS,
+    MAX_SHOWN_STEPS,
     OutputView,
     RunPage,
     RunSummary,
@@ -94,18 +92,21 @@ from agentraft_ray.verifier.calibration import LabelledCase
 
 __all__ = ["Client"]
 
-_FOLDS_MAX = 64
+_MAX_CACHED_FOLDS = 64
 _ANY = RunFilter()
 
 
 class Client:
-    """The runs of `store`, which its creator opens and closes; `cipher` decrypts its logs. For one
-    event loop.
+    """A client for reading and managing the runs in a store.
 
-    `lease_ttl_s` is the lease under which this process claims runs, in seconds.
+    Use a client from one event loop only. Methods that take a run id raise `InvalidConfig` if the
+    id is invalid, `RunNotFound` if there is no such run, and `RunExpired` if its log has expired.
+    Any method may raise `StoreUnavailable`.
 
-    Every call raises InvalidConfig for a run id that cannot be one, RunNotFound for one that is not
-    there, RunExpired where only a tombstone is left, and StoreUnavailable.
+    Args:
+        store: The store. The caller must open and close it.
+        cipher: The cipher with which the store's logs are encrypted, if any.
+        lease_ttl_s: The duration of the lease under which this process claims runs, in seconds.
     """
 
     def __init__(
@@ -122,41 +123,53 @@ class Client:
         self.change_feed = ChangeFeed(self.logs)
         self.scores = StoreScores(self.logs)
         self._actions = ActionCache()
-        self._folds = FoldCache(self.logs, _FOLDS_MAX)
+        self._folds = FoldCache(self.logs, _MAX_CACHED_FOLDS)
 
     async def close(self) -> None:
-        """Stop watching. The store stays open."""
+        """Stop the client's background tasks. The store stays open."""
         await self.watch.close()
         await self.change_feed.close()
         await self.scores.close()
 
-    # --- looking ---
+    # Reading runs.
 
     async def page(
         self, wanted: RunFilter = _ANY, *, limit: int = 50, after: str | None = None
     ) -> RunPage:
-        """Runs, newest first, those that have not finished before the others; `after` = `next` of
-        the page before.
+        """Return a page of runs: unfinished runs and then finished runs, newest first.
+
+        Args:
+            wanted: The filter that the runs must match. By default, all runs match.
+            limit: The maximum number of runs, from 1 to 500.
+            after: The `next` cursor of the previous page.
         """
         return await list_page(self.logs, wanted, limit, after)
 
     async def summary(self, run_id: str) -> RunSummary:
-        """One run on one line."""
-        meta = await refuse_absent(self.logs, check_run_id(run_id))
+        """Return the summary of a run, without reading its whole log."""
+        meta = await require_run(self.logs, check_run_id(run_id))
         [found] = await summaries_of(self.logs, [(run_id, meta)])
         return found
 
     async def result(self, run_id: str, compiled: CompiledPipeline | None = None) -> RunResult:
-        """Return the current state of a run. Outputs have the types that the steps of `compiled`
-        declare, or are plain data without it.
+        """Return the current state of a run as a `RunResult`.
+
+        Args:
+            run_id: The id of the run.
+            compiled: The run's pipeline, whose steps declare the types of the outputs. Without it,
+                outputs are plain data.
         """
         started, commits = time.perf_counter(), Commits()
         state = await self.logs.fold(check_run_id(run_id), lambda _, record: commits.note(record))
         return await result_of(state, self.outputs_of(state, compiled), commits, started)
 
     def outputs_of(self, state: RunState, compiled: CompiledPipeline | None) -> RunOutputs:
-        """Return the reader of the outputs of a run that may have been started with another version
-        of `compiled`.
+        """Return a reader for the outputs of a run.
+
+        Args:
+            state: The state of the run.
+            compiled: The pipeline that declares the output types, or None for plain data. The run
+                may have been started with another version of it.
         """
         types = types_in_log(state, [] if compiled is None else compiled.output_types)
         return RunOutputs(state, types, self.store, self.logs.cipher)
@@ -165,14 +178,20 @@ class Client:
         """Return True if the run has finished, even if its log has expired."""
         return (await self.logs.meta(check_run_id(run_id))).status == "finished"
 
-    async def refuse_changed(
+    async def check_pipeline_unchanged(
         self, run_id: str, compiled: CompiledPipeline, *, even_finished: bool = False
     ) -> None:
-        """Raise FingerprintMismatch if a run was admitted with another pipeline, or has outputs
-        that this pipeline cannot read.
+        """Check that a pipeline can continue a run.
 
-        A finished run is answered from its log with any pipeline, so it is checked only with
-        `even_finished`.
+        Args:
+            run_id: The id of the run.
+            compiled: The pipeline.
+            even_finished: Whether to check a finished run too. By default it is skipped, because
+                its result is read from the log.
+
+        Raises:
+            FingerprintMismatch: The run was submitted with another pipeline, or has outputs that
+                this pipeline cannot read.
         """
         admitted = await self.logs.admitted_plan(check_run_id(run_id))
         if not even_finished and await self.has_ended(run_id):
@@ -183,7 +202,7 @@ class Client:
         await refuse_unreadable(self.logs, run_id, compiled)
 
     async def summaries(self, run_ids: Sequence[str]) -> list[RunSummary]:
-        """Some runs on one line each; those that are not there, or have expired, are left out."""
+        """Return the summaries of several runs, omitting unknown and expired runs."""
         wanted = list(dict.fromkeys(map(check_run_id, run_ids)))
         found = []
         for run_id, meta in zip(wanted, await self.store.metas(wanted), strict=True):
@@ -194,13 +213,22 @@ class Client:
         return await summaries_of(self.logs, found)
 
     async def view(self, run_id: str, *, steps_from: int = 0, steps_count: int = 100) -> RunView:
-        """One run in full, with `steps_count` of its steps. Raises LogCorrupted."""
-        if steps_from < 0 or not 0 <= steps_count <= STEPS_SHOWN_MAX:
+        """Return the details of a run, with one page of its steps.
+
+        Args:
+            run_id: The id of the run.
+            steps_from: The position of the first step to include.
+            steps_count: The number of steps to include, up to 500.
+
+        Raises:
+            LogCorrupted: The run's log is damaged.
+        """
+        if steps_from < 0 or not 0 <= steps_count <= MAX_SHOWN_STEPS:
             raise InvalidConfig(
-                f"a view shows up to {STEPS_SHOWN_MAX} steps from some step on, not {steps_count} "
-                f"from {steps_from}"
+                f"steps_from must not be negative and steps_count must be 0 to {MAX_SHOWN_STEPS}, "
+                f"got {steps_from} and {steps_count}."
             )
-        meta = await refuse_absent(self.logs, check_run_id(run_id))
+        meta = await require_run(self.logs, check_run_id(run_id))
         owner_alive = meta.status == "open" and await self.store.lease_alive(meta.token.owner)
         fold = await self._current(run_id)
         actions = await CallReader(self.store, self.logs.cipher, run_id).actions(
@@ -220,7 +248,7 @@ class Client:
         """Return the decisions that the waiting descendants of a run need."""
         found: list[tuple[WaitView, ...]] = []
         pending = await self._waiting_children(state)
-        while pending and len(found) < CHILD_RUNS_SHOWN_MAX:
+        while pending and len(found) < MAX_SHOWN_CHILD_RUNS:
             child = (await self._current(pending.pop(0))).state
             if waits := waits_of(child):
                 found.append(waits)
@@ -237,8 +265,9 @@ class Client:
         ]
 
     async def ancestors(self, run_id: str) -> list[str]:
-        """Return the ids of a run's parent, that run's parent, and so on. A child continues when
-        its last ancestor is resumed.
+        """Return the ids of a run's parent, grandparent and so on.
+
+        A child run continues when its topmost ancestor is resumed.
         """
         found = [check_run_id(run_id)]
         with contextlib.suppress(RunNotFound, RunExpired):
@@ -249,9 +278,7 @@ class Client:
         return found[1:]
 
     async def _parent_of(self, run_id: str) -> str:
-        """Return the parent of a run or, once that has ended, an unfinished fork that shares the
-        run.
-        """
+        """Return a run's parent, or an unfinished fork of it if the parent has finished."""
         parent = (await self.logs.first_record(run_id)).task.parent
         parents = [parent, *await added_parents(self.logs, run_id)] if parent else []
         metas = await self.store.metas(parents) if len(parents) > 1 else []
@@ -265,7 +292,16 @@ class Client:
         )
 
     async def timeline(self, run_id: str, *, start: int = 0, count: int = 200) -> Timeline:
-        """The records of a run from a position on. Raises LogCorrupted."""
+        """Return a page of the records in a run's log.
+
+        Args:
+            run_id: The id of the run.
+            start: The position of the first record.
+            count: The maximum number of records, from 1 to 1,000.
+
+        Raises:
+            LogCorrupted: The run's log is damaged.
+        """
         return await timeline(self.logs, check_run_id(run_id), start, count)
 
     async def output(
@@ -277,29 +313,36 @@ class Client:
         start: int = 0,
         count: int | None = None,
     ) -> OutputView:
-        """What a step has made: the output that waits for a decision, else the one that is
-        committed. With `position`, the output that this record of the log is about, also one that
-        was rejected, if it was kept (`wrap(keep_rejected=True)`); at 0 the task's inputs. Its
-        `text` has the `count` characters from `start` on.
+        """Return the output of a step, or the output at a position in the log.
 
-        Raises AgentRaftError for none, InvalidConfig where neither is named.
+        Args:
+            run_id: The id of the run.
+            step: The name of a step. Selects its output that is waiting for review, or else its
+                committed output.
+            position: The position of a record, instead of `step`. Position 0 holds the task's
+                inputs. A rejected output is available only with `wrap(keep_rejected=True)`.
+            start: The index of the first character of `text` to return.
+            count: The maximum number of characters, or None for all.
+
+        Raises:
+            AgentRaftError: There is no such output.
+            InvalidConfig: Neither `step` nor `position` is given.
         """
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         state = (await self._current(run_id)).state
         if position >= 0:
             return await output_at(self.logs, state, position, (start, count))
         if not step:
-            raise InvalidConfig("which output? Name a step, or a position in the log")
+            raise InvalidConfig("Either step or position is required to select an output.")
         return await output_now(self.logs, state, _index_of(state, step), (start, count))
 
     async def trace(
         self, run_id: str, step: str, attempt: int | None = None
     ) -> tuple[TracedCall, ...]:
-        """Return the calls of one attempt at a step, as its verifier receives them in
-        `VerifyInput.calls`.
+        """Return the calls of one attempt, as its verifier receives them in `VerifyInput.calls`.
 
         Args:
-            run_id: The run.
+            run_id: The id of the run.
             step: The name of the step.
             attempt: The number of the attempt, starting at 0, or None for the latest one. It may
                 have been committed, rejected or rolled back, have failed, or still be running.
@@ -308,7 +351,7 @@ class Client:
             AgentRaftError: The run has no such step or attempt.
             LogCorrupted: A record or blob is missing or damaged.
         """
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         return await trace_of_attempt(
             self.logs, run_id, _index_of((await self._current(run_id)).state, step), attempt
         )
@@ -323,11 +366,10 @@ class Client:
         count: int | None = None,
         max_chars: int | None = None,
     ) -> Transcript:
-        """Return the trace of one attempt as JSON data, with the verdicts of guards and the
-        attempt's outcome.
+        """Return the calls of one attempt as JSON data, with guard verdicts and the outcome.
 
         Args:
-            run_id: The run.
+            run_id: The id of the run.
             step: The name of the step.
             attempt: See `trace`.
             start: The index of the first call to return.
@@ -339,17 +381,18 @@ class Client:
             AgentRaftError: The run has no such step or attempt.
             LogCorrupted: A record or blob is missing or damaged.
         """
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         index = _index_of((await self._current(run_id)).state, step)
         return await transcript(
             self.logs, run_id, index, attempt, start=start, count=count, max_chars=max_chars
         )
 
     async def rejected(self, run_id: str) -> list[OutputView]:
-        """The rejected outputs of a run that were kept (`wrap(keep_rejected=True)`), each with its
-        verdict: the last 100, oldest first.
+        """Return a run's last 100 rejected outputs with their verdicts, oldest first.
+
+        Rejected outputs are stored only with `wrap(keep_rejected=True)`.
         """
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         return await rejected_outputs(self.logs, (await self._current(run_id)).state)
 
     async def labelled_cases(
@@ -371,28 +414,36 @@ class Client:
         return [case for case in cases if trust_verifiers or case.is_reviewed]
 
     async def events(self, run_id: str, after: str | None = None) -> AsyncIterator[Event]:
-        """The events of a run as its log has them now; see `Coordinator.events`."""
+        """Yield the events that are currently in a run's log.
+
+        Args:
+            run_id: The id of the run.
+            after: The id of the last known event. Only later events are yielded.
+        """
         async for event in logged_events(self.logs, check_run_id(run_id), after):
             yield event
 
     def follow(self, run_id: str, after: str | None = None) -> AsyncIterator[Event]:
-        """The events of a run and those that come, to its end; `after` = the id of the last one
-        that is known. Each comes once.
+        """Yield a run's past and future events, each once, until the run finishes.
+
+        Args:
+            run_id: The id of the run.
+            after: The id of the last known event. Only later events are yielded.
         """
         return follow(self.logs, self.watch, check_run_id(run_id), after)
 
     async def audit(self, run_id: str) -> auditing.AuditReport:
-        """See `client.audit`; what is wrong with the log is in the report."""
+        """Check that a run's log is intact, and return a report of any problems."""
         return await auditing.audit(self.logs, check_run_id(run_id))
 
     async def export(self, run_id: str) -> str:
-        """The log as text that can be audited anywhere. Raises LogCorrupted."""
+        """Return a run's log as text that `audit_file` can check without the store."""
         return await auditing.export(self.logs, check_run_id(run_id))
 
-    # --- batches ---
+    # Batches.
 
     def batch(self, name: str) -> AsyncBatch:
-        """Return an existing batch, to read, export and decide about its rows.
+        """Return an existing batch, to read, export and review its rows.
 
         Its methods raise `BatchNotFound` if the store has no batch of that name.
         """
@@ -402,7 +453,7 @@ class Client:
         """Return the stored counters of all batches, newest first."""
         return await list_batches(self)
 
-    # --- deciding ---
+    # Managing runs.
 
     async def approve(
         self,
@@ -414,24 +465,42 @@ class Client:
         digest: str | None = "",
         command_id: str = "",
     ) -> None:
-        """Approve what the run waits for at `step`; with `digest` (hex) only if it is that output,
-        with None only if it is no output but that the step may run. The run's coordinator finds it.
+        """Approve the output, or the start, of a step that is waiting for review.
 
-        Raises AgentRaftError if the step waits for no decision, or for one about another output. A
-        `command_id` of the caller's own makes it safe to ask again.
+        The decision is placed in the run's inbox, where its coordinator reads it.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            digest: The hex digest of the output that was reviewed. None approves only the start of
+                the step, and "" approves whatever is waiting.
+            command_id: An id that makes the request safe to repeat.
+
+        Raises:
+            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
         """
         await self._decide(run_id, "approve", step, by, note, digest, command_id)
 
     async def awaited(self, run_id: str, step: str, digest: str = "") -> tuple[Any, str | None]:
-        """The output that waits for a decision at `step`, as plain data, and its digest; (None,
-        None) where none does.
+        """Return the output that is waiting for review at a step.
 
-        Raises AgentRaftError where it is another one than `digest` says.
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            digest: The expected hex digest of the output, or "" to accept any output.
+
+        Returns:
+            The output as plain data and its digest, or ``(None, None)`` if no output is waiting.
+
+        Raises:
+            AgentRaftError: `digest` does not match.
         """
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         state = (await self._current(run_id)).state
         proposal = state.proposed.get(_index_of(state, step))
-        _refuse_another(state, step, digest)
+        _check_digest(state, step, digest)
         if proposal is None:
             return None, None
         payload = proposal.output
@@ -452,10 +521,23 @@ class Client:
         digest: str | None = "",
         command_id: str = "",
     ) -> frozenset[str]:
-        """Record that `by` approves what waits at `step`, without effect on the run; returns
-        everyone who has approved exactly that.
+        """Record one reviewer's approval without continuing the run.
 
-        For servers that want several people to approve one thing. Raises as `approve` does.
+        Use this to require several reviewers, and call `approve` when there are enough.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name.
+            note: A comment for the log.
+            digest: See `approve`.
+            command_id: An id that makes the request safe to repeat.
+
+        Returns:
+            The names of all reviewers who have endorsed the same output or step start.
+
+        Raises:
+            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
         """
         await self._decide(run_id, ENDORSE, step, by, note, digest, command_id)
         return await self._endorsers(
@@ -465,7 +547,8 @@ class Client:
     async def _endorsers(
         self, run_id: str, by: str, command: Callable[[RunState], Command]
     ) -> frozenset[str]:
-        waits = await self.store.inbox(run_id)  # first: what leaves it is in the log
+        # Read the inbox before the log, because commands move from the inbox to the log.
+        waits = await self.store.inbox(run_id)
         inbox = [command_event(run_id, waiting, self.logs.cipher) for waiting in waits]
         fold = await self._current(run_id)
         wanted = command_event(run_id, command(fold.state), NoCipher())
@@ -487,17 +570,35 @@ class Client:
         digest: str = "",
         command_id: str = "",
     ) -> None:
-        """Refuse it: the output is discarded and `note` becomes the hint of the retry; refusing to
-        start a step ends the run.
+        """Deny the output, or the start, of a step that is waiting for review.
+
+        A denied output is discarded and the step is retried. Denying the start of a step ends the
+        run.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: The reason, which the retry receives as its hint.
+            digest: The hex digest of the output that was reviewed, or "" for any output.
+            command_id: An id that makes the request safe to repeat.
+
+        Raises:
+            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
         """
         await self._decide(run_id, "deny", step, by, note, digest, command_id)
 
     async def answer(
         self, run_id: str, answer: str, *, question: str = "", by: str = "", command_id: str = ""
     ) -> None:
-        """Answer a question of the run or of one of its child runs; see `Coordinator.answer`.
+        """Answer a question from a run or one of its child runs. See `Coordinator.answer`.
 
-        A request with a `command_id` is safe to repeat.
+        Args:
+            run_id: The id of the run.
+            answer: The answer.
+            question: The text or id of the question, if there are several.
+            by: The name to record in the log.
+            command_id: An id that makes the request safe to repeat.
         """
         if await self.has_command(run_id, command_id):
             await wake_parent(
@@ -509,12 +610,16 @@ class Client:
             )
 
     async def question(self, run_id: str, question: str = "") -> WaitView:
-        """Return the open question of the run or its child runs that has this id or text, or the
-        only one.
+        """Return an open question from a run or one of its child runs.
 
-        Raises AgentRaftError unless exactly one question matches.
+        Args:
+            run_id: The id of the run.
+            question: The text or id of the question. It may be omitted if there is only one.
+
+        Raises:
+            AgentRaftError: No question or more than one question matches.
         """
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         asking = await asking_run(self.logs, (await self._current(run_id)).state, question)
         question_id = open_question(asking, question)[1].hex()
         return next(wait for wait in waits_of(asking) if wait.digest == question_id)
@@ -522,29 +627,55 @@ class Client:
     async def answer_exactly(
         self, run_id: str, asked: WaitView, answer: str, *, by: str = "", command_id: str = ""
     ) -> None:
-        """Answer the result of `question(run_id)`, and never another question. Raises
-        AgentRaftError if it is no longer open.
+        """Answer a question that `question` returned, and never a later question.
+
+        Args:
+            run_id: The id of the run that was passed to `question`.
+            asked: The result of `question`.
+            answer: The answer.
+            by: The name to record in the log.
+            command_id: An id that makes the request safe to repeat.
+
+        Raises:
+            AgentRaftError: The question is no longer open.
         """
         await self._answer(
             asked.run_id, lambda state: answer_command(state, answer, asked.digest, by), command_id
         )
-        # So that a repeated request cannot answer the question of another child.
+        # Record the id in the parent too, so that a repeated request cannot answer another child's
+        # question.
         if command_id and asked.run_id != run_id:
-            await push(self.logs, run_id, _named(wake_command(), command_id))
+            await push(self.logs, run_id, _with_id(wake_command(), command_id))
 
     async def has_command(self, run_id: str, command_id: str) -> bool:
-        """Return True if the run has received a command with this id. Always False for ""."""
+        """Return True if a run has received a command.
+
+        Args:
+            run_id: The id of the run.
+            command_id: The id of the command. An empty id never matches.
+        """
         if not command_id:
             return False
-        await refuse_absent(self.logs, check_run_id(run_id))
-        # First: a command that leaves the inbox is in the log.
+        await require_run(self.logs, check_run_id(run_id))
+        # Read the inbox before the log, because commands move from the inbox to the log.
         waiting = {command.id for command in await self.store.inbox(run_id)}
         return command_id in waiting or command_id in (await self._current(run_id)).state.commands
 
     async def endorse_answer(
         self, run_id: str, answer: str, *, question: str = "", by: str, command_id: str = ""
     ) -> frozenset[str]:
-        """As `endorse`, for the answer to a question: everybody who would answer the same."""
+        """Record one reviewer's answer without continuing the run. See `endorse`.
+
+        Args:
+            run_id: The id of the run that asked the question.
+            answer: The answer.
+            question: The text or id of the question, if there are several.
+            by: The reviewer's name.
+            command_id: An id that makes the request safe to repeat.
+
+        Returns:
+            The names of all reviewers who have given the same answer.
+        """
 
         def command(state: RunState) -> Command:
             return answer_command(state, answer, question, by, endorses=ENDORSE)
@@ -555,10 +686,10 @@ class Client:
     async def _answer(
         self, run_id: str, command: Callable[[RunState], Command], command_id: str
     ) -> None:
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         state = (await self._current(run_id)).state
         if not command_id or command_id not in state.commands:
-            await push(self.logs, run_id, _named(command(state), command_id))
+            await push(self.logs, run_id, _with_id(command(state), command_id))
 
     async def cancel(
         self,
@@ -569,10 +700,12 @@ class Client:
         by_parent: bool = False,
         on_event: Callable[[Event], None] | None = None,
     ) -> bool:
-        """Cancel a run. A finished run is unchanged, and a run that no coordinator is executing is
-        ended by this call.
+        """Cancel a run.
+
+        A finished run is left unchanged. If no coordinator is executing the run, this call ends it.
 
         Args:
+            run_id: The id of the run.
             by: The name to record in the log.
             command_id: An id that makes the request safe to repeat.
             by_parent: See `Coordinator.cancel`.
@@ -581,10 +714,10 @@ class Client:
         Returns:
             True if the run has ended, or False if its coordinator will end it.
         """
-        meta = await refuse_absent(self.logs, check_run_id(run_id))
+        meta = await require_run(self.logs, check_run_id(run_id))
         if meta.status == "finished":
             return True
-        await push(self.logs, run_id, _named(cancel_command(by, by_parent=by_parent), command_id))
+        await push(self.logs, run_id, _with_id(cancel_command(by, by_parent=by_parent), command_id))
         if meta.status == "open" and await self.store.lease_alive(meta.token.owner):
             return False
         tell = (
@@ -597,8 +730,8 @@ class Client:
                 self.logs, owner.id, run_id, poll_s=self.watch.poll_s, tell=tell
             ):
                 return False
-            # The owner of a waiting run may have taken the command first. It only sends a command
-            # to each child run.
+            # The owner of a waiting run may have handled the command first. That owner only sends a
+            # command to each child run, so end the children here.
             await end_children(
                 self.logs, owner.id, (await self._current(run_id)).state, poll_s=self.watch.poll_s
             )
@@ -607,8 +740,15 @@ class Client:
     async def retry(
         self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
     ) -> None:
-        """Reopen a failed or cancelled run; see `Coordinator.retry`. It runs when it is resumed."""
-        await refuse_absent(self.logs, check_run_id(run_id))
+        """Reopen a failed or cancelled run, so that it runs again when it is resumed.
+
+        Args:
+            run_id: The id of the run.
+            budget: Higher limits for the run. Earlier spending still counts.
+            by: The name to record in the log.
+            fresh: See `Coordinator.retry`.
+        """
+        await require_run(self.logs, check_run_id(run_id))
         await reopen(self.logs, run_id, budget=budget, by=by, fresh=fresh)
 
     async def fork(
@@ -620,14 +760,28 @@ class Client:
         plan: Plan | None = None,
         new_keys: bool = False,
     ) -> str:
-        """A new run that shares what `run_id` has done but for `step` and what needs it; its id. It
-        runs when it is resumed.
+        """Create a copy of a run without the results of one step and its dependents.
 
-        It has the same pipeline, or that of `plan`, and the same idempotency keys, or `new_keys`.
-        With a `new_id` it is safe to ask again. Raises RunIdConflict where that is another run or
-        another fork, AgentRaftError for an unknown step, FingerprintMismatch.
+        The new run executes when it is resumed.
+
+        Args:
+            run_id: The id of the original run.
+            step: The name of the first step to run again.
+            new_id: The id of the new run, which makes the call safe to repeat. Defaults to a random
+                id.
+            plan: The plan of the new run's pipeline. Defaults to that of the original run.
+            new_keys: Whether the new run gets its own idempotency keys.
+
+        Returns:
+            The id of the new run.
+
+        Raises:
+            RunIdConflict: `new_id` belongs to another run or to a different fork.
+            FingerprintMismatch: `plan` differs from the original in a way that the fork cannot
+                follow.
+            AgentRaftError: The pipeline has no such step.
         """
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         if plan is None:
             plan = await self.logs.admitted_plan(run_id)
             if plan.index_of(step) is None:
@@ -646,22 +800,26 @@ class Client:
         return wanted
 
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:
-        """Move finished runs to the archive now, instead of waiting until they fill a file. See
-        `RunStore.archive_finished`.
+        """Move finished runs to the archive now, instead of waiting until they fill a file.
+
+        See `RunStore.archive_finished`.
         """
         return await self.store.archive_finished(older_than_s)
 
     async def prune(self, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
-        """Remove the logs of finished runs; their tombstones stay."""
-        return await prune(self.store, older_than_s=older_than_s, dry_run=dry_run)
+        """Delete the logs of finished runs. A tombstone keeps each id reserved.
 
-    # --- what they are made of ---
+        Args:
+            older_than_s: The minimum time since a run finished, in seconds.
+            dry_run: Whether to only report what would be deleted.
+        """
+        return await prune(self.store, older_than_s=older_than_s, dry_run=dry_run)
 
     async def _current(self, run_id: str) -> RunFold:
         fold = await self._folds.current(run_id)
         if not fold.state.index:
-            await refuse_absent(self.logs, run_id)  # it has expired since it was looked at
-            raise AgentRaftError(f"run {run_id}: its log is gone from the store", run_id=run_id)
+            await require_run(self.logs, run_id)  # The run may have expired since the last check.
+            raise AgentRaftError(f"run {run_id}: its log is missing from the store", run_id=run_id)
         return fold
 
     async def _decide(
@@ -674,27 +832,27 @@ class Client:
         digest: str | None,
         command_id: str,
     ) -> None:
-        await refuse_absent(self.logs, check_run_id(run_id))
+        await require_run(self.logs, check_run_id(run_id))
         state = (await self._current(run_id)).state
         if command_id and command_id in state.commands:
             return
-        if is_undecided(state, step):  # it has failed because it may ask no one
+        if is_undecided(state, step):  # The run failed because of on_undecided="fail".
             await reopen(self.logs, run_id, by=by, anew=False)
             state = (await self._current(run_id)).state
         if state.finished is not None:
             raise AgentRaftError(
                 f"run {run_id} has finished; there is nothing left to {kind}", run_id=run_id
             )
-        command = _named(approval_command(state, kind, step, by, note), command_id)
-        _refuse_another(state, step, digest)
+        command = _with_id(approval_command(state, kind, step, by, note), command_id)
+        _check_digest(state, step, digest)
         if not await push(self.logs, run_id, command) and not command_id:
             raise AgentRaftError(
                 f"run {run_id} has finished; there is nothing left to {kind}", run_id=run_id
             )
 
     async def _is_fork_at(self, run_id: str, origin: str, step: str) -> bool:
-        """Whether a run is a fork of `origin` at `step` that was copied to its end."""
-        meta, first = await refuse_absent(self.logs, run_id), await self.logs.first_record(run_id)
+        """Return True if a run is a completely copied fork of `origin` at `step`."""
+        meta, first = await require_run(self.logs, run_id), await self.logs.first_record(run_id)
         is_whole = first.forked_from is not None and not is_partial(first.forked_from, meta)
         return (
             is_whole
@@ -703,16 +861,17 @@ class Client:
         )
 
 
-def _refuse_another(state: RunState, step: str, digest: str | None) -> None:
-    """Raise if another output waits for a decision than `digest` names; "" accepts any, None means
-    that there is no output yet.
+def _check_digest(state: RunState, step: str, digest: str | None) -> None:
+    """Raise AgentRaftError unless the waiting output has the given digest.
+
+    A digest of "" matches anything, and None matches only if no output is waiting.
     """
     proposal = state.proposed.get(_index_of(state, step))
     if digest != "" and digest != (None if proposal is None else proposal.output.digest.hex()):
-        meant = "none" if digest is None else f"{digest[:16]}..."
+        expected = "none" if digest is None else f"{digest[:16]}..."
         raise AgentRaftError(
-            f"run {state.run_id}: step {step!r} waits for a decision about another output than "
-            f"{meant}; look at it first",
+            f"run {state.run_id}: the output waiting at step {step!r} does not match the given "
+            f"digest ({expected}). Review the current output first.",
             run_id=state.run_id,
             step=step,
         )
@@ -729,5 +888,5 @@ def _index_of(state: RunState, step: str) -> int:
     return index
 
 
-def _named(command: Command, command_id: str) -> Command:
+def _with_id(command: Command, command_id: str) -> Command:
     return command._replace(id=command_id) if command_id else command

@@ -1,5 +1,7 @@
-"""`Coordinator`: a pipeline, a `Client`, and a connection to the `RunManager` that executes its
-runs, in this process or on a cluster.
+"""`Coordinator` and its run handles.
+
+A coordinator consists of a pipeline, a `Client`, and a connection to the `RunManager` that executes
+its runs in this process or on a cluster.
 """
 
 from __future__ import annotations
@@ -48,9 +50,7 @@ _EVENTS_PER_READ = 1_000
 
 
 class Submitted(NamedTuple):
-    """A run in the background: whether the submission created it, and a function that waits for its
-    end.
-    """
+    """A submitted run: whether it was newly created, and a function that awaits its result."""
 
     created: bool
     result: Callable[[], Awaitable[RunResult]]
@@ -59,29 +59,31 @@ class Submitted(NamedTuple):
 async def background_result(
     work: asyncio.Task[RunResult], run_id: str, steps_total: int
 ) -> RunResult:
-    """Wait on any event loop for the task that follows a background run. If that task is cancelled,
-    the result is waiting.
+    """Wait, from any event loop, for the task that follows a background run.
+
+    If that task is cancelled, return a result with the status "waiting".
     """
     started = time.perf_counter()
     if not work.done() and work.get_loop() is asyncio.get_running_loop():
         await asyncio.wait([work])
     elif not work.done():
         ended: concurrent.futures.Future[object] = concurrent.futures.Future()
-        # So that it stays settable when the caller is cancelled.
+        # Keep the future settable even if the caller is cancelled.
         ended.set_running_or_notify_cancel()
         work.get_loop().call_soon_threadsafe(work.add_done_callback, ended.set_result)
         await asyncio.wrap_future(ended)
     if work.cancelled():
         error = RunWaiting(
-            f"run {run_id}: its coordinator was closed before the run had finished", run_id=run_id
+            f"run {run_id}: the coordinator was closed before the run finished", run_id=run_id
         )
         return error_result(run_id, error, steps_total, started)
     return work.result()
 
 
 class ManagerConnection(Protocol):
-    """The way from a coordinator to the manager that executes its pipeline. A `task` of None stands
-    for a run that must exist.
+    """A coordinator's connection to the manager that executes its pipeline.
+
+    In the methods below, a `task` of None refers to a run that must already exist.
     """
 
     async def run(
@@ -92,8 +94,9 @@ class ManagerConnection(Protocol):
         hook: EventHook | None,
         on_waiting: OnWaiting | None = None,
     ) -> RunResult:
-        """Start or resume a run, and return its result when it finishes or waits. With
-        `on_waiting`, a wait is reported there instead.
+        """Start or resume a run, and return its result when it finishes or has to wait.
+
+        If `on_waiting` is given, a wait is reported to it and the call continues.
         """
 
     async def submit(
@@ -102,34 +105,43 @@ class ManagerConnection(Protocol):
         """Start or resume a run in the background."""
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Await a call of the coordinator's client, on an event loop where its store is open."""
+        """Await a call to the coordinator's client on an event loop where its store is open."""
 
     def follows(self, run_id: str) -> bool:
         """Return True if a caller of this connection is waiting for the run."""
 
     async def changed(self, run_id: str, *, created: bool = False) -> None:
-        """Report that the client has just changed or created a run, so that a manager in this
-        process reacts immediately.
-        """
+        """Notify a manager in this process that the client has changed or created a run."""
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
-        """Run a coroutine for a caller without an event loop, or with one that it `may_block_loop`."""
+        """Run a coroutine to completion from synchronous code.
+
+        `may_block_loop` allows this even if an event loop is running in the calling thread.
+        """
 
     async def close(self) -> None:
         """Drain the runs of this process, or stop following those of a cluster."""
 
 
 Rewrap = Callable[[Pipeline | str], "Coordinator"]
-"""Returns a coordinator with the same verifier, settings and store for another pipeline."""
+"""A function that returns a coordinator with the same settings for another pipeline."""
 
 
 class Coordinator:
-    """Runs one pipeline, in this process or on a cluster. Create it with `wrap`; `run` is all that
-    most programs need.
+    """The object that runs a pipeline, in this process or on a cluster.
+
+    Create it with `wrap`. Most programs only need `run`.
 
     A coordinator can be used from any number of threads and event loops. In one process, a run
     stays on the event loop where it started, and `close` (or ``async with``) drains the runs of the
     running loop.
+
+    Args:
+        compiled: The pipeline, with its verifier and settings.
+        client: The client for the store that holds the runs.
+        connection: The connection to the manager that executes the runs.
+        on_event: A function that receives every `Event`.
+        rewrap: A function that returns a coordinator with the same settings for another pipeline.
     """
 
     def __init__(
@@ -150,17 +162,16 @@ class Coordinator:
         """Reject the constructor call of the first SDK with an error that names its replacement."""
         if args and isinstance(args[0], Pipeline):
             raise InvalidConfig(
-                "a coordinator is made by wrap: write wrap(pipeline, config=config)"
+                "A Coordinator must be created with wrap(). Use wrap(pipeline, config=config)."
             )
         return super().__new__(cls)
 
-    # --- running ---
+    # Running.
 
     async def run(
         self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
     ) -> RunResult:
-        """Run a task until it finishes or waits for something external. A failed run is returned,
-        not raised.
+        """Run a task until it finishes or has to wait for something external.
 
         An existing run resumes from its log. A finished run returns its result, and its events are
         sent again. If another coordinator owns the run, this call waits until the run ends or that
@@ -168,8 +179,12 @@ class Coordinator:
         cluster continues.
 
         Args:
+            task: The task.
             run_id: The id of the run. Defaults to `task.id`.
             budget: The budget of a new run, instead of the one given to `wrap`.
+
+        Returns:
+            The result. A failed run is returned, not raised.
 
         Raises:
             InvalidConfig: The run id is invalid.
@@ -181,7 +196,11 @@ class Coordinator:
         )
 
     def run_sync(self, task: Task, *, run_id: str | None = None) -> RunResult:
-        """Call `run` from a program without an event loop, in any thread.
+        """Run a task from synchronous code, in any thread. See `run`.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
 
         Raises:
             InvalidConfig: An event loop is running in this thread, and the run would execute in
@@ -190,16 +209,28 @@ class Coordinator:
         return self.connection.block_on(self.run(task, run_id=run_id))
 
     async def run_or_raise(self, task: Task, *, run_id: str | None = None) -> Any:
-        """Return the output of the run, or raise its error, such as MaxRetriesExceeded,
-        CircuitBreakerOpen or RunWaiting.
+        """Run a task and return its output, or raise an error if the run does not succeed.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
+
+        Raises:
+            AgentRaftError: The run's error, such as `MaxRetriesExceeded`, `CircuitBreakerOpen` or
+                `RunWaiting`.
         """
         result = await self.run(task, run_id=run_id)
         result.raise_for_error()
         return result.output
 
     async def stream(self, task: Task, *, run_id: str | None = None) -> AsyncIterator[Event]:
-        """Run a task and yield its events as they happen, RUN_START first. Leaving the loop early
-        is like cancelling `run`.
+        """Run a task and yield its events as they happen, starting with RUN_START.
+
+        Leaving the loop early has the same effect as cancelling `run`.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
         """
         queue: asyncio.Queue[Event | None] = asyncio.Queue()
 
@@ -225,12 +256,13 @@ class Coordinator:
     ) -> AsyncIterator[RunResult]:
         """Run many tasks, and yield their results in the order in which the runs end.
 
-        A task that cannot start gives a failed result. Transient failures, such as provider
-        outages, are waited out. Runs that wait for a human do not count towards `max_concurrency`,
-        and continue as soon as they are decided. They are yielded as waiting results when nothing
-        else is running, or when there are a thousand of them. Tasks with their own ids can be
-        mapped again after a crash: finished runs are answered from their logs, and the others
-        resume.
+        A task that cannot start gives a failed result. `map` waits through transient failures such
+        as provider outages. Runs that wait for a human do not count toward `max_concurrency`, and
+        continue as soon as the human decides. They are yielded as waiting results when nothing else
+        is running, or when there are a thousand of them.
+
+        After a crash, you can map tasks with their own ids again. Finished runs return their stored
+        results, and the others resume.
 
         Args:
             tasks: The tasks. The next one is taken only when it can start.
@@ -298,11 +330,18 @@ class Coordinator:
     async def submit(
         self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
     ) -> RunHandle:
-        """Start a run in the background, and return when it is stored. The arguments are those of
-        `run`.
+        """Start a run in the background, and return as soon as it is stored.
 
-        The run continues automatically when approvals arrive, and calls an unavailable verifier
-        again every `Limits.verifier_park_retry_s`.
+        The run continues automatically when approvals arrive, and retries an unavailable verifier
+        every `Limits.verifier_park_retry_s` seconds.
+
+        Args:
+            task: The task.
+            run_id: The id of the run. Defaults to `task.id`.
+            budget: The budget of a new run, instead of the one given to `wrap`.
+
+        Returns:
+            A handle for awaiting and managing the run.
         """
         run_id = check_run_id(run_id_of(task, run_id))
         return RunHandle(
@@ -310,42 +349,47 @@ class Coordinator:
         )
 
     async def recover(self, run_id: str) -> RunHandle:
-        """Resume an existing run in the background, as `submit` does. A run that is parked as
-        poisoned or rewound needs `resume`.
+        """Resume an existing run in the background, like `submit`.
+
+        A run that is waiting because it repeatedly crashed its owner, or because its log was
+        rewound, needs `resume` instead.
 
         Raises:
             RunNotFound: There is no such run.
             RunExpired: The run's log has expired.
             FingerprintMismatch: The run was started with another pipeline.
         """
-        await self.connection.call(self.client.refuse_changed(run_id, self.compiled))
+        await self.connection.call(self.client.check_pipeline_unchanged(run_id, self.compiled))
         return RunHandle(
             self, run_id, await self.connection.submit(run_id, None, None, self.on_event)
         )
 
     def handle(self, run_id: str) -> RunHandle:
-        """Return the handle of an existing run without resuming it. Waiting for its result calls
-        `recover`.
+        """Return a handle for an existing run, without resuming it.
+
+        Waiting for the handle's result resumes the run, like `recover`.
         """
         return RunHandle(self, check_run_id(run_id), None)
 
     async def resume(self, run_id: str) -> RunResult:
-        """Resume a run from its log until it finishes or waits. Raises the errors of `recover`.
+        """Resume a run from its log until it finishes or has to wait.
 
-        If the log has lost records that were acknowledged to this coordinator, the run is parked as
-        rewound. The next call continues it.
+        If the log has lost records that were acknowledged to this coordinator, the run waits with
+        the reason "rewound", and the next call continues it. This method raises the same errors as
+        `recover`.
         """
         return await self.connection.run(check_run_id(run_id), None, None, self.on_event)
 
     async def retry(
         self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
     ) -> RunResult:
-        """Run a failed or cancelled run again until it finishes or waits.
+        """Run a failed or cancelled run again until it finishes or has to wait.
 
         The run keeps its id, committed outputs and idempotency keys, and the failed step gets new
         retries. Effects never run again.
 
         Args:
+            run_id: The id of the run.
             budget: Higher limits for the run. Earlier spending still counts.
             by: The name to record in the log.
             fresh: Whether to replay none of the failed step's calls. By default they are replayed
@@ -360,13 +404,20 @@ class Coordinator:
     async def reopen(
         self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
     ) -> None:
-        """Prepare a `retry` without running it. The run then waits for `resume` or `recover`."""
+        """Prepare a `retry` without running it. The run then waits for `resume` or `recover`.
+
+        Args:
+            run_id: The id of the run.
+            budget: Higher limits for the run. Earlier spending still counts.
+            by: The name to record in the log.
+            fresh: See `retry`.
+        """
         await self.connection.call(
-            self.client.refuse_changed(run_id, self.compiled, even_finished=True)
+            self.client.check_pipeline_unchanged(run_id, self.compiled, even_finished=True)
         )
         await self.connection.call(self.client.retry(run_id, budget=budget, by=by, fresh=fresh))
 
-    # --- reading and deciding ---
+    # Reading and reviewing.
 
     async def result(self, run_id: str) -> RunResult:
         """Return the current state of a run from its log. Raises RunNotFound or RunExpired."""
@@ -380,6 +431,7 @@ class Coordinator:
         """Yield the events in a run's log, each once, in order, and with its original id.
 
         Args:
+            run_id: The id of the run.
             after: The id of the last known event. Only later events are yielded, so nothing is
                 missed after a reconnect.
 
@@ -395,16 +447,20 @@ class Coordinator:
     async def approve(
         self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str | None = ""
     ) -> None:
-        """Approve the output of a step, or its start. A submitted run then continues; otherwise
-        call `resume`.
+        """Approve the output, or the start, of a step that is waiting for review.
+
+        A submitted run then continues automatically. For other runs, call `resume`.
 
         Args:
-            by: The name to record in the log.
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
             digest: The digest of the output that was reviewed, as in `WaitView.digest`. None
                 approves only the start of the step, and "" approves whatever is waiting.
 
         Raises:
-            AgentRaftError: The step waits for no decision, or for a decision about another output.
+            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
         """
         await self.connection.call(
             self.client.approve(run_id, step, by=by, note=note, digest=digest)
@@ -414,35 +470,52 @@ class Coordinator:
     async def deny(
         self, run_id: str, step: str, *, by: str = "", note: str = "", digest: str = ""
     ) -> None:
-        """Reject the output of a step, with `note` as the hint for the retry. Denying the start of
-        a step ends the run. See `approve`.
+        """Deny the output, or the start, of a step that is waiting for review.
+
+        A denied output is discarded and the step is retried. Denying the start of a step ends the
+        run.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: The reason, which the retry receives as its hint.
+            digest: The digest of the output that was reviewed, or "" for any output.
+
+        Raises:
+            AgentRaftError: The step is not waiting for approval, or `digest` does not match.
         """
         await self.connection.call(self.client.deny(run_id, step, by=by, note=note, digest=digest))
         await self.connection.changed(run_id)
 
     async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
-        """Answer a question (`StepContext.ask`) of the run or one of its child runs. The first
-        answer counts.
+        """Answer a question (`StepContext.ask`) from a run or one of its child runs.
+
+        Only the first answer counts.
 
         Args:
+            run_id: The id of the run.
+            answer: The answer.
             question: The text or id of the question, if there are several.
+            by: The name to record in the log.
 
         Raises:
-            AgentRaftError: No step asks that question, or `answer` is not one of its options.
+            AgentRaftError: There is no such open question, or `answer` is not one of its options.
         """
         await self.connection.call(self.client.answer(run_id, answer, question=question, by=by))
         await self.connection.changed(run_id)
 
     async def cancel(self, run_id: str, *, by: str = "", by_parent: bool = False) -> None:
-        """Cancel a run of any pipeline. A finished run is unchanged.
+        """Cancel a run of any pipeline. A finished run is left unchanged.
 
         Args:
+            run_id: The id of the run.
             by: The name to record in the log.
             by_parent: Whether this is a child run whose parent has ended. Such a run is retried
                 automatically when its parent is.
         """
         events: list[Event] = []
-        is_followed = self.connection.follows(run_id)  # then the follower receives the events
+        is_followed = self.connection.follows(run_id)  # If so, the follower receives the events.
         with contextlib.suppress(RunExpired):
             await self.connection.call(
                 self.client.cancel(run_id, by=by, by_parent=by_parent, on_event=events.append)
@@ -457,32 +530,39 @@ class Coordinator:
     async def fork(
         self, run_id: str, step: str, *, new_id: str | None = None, new_keys: bool = False
     ) -> str:
-        """Create a run that shares the work of `run_id` except for `step` and its dependents, and
-        return its id. `resume` runs it.
+        """Create a copy of a run without the results of one step and its dependents.
 
-        The pipeline may have changed. Unchanged steps keep their outputs, but the steps before
-        `step` must not have changed, and a rollback must still follow from the retries. A call with
-        a `new_id` is safe to repeat, and completes an interrupted copy.
+        Call `resume` to run the copy. The pipeline may have changed since the original run, and
+        unchanged steps keep their outputs. However, the steps before `step` must not have changed,
+        and each recorded rollback must still be valid under the new retry limits.
 
         Args:
-            new_keys: Whether the fork gets its own idempotency keys. By default it has those of
-                `run_id`, so that it does not pay twice.
+            run_id: The id of the original run.
+            step: The name of the first step to run again.
+            new_id: The id of the new run. With an id, the call is safe to repeat and completes an
+                interrupted copy.
+            new_keys: Whether the fork gets its own idempotency keys. By default it uses those of
+                the original run, so that a payment is not made twice.
+
+        Returns:
+            The id of the new run.
 
         Raises:
             FingerprintMismatch: The pipeline has changed in a way that the fork cannot follow.
             RunIdConflict: `new_id` belongs to another run.
         """
-        made = await self.connection.call(
+        fork_id = await self.connection.call(
             self.client.fork(
                 run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys
             )
         )
-        await self.connection.changed(made, created=True)
-        return made
+        await self.connection.changed(fork_id, created=True)
+        return fork_id
 
     async def close(self) -> None:
-        """Drain the runs in this process and release the store. A drained `run` returns a waiting
-        result. Runs on a cluster continue.
+        """Drain the runs in this process and release the store.
+
+        A pending `run` call returns a waiting result. Runs on a cluster continue.
         """
         await self.connection.close()
 
@@ -498,7 +578,7 @@ def window_of(
     max_concurrency: int | None,
     on_change: Callable[[], None] = lambda: None,
 ) -> RunWindow:
-    """Return a window for runs of this coordinator."""
+    """Return a `RunWindow` that limits the number of this coordinator's concurrent runs."""
     store, call = coordinator.client.store, coordinator.connection.call
     return RunWindow(
         functools.partial(follow_item, coordinator),
@@ -535,10 +615,16 @@ def _progress_of(result: RunResult) -> tuple[object, ...]:
 
 
 class RunHandle:
-    """A run in the background.
+    """A handle for a run that executes in the background.
+
+    Obtain it from `Coordinator.submit`, `Coordinator.recover` or `Coordinator.handle`.
+
+    Args:
+        coordinator: The coordinator that executes the run.
+        run_id: The id of the run, with which other processes can also read and manage it.
+        submitted: The submission, or None if the run has not been resumed.
 
     Attributes:
-        run_id: The id of the run, by which other processes can read it and decide about it.
         created: Whether the submission created the run.
     """
 
@@ -552,12 +638,11 @@ class RunHandle:
         return f"RunHandle({self.run_id!r})"
 
     async def result(self) -> RunResult:
-        """Wait until the run has finished, also while it waits for a human or a verifier.
-        Cancelling the call does not affect the run.
+        """Wait until the run has finished, even while it waits for a human or a verifier.
 
-        If the coordinator is closed meanwhile, or the event loop of the run ends, the result is
-        waiting. The next call recovers the run. If the run has failed and was retried since, the
-        call waits for the result of the retry.
+        Cancelling the call does not affect the run. If the coordinator is closed or the run's event
+        loop ends, the result has the status "waiting", and the next call recovers the run. If the
+        run has failed and has since been retried, the call waits for the result of the retry.
         """
         with waits_for_run():
             result = await (self._submitted or await self._follow()).result()
@@ -577,7 +662,7 @@ class RunHandle:
             return False
         try:
             return _progress_of(await self.status()) != _progress_of(known)
-        except AgentRaftError:  # the log has expired or cannot be read
+        except AgentRaftError:  # The log has expired or cannot be read.
             return False
 
     async def status(self) -> RunResult:
@@ -587,19 +672,39 @@ class RunHandle:
     async def approve(
         self, step: str, *, by: str = "", note: str = "", digest: str | None = ""
     ) -> None:
-        """See `Coordinator.approve`."""
+        """Approve a step's output or start. See `Coordinator.approve`.
+
+        Args:
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            digest: The digest of the reviewed output, None for the step's start, or "" for either.
+        """
         await self.coordinator.approve(self.run_id, step, by=by, note=note, digest=digest)
 
     async def deny(self, step: str, *, by: str = "", note: str = "", digest: str = "") -> None:
-        """See `Coordinator.deny`."""
+        """Deny a step's output or start. See `Coordinator.deny`.
+
+        Args:
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: The reason, which the retry receives as its hint.
+            digest: The digest of the reviewed output, or "" for any output.
+        """
         await self.coordinator.deny(self.run_id, step, by=by, note=note, digest=digest)
 
     async def answer(self, answer: str, *, question: str = "", by: str = "") -> None:
-        """See `Coordinator.answer`."""
+        """Answer a question from the run. See `Coordinator.answer`.
+
+        Args:
+            answer: The answer.
+            question: The text or id of the question, if there are several.
+            by: The name to record in the log.
+        """
         await self.coordinator.answer(self.run_id, answer, question=question, by=by)
 
     async def cancel(self, *, by: str = "") -> None:
-        """See `Coordinator.cancel`."""
+        """Cancel the run. See `Coordinator.cancel`."""
         await self.coordinator.cancel(self.run_id, by=by)
 
 
@@ -614,8 +719,13 @@ def _blocking(
 
 
 class BlockingRunHandle:
-    """A `RunHandle` whose methods block, as `Cluster.submit` returns it. In a coroutine,
-    ``await handle`` gives the result.
+    """A `RunHandle` with blocking methods, as returned by `Cluster.submit`.
+
+    In a coroutine, ``await handle`` returns the result.
+
+    Args:
+        handle: The asynchronous handle.
+        loop: The thread whose event loop runs the handle's methods.
     """
 
     def __init__(self, handle: RunHandle, loop: EventLoopThread) -> None:
@@ -630,8 +740,10 @@ class BlockingRunHandle:
         return self.loop.wait(self.handle.result()).__await__()
 
     def result(self, timeout_s: float | None = None) -> RunResult:
-        """Wait until the run has finished. Raises TimeoutError after `timeout_s` seconds; the run
-        continues.
+        """Wait until the run has finished, and return its result.
+
+        Raises:
+            TimeoutError: The run did not finish within `timeout_s` seconds. It keeps running.
         """
         return self.loop.run(self.handle.result(), timeout_s)
 

@@ -1,5 +1,6 @@
-"""The connection of a coordinator whose runs execute in this process. It hosts one `RunManager` on
-each event loop that uses it.
+"""The connection of a coordinator whose runs execute in this process.
+
+It hosts one `RunManager` on each event loop that uses it.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ _log = logging.getLogger("agentraft_ray")
 
 T = TypeVar("T")
 
-_INTERRUPT_DRAIN_S = 10.0  # time for an interrupted `run_sync` to release its run
+_INTERRUPT_DRAIN_S = 10.0  # The time for an interrupted `run_sync` to release its run.
 
 
 class _Host:
@@ -69,22 +70,22 @@ class _Host:
             del self.background[run_id]
 
     async def close(self) -> None:
-        # A task that is cancelled before it starts would not release its run.
+        # Let new tasks start, because a task that is cancelled before it starts would not release
+        # its run.
         await asyncio.sleep(0)
         background = list(self.background.values())
         for work in background:
             work.cancel()
         await asyncio.gather(*background, return_exceptions=True)
         left = await self.manager.close()
-        if self.callers:  # they are waiting for their cancelled steps and their hooks
+        if self.callers:  # Callers may still be waiting for cancelled steps and event hooks.
             self.has_no_callers.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(2 * self.manager.scheduler.drain_s):
                     await self.has_no_callers.wait()
         if left or self.callers:
             _log.warning(
-                "%d runs did not end when their coordinator was closed; their store is closed "
-                "under them",
+                "%d runs did not stop when their coordinator was closed. Closing the store anyway.",
                 left or self.callers,
             )
         await self.manager.owner.release()
@@ -92,8 +93,9 @@ class _Host:
 
 
 class _Caller:
-    """The `Follower` for a task of this process that waits for a run. It holds the owner's lease
-    from `start` to the end of `result`.
+    """The `Follower` for a task in this process that is waiting for a run.
+
+    It holds the owner's lease from `start` until `result` returns.
     """
 
     __slots__ = (
@@ -120,7 +122,7 @@ class _Caller:
         self._host = host
         self._client = client
         self._run_id = run_id
-        self._on_waiting = on_waiting  # None means that a wait ends the call
+        self._on_waiting = on_waiting  # If None, the call returns when the run has to wait.
         self._events = (
             None if hook is None else EventSequencer(client.logs, run_id, host.hosted.plan, hook)
         )
@@ -132,20 +134,21 @@ class _Caller:
         self._woken: asyncio.Future[None] | None = None
 
     async def start(self, submission: RunRequest[LocalPipeline]) -> bool:
-        """Submit the run, and return whether it was created. `result` must follow."""
+        """Submit the run, and return whether it was created. The caller must then call `result`."""
         host = self._host
         submission.follower, submission.listening = self, self._events is not None
         await host.manager.owner.enter()
         host.callers += 1
         try:
-            return _raised((await host.manager.submit([submission]))[0])
+            return _raise_if_error((await host.manager.submit([submission]))[0])
         except BaseException:
             await self._leave()
             raise
 
     async def result(self) -> RunResult:
-        """Wait for the run. Cancelling the call drains the run, unless another caller waits for it
-        too.
+        """Wait for the run's result.
+
+        Cancelling this call drains the run, unless another caller is also waiting for it.
         """
         manager = self._host.manager
         self._task = asyncio.current_task()
@@ -179,7 +182,7 @@ class _Caller:
         if outcome is None:
             manager.unfollow(self._run_id, self)
         elif isinstance(outcome, RunReport) and outcome.run is not None:
-            outcome.run.remove(self)  # a cycle would hold the run's data until a garbage collection
+            outcome.run.remove(self)  # A reference cycle would delay freeing the run's data.
         try:
             # A step that ignores its cancellation is left behind.
             if self._run is not None and self._run.stopping:
@@ -223,7 +226,7 @@ class _Caller:
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
-    # --- Follower ---
+    # The `Follower` interface.
 
     @property
     def is_cancelled(self) -> bool:
@@ -274,9 +277,7 @@ class _Caller:
 
 
 class _LoopState:
-    """The host of one event loop once the store is open there, and the number of `run_sync` calls
-    that use it.
-    """
+    """The state of one event loop: its host, and the number of `run_sync` calls that use it."""
 
     def __init__(self) -> None:
         self.host: _Host | None = None
@@ -285,11 +286,13 @@ class _LoopState:
 
 
 class LocalConnection:
-    """See `ManagerConnection`.
+    """A `ManagerConnection` to run managers in this process.
 
     Args:
+        compiled: The pipeline.
+        client: The client for the store.
         make_pipeline: Prepares the pipeline for execution on the running event loop.
-        mirror: A checkpoint store of the user's to keep up to date.
+        mirror: A custom checkpoint store to keep up to date.
         owns_store: Whether `close` closes the store.
         recorder: Writes the pipeline's definition when the store is first opened.
     """
@@ -322,7 +325,7 @@ class LocalConnection:
         hook: EventHook | None,
         on_waiting: OnWaiting | None = None,
     ) -> RunResult:
-        """See `ManagerConnection.run`."""
+        """Run a task until it finishes or has to wait. See `ManagerConnection.run`."""
         started = time.perf_counter()
         try:
             host = await self._open()
@@ -337,12 +340,12 @@ class LocalConnection:
     async def submit(
         self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
     ) -> Submitted:
-        """See `ManagerConnection.submit`."""
+        """Start or resume a run in the background."""
         created, work = await self._follow(run_id, task, budget, hook)
 
         async def result() -> RunResult:
             nonlocal work
-            if work.cancelled():  # by `close`, or at the end of its event loop
+            if work.cancelled():  # Cancelled by `close`, or when its event loop ended.
                 _, work = await self._follow(run_id, None, None, hook)
             return await background_result(work, run_id, self._compiled.plan.size)
 
@@ -351,7 +354,7 @@ class LocalConnection:
     async def _follow(
         self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
     ) -> tuple[bool, asyncio.Task[RunResult]]:
-        """Return whether the run was created, and the one task that waits for it in the background."""
+        """Submit a run, and return whether it was created and the task that awaits it."""
         host = await self._open()
         submission, created = (
             self._submission(host, run_id, task, budget, in_background=True),
@@ -369,7 +372,7 @@ class LocalConnection:
             # release the run.
             await asyncio.sleep(0)
         elif submission.task is not None:
-            # Raises for another task under this id.
+            # This raises RunIdConflict if the id belongs to another task.
             await self._client.logs.admit(run_id, submission.task, host.hosted.plan)
         return created, work
 
@@ -397,27 +400,28 @@ class LocalConnection:
         )
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """See `ManagerConnection.call`."""
+        """Open the store on the running event loop, and then await `work`."""
         with contextlib.closing(work):
             await self._open()
             return await work
 
     def follows(self, run_id: str) -> bool:
-        """See `ManagerConnection.follows`."""
+        """Return True if a manager in this process holds the run."""
         return any(
             state.host is not None and state.host.manager.holds(run_id)
             for state in self._loops.values()
         )
 
     async def changed(self, run_id: str, *, created: bool = False) -> None:
-        """See `ManagerConnection.changed`."""
+        """Make the local manager react to a run that the client has changed or created."""
         manager = await self.manager()
-        with contextlib.suppress(StoreError):  # the change itself is stored
+        with contextlib.suppress(StoreError):  # The change itself is already stored.
             if manager.holds(run_id):
                 await manager.deliver([run_id])
                 return
             meta = await manager.logs.meta(run_id)
-            # Dropped after an error; the lease keeps others away.
+            # This manager dropped the run after an error, but its lease still excludes other
+            # owners.
             if meta.status == "open" and meta.token.owner == manager.owner.id:
                 async with manager.owner as owner:
                     await end_unattended(manager.logs, owner.id, run_id, poll_s=manager.poll_s)
@@ -425,16 +429,14 @@ class LocalConnection:
                 self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
 
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
-        """See `ManagerConnection.block_on`. The work runs on an event loop that lasts as long as
-        the process.
-        """
+        """Run a coroutine to completion on a background event loop that the process keeps."""
         with contextlib.suppress(RuntimeError):
-            asyncio.get_running_loop()  # raises if there is none
+            asyncio.get_running_loop()  # Raises RuntimeError if no loop is running.
             if not may_block_loop:
                 work.close()
                 raise InvalidConfig(
-                    "run_sync was called inside a running event loop; write `await "
-                    "coordinator.run(task)` there"
+                    "run_sync() must not be called inside a running event loop. Use `await "
+                    "coordinator.run(task)`."
                 )
         return lasting_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
 
@@ -449,13 +451,13 @@ class LocalConnection:
                 await self.close()
 
     async def close(self) -> None:
-        """See `ManagerConnection.close`."""
+        """Drain the runs of the running event loop, and close the store if it is no longer used."""
         state = self._state()
         async with state.lock:
             host, state.host = state.host, None
             if host is not None:
                 await host.close()
-                # Else each loop releases it when it ends.
+                # If other loops still use the store, each releases it when it ends.
                 if self._owns_store and not any(other.host for other in self._loops.values()):
                     await self._client.store.close()
 
@@ -477,7 +479,7 @@ class LocalConnection:
     async def _open(self) -> _Host:
         state = self._state()
         if state.host is None:
-            async with state.lock:  # runs that start together share one manager and one lease
+            async with state.lock:  # Runs that start together must share one manager and one lease.
                 if state.host is None:
                     await self._client.store.open()
                     if self._recorder is not None:
@@ -503,7 +505,7 @@ class LocalConnection:
         raise changed_pipeline(admitted, self._compiled.plan)
 
 
-def _raised(answer: bool | AgentRaftError) -> bool:
-    if isinstance(answer, AgentRaftError):
-        raise answer
-    return answer
+def _raise_if_error(response: bool | AgentRaftError) -> bool:
+    if isinstance(response, AgentRaftError):
+        raise response
+    return response

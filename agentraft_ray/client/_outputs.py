@@ -1,9 +1,8 @@
-"""The outputs of a run for people: a step's current output, or the one at a position of the log,
-discarded or not.
+"""Reading a run's outputs and formatting them for review.
 
-The terminal, the HTTP API and the monitor display a value alike: a text word for word, everything
-else as Python would write it. Nothing is hidden. Two values that look the same have the same bytes,
-so a person approves the digest of exactly what was displayed.
+The terminal, the HTTP API and the monitor all display a string verbatim, and other values in Python
+notation. Nothing is hidden: two values that look the same have the same bytes, so a reviewer
+approves the digest of exactly what was displayed.
 """
 
 from __future__ import annotations
@@ -40,13 +39,17 @@ from agentraft_ray.verifier._untrusted_text import written_out
 __all__ = ["ALL", "display_text", "output_at", "output_now", "rejected_outputs"]
 
 _NANS = {"7ff8000000000000": "nan", "fff8000000000000": "-nan"}
-_DIGITS_MAX = 1_000  # of a whole number; Python takes long to write more of them
+_MAX_DIGITS = 1_000  # Python is slow to convert longer integers to decimal.
 
 
 @dataclass(frozen=True, slots=True)
 class DisplayText:
-    """A part of a value as text. `is_text`: the value is a text, shown word for word. `next` =
-    where the next part begins; None where this one is the last.
+    """A part of a value, formatted for display.
+
+    Attributes:
+        text: The formatted part.
+        is_text: Whether the value is a string that is shown verbatim.
+        next: The index at which the next part starts, or None if this is the last part.
     """
 
     text: str
@@ -55,14 +58,15 @@ class DisplayText:
 
 
 def display_text(data: bytes, start: int = 0, count: int | None = None) -> DisplayText:
-    """The value that was encoded as `data`: `count` characters of it from the one at `start` on.
-    Raises LogCorrupted.
+    """Format an encoded value, and return up to `count` characters starting at `start`.
+
+    Raises LogCorrupted if the value cannot be decoded.
     """
     value = taken_apart(data)
     is_text = isinstance(value, str) and value.replace("\r\n", "\n") == written_out(
         value.replace("\r\n", "\n"), _escaped
     )
-    pieces: Iterable[str] = [value] if is_text else _written(value, "\n")
+    pieces: Iterable[str] = [value] if is_text else _format(value, "\n")
     end = None if count is None else start + count
     text = _between(pieces, start, None if end is None else end + 1)
     if count is None or len(text) <= count:
@@ -71,7 +75,7 @@ def display_text(data: bytes, start: int = 0, count: int | None = None) -> Displ
 
 
 def _between(pieces: Iterable[str], start: int, end: int | None) -> str:
-    """The characters from `start` to `end`. What comes behind is not even written."""
+    """Join the characters of `pieces` from `start` to `end`, without consuming later pieces."""
     found, at = [], 0
     for piece in pieces:
         if at + len(piece) > start:
@@ -82,13 +86,13 @@ def _between(pieces: Iterable[str], start: int, end: int | None) -> str:
     return "".join(found)
 
 
-def _written(value: Any, line: str) -> Iterator[str]:
-    """A value in pieces; `line` = a line break with the indentation of its parent."""
+def _format(value: Any, line: str) -> Iterator[str]:
+    """Yield a value's Python notation in pieces. `line` is a newline plus the current indent."""
     match value:
         case str():
             yield _quoted(value, line)
         case float() if math.isnan(value):
-            # There are many that are no number, and each has other bytes.
+            # NaNs can have different bytes, so they must not look the same.
             bits = struct.pack(">d", value).hex()
             yield _NANS.get(bits, f"nan_{bits}")
         case list():
@@ -97,7 +101,7 @@ def _written(value: Any, line: str) -> Iterator[str]:
             yield from _pairs("{", itertools.chain.from_iterable(value.items()), "}", line)
         case Kept():
             yield from _kept(value.kind, value.content, line)
-        case _:  # None, numbers and bytes
+        case _:  # None, numbers and bytes.
             yield repr(value)
 
 
@@ -113,7 +117,7 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
             yield from _items("frozenset([", content, "])", line)
         case "text" if content[0] == "int":
             number = int(content[1], 16)
-            yield str(number) if abs(number) < 10**_DIGITS_MAX else content[1]
+            yield str(number) if abs(number) < 10**_MAX_DIGITS else content[1]
         case "text" | "collection":
             yield from _items(f"{content[0]}(", content[1:], ")", line)
         case "moment":
@@ -131,7 +135,7 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
         case "member":
             name, member, inner = content
             yield from _items(f"{name}.{member}(", [inner], ")", line)
-        case _:  # a class that extends a text, a number or a container
+        case _:  # A subclass of a string, number or container.
             yield from _items(f"{content[0]}(", content[1:], ")", line)
 
 
@@ -142,7 +146,7 @@ def _items(opening: str, items: Iterable[Any], closing: str, line: str) -> Itera
     is_short = len(items) == 1 and not isinstance(items[0], (list, dict, Kept))
     for item in items:
         yield comma if is_short else comma + inner
-        yield from _written(item, line if is_short else inner)
+        yield from _format(item, line if is_short else inner)
         comma = ","
     yield closing if is_short or not items else line + closing
 
@@ -153,16 +157,17 @@ def _pairs(opening: str, flat: Iterable[Any], closing: str, line: str) -> Iterat
     pairs = iter(flat)
     for key, item in zip(pairs, pairs, strict=True):
         yield comma + inner
-        yield from _written(key, inner)
+        yield from _format(key, inner)
         yield ": "
-        yield from _written(item, inner)
+        yield from _format(item, inner)
         comma = ","
     yield line + closing if comma else closing
 
 
 def _fields(name: str, fields: dict[str, Any], rest: list[Any], line: str) -> Iterator[str]:
-    """An instance of a class. `rest` = what its library keeps beside the fields: which are not set,
-    which were given, private ones.
+    """Yield the notation of a class instance.
+
+    `rest` holds a library's extra state, such as unset fields and private attributes.
     """
     yield f"{name}("
     inner, comma = line + "  ", ""
@@ -174,13 +179,13 @@ def _fields(name: str, fields: dict[str, Any], rest: list[Any], line: str) -> It
             + (field if field.isidentifier() and field.isascii() else f"**{_quoted(field, inner)}")
             + "="
         )
-        yield from _written(item, inner)
+        yield from _format(item, inner)
         comma = ","
     yield line + ")" if comma else ")"
 
 
 def _quoted(text: str, line: str) -> str:
-    """A text in quotes, a line of its own for each of its lines."""
+    """Quote and escape a string, with one literal for each of its lines."""
     escaped = written_out(text.replace("\\", "\\\\").replace('"', '\\"'), _escaped).replace(
         "\t", "\\t"
     )
@@ -191,23 +196,24 @@ def _quoted(text: str, line: str) -> str:
 
 
 def _escaped(char: str, times: int) -> str:
-    """An invisible character as Python writes it."""
+    """Return the Python escape sequence of an invisible character, repeated `times` times."""
     return char.encode("unicode_escape").decode() * times
 
 
 ALL: tuple[int, int | None] = (0, None)
-"""Which characters of an output as text are wanted: from where on, and how many."""
+"""The character range, as a start and a count, that selects a whole output."""
 
-_VALUE_BYTES_MAX = 256 * 1024
-_REJECTED_MAX = 100
+_MAX_VALUE_BYTES = 256 * 1024
+_MAX_REJECTED = 100
 _MAX_HIGHLIGHTS = 200
 
 
 async def output_now(
     logs: RunLogs, state: RunState, step: int, part: tuple[int, int | None] = ALL
 ) -> OutputView:
-    """The output that waits for a decision, else the one that is committed. Raises AgentRaftError
-    for none, LogCorrupted.
+    """Return a step's output that is waiting for review, or else its committed output.
+
+    Raises AgentRaftError if there is neither, and LogCorrupted if the output is missing.
     """
     proposal = state.proposed.get(step)
     if proposal is not None:
@@ -218,17 +224,18 @@ async def output_now(
         return await output_at(logs, state, state.position(step), part)
     name = state.plan.name(step)
     raise AgentRaftError(
-        f"run {state.run_id}: step {name!r} has no output now", run_id=state.run_id, step=name
+        f"run {state.run_id}: step {name!r} has no committed or waiting output",
+        run_id=state.run_id,
+        step=name,
     )
 
 
 async def output_at(
     logs: RunLogs, state: RunState, position: int, part: tuple[int, int | None] = ALL
 ) -> OutputView:
-    """The output that a record is about, also that of a call inside of a step; at 0 the inputs of
-    the task.
+    """Return the output of the step or call in a record. Position 0 holds the task's inputs.
 
-    Raises AgentRaftError for none, or for one that was not kept.
+    Raises AgentRaftError if the record has no output, or if the output was not stored.
     """
     record = await logs.record(state.run_id, position)
     match record:
@@ -239,8 +246,8 @@ async def output_at(
             found = await _rejected(logs, state, record, position, part)
             if found is None:
                 raise AgentRaftError(
-                    f"run {state.run_id}: the rejected output at record {position} was not kept; "
-                    "wrap(keep_rejected=True) keeps them",
+                    f"run {state.run_id}: the rejected output at record {position} was not kept. "
+                    "Use wrap(keep_rejected=True) to keep rejected outputs.",
                     run_id=state.run_id,
                 )
             return found
@@ -279,10 +286,10 @@ async def output_at(
 
 
 async def rejected_outputs(logs: RunLogs, state: RunState) -> list[OutputView]:
-    """The last rejected outputs that were kept, oldest first. Raises LogCorrupted."""
+    """Return the latest stored rejected outputs, oldest first. Raises LogCorrupted."""
     if not state.plan.policies.keep_rejected:
         return []
-    rejections: deque[tuple[int, AttemptRejected]] = deque(maxlen=_REJECTED_MAX)
+    rejections: deque[tuple[int, AttemptRejected]] = deque(maxlen=_MAX_REJECTED)
     async for so_far, record in logs.replay(state.run_id):
         if isinstance(record, AttemptRejected):
             rejections.append((so_far.index - 1, record))
@@ -297,7 +304,7 @@ async def _rejected(
     position: int,
     part: tuple[int, int | None],
 ) -> OutputView | None:
-    """The output that was rejected; None where it was not kept."""
+    """Return a rejected output, or None if it was not stored."""
     certificate = verdict_in(record)
     data = await logs.blob(state.run_id, certificate.output)
     if data is None:
@@ -313,7 +320,7 @@ async def _output_view(
     state: RunState,
     step: int | None,
     payload: Payload,
-    standing: Literal["committed", "proposed", "rejected", "rolled_back", "called"],
+    status: Literal["committed", "proposed", "rejected", "rolled_back", "called"],
     certificate: Certificate | None,
     position: int,
     part: tuple[int, int | None],
@@ -323,12 +330,12 @@ async def _output_view(
         data = await logs.blob(state.run_id, payload.digest)
         if data is None:
             raise LogCorrupted(
-                f"run {state.run_id}: the output at position {position} is not in the store any "
-                "more; audit the log",
+                f"run {state.run_id}: the output at position {position} is missing from the "
+                "store. Run `agentraft audit` on this run.",
                 run_id=state.run_id,
                 index=position,
             )
-    is_small = payload.size <= _VALUE_BYTES_MAX
+    is_small = payload.size <= _MAX_VALUE_BYTES
     found = (
         display_text(data, *part)
         if is_small
@@ -336,7 +343,7 @@ async def _output_view(
     )
     return OutputView(
         step="" if step is None else state.plan.name(step),
-        state=standing,
+        state=status,
         digest=payload.digest.hex(),
         size_bytes=payload.size,
         text=found.text,
@@ -362,8 +369,9 @@ def _highlights(shown: DisplayText, certificate: Certificate | None) -> tuple[tu
 
 
 def _pattern(value: str, *, is_quoted: bool) -> str:
-    """Return a regular expression for a value as a whole word or number, so that "5" matches
-    neither "150" nor "5.2".
+    """Return a regular expression that matches a value only as a whole word or number.
+
+    For example, "5" matches neither "150" nor "5.2".
     """
     words = [_quoted(word, "")[1:-1] if is_quoted else word for word in value.split()]
     before = (
@@ -377,7 +385,7 @@ def _pattern(value: str, *, is_quoted: bool) -> str:
         r"(?![.,]?\d)" if value[-1].isdigit() else r"(?![A-Za-z])" if value[-1].isalpha() else ""
     )
     space = r'(?:\s|\\n"\n *"|\\t)+' if is_quoted else r"\s+"
-    # A long value was cut.
+    # A long value may have been truncated, so it need not end at a boundary.
     return (
         before
         + space.join(map(re.escape, words))

@@ -1,5 +1,6 @@
-"""Figures about verifiers, counted from all logs of a store. Only counts: no log says whether a
-verdict was right.
+"""Verdict counts for each verifier, collected from the logs of a store.
+
+These are counts, not accuracy, because a log does not record whether a verdict was correct.
 """
 
 from __future__ import annotations
@@ -28,17 +29,27 @@ from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["Scoreboard", "StoreScores", "VerifierScore"]
 
-_VERIFIERS_MAX = 200  # their names are users' text
-_RUNS_AT_A_TIME = 100
-_RECORDS_AT_A_TIME = 2_000
-_AGAIN_S = 2.0
-_MAX_SCANNED_RUNS = 100_000  # finished runs in one scan: an archive may hold millions
+_MAX_VERIFIERS = 200  # Users choose the names, so their number is not otherwise bounded.
+_RUNS_PER_READ = 100
+_RECORDS_PER_READ = 2_000
+_MIN_SCAN_INTERVAL_S = 2.0
+_MAX_SCANNED_RUNS = 100_000  # Finished runs in one scan. An archive may hold millions.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VerifierScore:
-    """One verifier, under one calibration. `by_class` = its rejections; `cost` = of its verdicts,
-    `cost.seconds` the time they took.
+    """The verdict counts of one verifier under one calibration.
+
+    Attributes:
+        verifier: The name of the verifier.
+        calibration: The version of its calibration, or "".
+        judged: The total number of verdicts.
+        passed: The number of passing verdicts.
+        rejected: The number of rejections.
+        abstained: The number of abstentions.
+        confidence: The mean confidence of the verdicts.
+        by_class: The number of rejections for each error type.
+        cost: The total cost and duration of the verdicts.
     """
 
     verifier: str
@@ -63,16 +74,17 @@ class _Row:
 
 
 class Scoreboard:
-    """The tally of the verdicts in the records that were counted."""
+    """A tally of the verdicts in a sequence of records."""
 
     def __init__(self) -> None:
         self._rows: dict[tuple[str, str], _Row] = {}
 
     def note(self, record: Record, run_id: str = "") -> None:
-        """Count the verdict in a record, if there is one. A pass of an output that waits for a
-        person counts when that is over; another verdict counts at once, and not again when a person
-        approves the output. With `run_id`, what a fork has copied from another run does not count:
-        it is counted there.
+        """Count the verdict in a record, if there is one.
+
+        For an output that waits for review, a pass is counted at the commit. Any other verdict is
+        counted when the output is proposed, and not again when a human approves it. If `run_id` is
+        given, verdicts that a fork copied from another run are skipped.
         """
         certificate = getattr(record, "certificate", None)
         if certificate is None or not isinstance(
@@ -81,7 +93,7 @@ class Scoreboard:
             return
         if isinstance(record, OutputProposed if certificate.passed else StepCommitted):
             return
-        # It is earlier in the log.
+        # A cached rejection was already counted earlier in the log.
         if (
             isinstance(record, OutputProposed)
             and certificate.kind == "reject"
@@ -93,7 +105,7 @@ class Scoreboard:
         key = (certificate.verifier, certificate.calibration)
         row = self._rows.get(key)
         if row is None:
-            if len(self._rows) >= _VERIFIERS_MAX:
+            if len(self._rows) >= _MAX_VERIFIERS:
                 return
             row = self._rows[key] = _Row()
         row.kinds[certificate.kind] += 1
@@ -103,7 +115,7 @@ class Scoreboard:
             row.by_class[certificate.error_type] += 1
 
     def scores(self) -> list[VerifierScore]:
-        """Those who judged most first."""
+        """Return the score of each verifier, ordered by its number of verdicts, highest first."""
         found = [
             _score(verifier, calibration, row)
             for (verifier, calibration), row in self._rows.items()
@@ -127,68 +139,70 @@ def _score(verifier: str, calibration: str, row: _Row) -> VerifierScore:
 
 
 class StoreScores:
-    """The tally over the newest 100,000 runs of a store and all later ones. It reads each record
-    once. For one event loop.
+    """The verdict counts for a store's newest 100,000 runs and all later runs.
+
+    Each record is read only once. Use an instance from one event loop only.
     """
 
     def __init__(self, logs: RunLogs) -> None:
         self._logs = logs
         self._board = Scoreboard()
-        # How many records of a run are counted, for those that may get more.
+        # The number of records already counted, for each run that may get more.
         self._counted: dict[str, int] = {}
-        self._succeeded: set[str] = set()  # of those, the ones that get none
-        self._finished_until: RunPlace | None = None  # all finished runs up to here are counted
-        self._newest: RunPlace | None = None  # the last finished one when the present scan began,
-        self._before: RunPlace | None = None  # and how far down from there it has got
-        self._look: asyncio.Task[None] | None = None
-        self._looked_at = float("-inf")
+        self._succeeded: set[str] = set()  # The counted runs that can get no more records.
+        self._finished_until: RunPlace | None = None  # All finished runs up to here are counted.
+        self._newest: RunPlace | None = None  # The newest finished run at the start of this scan.
+        self._before: RunPlace | None = None  # The position that this scan has reached.
+        self._scan_task: asyncio.Task[None] | None = None
+        self._scanned_at = float("-inf")
 
     async def current(self, wait_s: float) -> tuple[list[VerifierScore], bool]:
-        """The scores, and whether all logs are in them. If reading them takes longer than `wait_s`,
-        it continues in the background.
+        """Return the scores, and whether they include all logs.
 
-        Raises StoreError.
+        If reading the logs takes longer than `wait_s` seconds, it continues in the background.
+        Raises StoreError if the store fails.
         """
-        if self._look is None and time.monotonic() - self._looked_at >= _AGAIN_S:
-            self._look = asyncio.create_task(self._read_on(), name="scores of verifiers")
-        if self._look is not None:
-            await asyncio.wait([self._look], timeout=wait_s)
-            if self._look is not None and self._look.done():
-                look, self._look = self._look, None
-                look.result()
-                self._looked_at = time.monotonic()
-        return self._board.scores(), self._look is None
+        if self._scan_task is None and time.monotonic() - self._scanned_at >= _MIN_SCAN_INTERVAL_S:
+            self._scan_task = asyncio.create_task(self._scan(), name="counting verdicts")
+        if self._scan_task is not None:
+            await asyncio.wait([self._scan_task], timeout=wait_s)
+            if self._scan_task is not None and self._scan_task.done():
+                task, self._scan_task = self._scan_task, None
+                task.result()
+                self._scanned_at = time.monotonic()
+        return self._board.scores(), self._scan_task is None
 
     async def close(self) -> None:
-        """Stop reading."""
-        look, self._look = self._look, None
-        if look is not None:
-            look.cancel()
-            await asyncio.wait([look])
+        """Cancel the scan in progress."""
+        task, self._scan_task = self._scan_task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait([task])
 
-    async def _read_on(self) -> None:
-        """Read what is new. The unfinished runs come first, so that none is missed that ends
-        meanwhile.
+    async def _scan(self) -> None:
+        """Count the records that are new since the last scan.
+
+        Unfinished runs come first, so that a run that finishes during the scan is not missed.
         """
         store, before = self._logs.store, None
-        while places := await store.list_runs("unfinished", _RUNS_AT_A_TIME, before):
-            before = places[-1]
-            await self._count_all([place.run_id for place in places])
-        for _ in range(_MAX_SCANNED_RUNS // _RUNS_AT_A_TIME):
-            if not (places := await store.list_runs("finished", _RUNS_AT_A_TIME, self._before)):
+        while entries := await store.list_runs("unfinished", _RUNS_PER_READ, before):
+            before = entries[-1]
+            await self._count_all([entry.run_id for entry in entries])
+        for _ in range(_MAX_SCANNED_RUNS // _RUNS_PER_READ):
+            if not (entries := await store.list_runs("finished", _RUNS_PER_READ, self._before)):
                 break
-            self._newest = self._newest or places[0]
+            self._newest = self._newest or entries[0]
             new = [
-                place
-                for place in places
-                if self._finished_until is None or place > self._finished_until
+                entry
+                for entry in entries
+                if self._finished_until is None or entry > self._finished_until
             ]
-            await self._count_all([place.run_id for place in new])
-            for run_id in self._succeeded.intersection(place.run_id for place in new):
+            await self._count_all([entry.run_id for entry in new])
+            for run_id in self._succeeded.intersection(entry.run_id for entry in new):
                 self._counted.pop(run_id, None)
                 self._succeeded.discard(run_id)
-            self._before = places[-1]
-            if len(new) < len(places):
+            self._before = entries[-1]
+            if len(new) < len(entries):
                 break
         self._finished_until, self._newest, self._before = (
             self._newest or self._finished_until,
@@ -198,7 +212,8 @@ class StoreScores:
 
     async def _count_all(self, run_ids: Iterable[str]) -> None:
         found = await asyncio.gather(*map(self._count, run_ids), return_exceptions=True)
-        for problem in found:  # after all have ended: none may count during the next scan
+        # Raise only after all have ended, so that none overlaps the next scan.
+        for problem in found:
             if isinstance(problem, BaseException):
                 raise problem
 
@@ -206,17 +221,17 @@ class StoreScores:
         while True:
             start = self._counted.get(run_id, 0)
             try:
-                stored = await self._logs.store.read(run_id, start, _RECORDS_AT_A_TIME)
+                stored = await self._logs.store.read(run_id, start, _RECORDS_PER_READ)
                 records = [
                     decode_record(self._logs.cipher.decrypt(run_id, index, one))
                     for index, one in enumerate(stored, start)
                 ]
-            except (LogCorrupted, ArchiveFileMissing):  # a log that cannot be read has no scores
+            except (LogCorrupted, ArchiveFileMissing):  # Skip a log that cannot be read.
                 return
             for record in records:
                 self._board.note(record, run_id)
                 if isinstance(record, RunFinished) and record.outcome == "succeeded":
                     self._succeeded.add(run_id)
             self._counted[run_id] = start + len(stored)
-            if len(stored) < _RECORDS_AT_A_TIME:
+            if len(stored) < _RECORDS_PER_READ:
                 return

@@ -1,5 +1,6 @@
-"""Subscriptions to runs through the store alone, wherever they run. One query per tick serves all
-subscribers.
+"""Following runs through the store, in whichever process they execute.
+
+One periodic query serves all subscribers.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.log_watcher import LogWatcher
-from agentraft_ray._runtime.observers import events_behind, place_of, rewound_before
+from agentraft_ray._runtime.observers import events_behind, location_of, rewound_before
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import LogRewound, RunExpired, RunNotFound
@@ -28,34 +29,32 @@ from agentraft_ray.taxonomy import Cost
 
 __all__ = [
     "ENDORSE",
-    "RECORDS_FIRST",
+    "FIRST_READ_RECORDS",
     "FoldCache",
     "RunFold",
     "follow",
-    "records_next",
-    "refuse_absent",
+    "next_read_size",
+    "require_run",
 ]
 
 ENDORSE = "endorse"
-"""The kind of a command without effect: one person approves, and more are needed."""
+"""The kind of command that records one of several required approvals."""
 
-RECORDS_FIRST = 64
-"""How many records of a log are read at first, when their size is unknown."""
+FIRST_READ_RECORDS = 64
+"""The number of records in the first read of a log, when their size is still unknown."""
 
-_READ_RECORDS_MAX = 2_000
+_MAX_READ_RECORDS = 2_000
 _READ_BYTES = 2 * 1024 * 1024
-_COMMITS_MAX = 10_000  # steps of a run up to which the verdicts of all its commits are kept
+_MAX_COMMITS = 10_000  # Verdicts of commits are kept only for runs with up to this many steps.
 
 
-def records_next(batch: Sequence[bytes]) -> int:
-    """How many records to read behind `batch`: many small ones or a few large ones, so that none
-    who reads slowly holds much memory.
-    """
-    return max(1, min(_READ_RECORDS_MAX, _READ_BYTES * len(batch) // max(1, sum(map(len, batch)))))
+def next_read_size(batch: Sequence[bytes]) -> int:
+    """Return how many records to read after `batch`, so that each read has a bounded size."""
+    return max(1, min(_MAX_READ_RECORDS, _READ_BYTES * len(batch) // max(1, sum(map(len, batch)))))
 
 
 class CurrentCommit(NamedTuple):
-    """A current commit."""
+    """A commit that has not been rolled back, with its cost and time."""
 
     certificate: Certificate
     cost: Cost
@@ -63,44 +62,48 @@ class CurrentCommit(NamedTuple):
 
 
 class RunFold:
-    """One run's state, and the verdicts of its present commits. For one reader at a time."""
+    """The state of one run and the verdicts of its commits, folded from its log.
+
+    Only one reader may use an instance at a time.
+    """
 
     def __init__(self, logs: RunLogs, run_id: str) -> None:
         self.state = RunState(run_id)
         self.commits: dict[int, CurrentCommit] = {}
-        # Step, lineage, output -> who would approve it.
+        # The endorsing reviewers, by step, lineage and output digest.
         self.endorsed: defaultdict[tuple[int, int, bytes], set[str]] = defaultdict(set)
-        # Step -> its latest attempt that recorded a call, until the step commits.
+        # The latest attempt that recorded a call, for each step that has not committed.
         self.calling: dict[int, int] = {}
         self.updated_at = 0.0
         self._logs = logs
         self._last = b""
-        self._count = RECORDS_FIRST
+        self._count = FIRST_READ_RECORDS
 
     async def advance(self) -> AsyncIterator[tuple[RunState, Record]]:
-        """Read on to the end of the log: each record with the state that it led to. Raises
-        LogCorrupted, LogRewound, StoreError.
+        """Read to the end of the log, and yield the state after each record with that record.
+
+        Raises LogCorrupted, LogRewound or StoreError.
         """
         state = self.state
         while True:
-            known = 1 if state.index else 0  # read again, to see that the log is still the same one
+            known = 1 if state.index else 0  # Reread the last record to detect a replaced log.
             count = self._count + known
             batch = await self._logs.store.read(state.run_id, state.index - known, count)
             if known and (not batch or batch[0] != self._last):
                 raise LogRewound(
-                    f"run {state.run_id}: the log of {state.index} records that was read here is "
-                    "gone from the store or was replaced",
+                    f"run {state.run_id}: the log was deleted or replaced after {state.index} of "
+                    "its records had been read",
                     run_id=state.run_id,
                     acknowledged=state.index,
                 )
-            self._count = records_next(batch) if batch else RECORDS_FIRST
+            self._count = next_read_size(batch) if batch else FIRST_READ_RECORDS
             for stored in batch[known:]:
                 yield state, self._take(stored)
             if len(batch) < count:
                 return
 
     async def catch_up(self) -> RunState:
-        """`advance` for callers that only need the position of the log."""
+        """Read to the end of the log, and return the resulting state."""
         async for _ in self.advance():
             pass
         return self.state
@@ -117,7 +120,7 @@ class RunFold:
             self.calling[record.step] = max(record.attempt, self.calling.get(record.step, 0))
         elif type(record) is StepCommitted:
             self.calling.pop(record.certificate.step, None)
-        if type(record) is StepCommitted and state.plan.size <= _COMMITS_MAX:
+        if type(record) is StepCommitted and state.plan.size <= _MAX_COMMITS:
             self.commits[record.certificate.step] = CurrentCommit(
                 record.certificate, record.cost, record.at
             )
@@ -130,7 +133,7 @@ class RunFold:
 
 
 class FoldCache:
-    """The folds of the runs that were looked at last, at most `max_runs`."""
+    """A cache of the folds of the `max_runs` most recently read runs."""
 
     def __init__(self, logs: RunLogs, max_runs: int) -> None:
         self._logs = logs
@@ -138,10 +141,12 @@ class FoldCache:
         self._kept: OrderedDict[str, RunFold] = OrderedDict()
 
     async def current(self, run_id: str) -> RunFold:
-        """The fold of a run up to the end of its log; empty for a run without one. Raises
-        LogCorrupted, StoreError.
+        """Return a run's up-to-date fold, which is empty if the run has no log.
+
+        Raises LogCorrupted or StoreError.
         """
-        fold = self._kept.pop(run_id, None)  # so that no other caller uses it meanwhile
+        # Take it out, so that no other caller uses it meanwhile.
+        fold = self._kept.pop(run_id, None)
         try:
             if fold is not None:
                 await fold.catch_up()
@@ -160,42 +165,44 @@ class FoldCache:
 async def follow(
     logs: RunLogs, watch: LogWatcher, run_id: str, after: str | None = None
 ) -> AsyncIterator[Event]:
-    """The events of a run that derive from its log, behind the one with the id `after`, and further
-    ones as they come, to its end.
+    """Yield a run's logged events after the event id `after`, in order, until the run ends.
 
-    Each comes once and in order. Raises RunNotFound, RunExpired, InvalidConfig for an id of another
-    run, LogRewound where the log ends before `after` or is replaced, StoreUnavailable; after that,
-    follow again from the last event that came.
+    Raises:
+        RunNotFound: There is no such run.
+        RunExpired: The run's log has expired.
+        InvalidConfig: `after` belongs to another run.
+        LogRewound: The log ends before `after`, or was replaced.
+        StoreUnavailable: The store does not respond. Follow again from the last event received.
     """
-    place = place_of(run_id, after)
-    await refuse_absent(logs, run_id)
+    location = location_of(run_id, after)
+    await require_run(logs, run_id)
     fold = RunFold(logs, run_id)
     is_first = True
     while True:
         async for state, record in fold.advance():
-            for event in events_behind(state, record, place):
+            for event in events_behind(state, record, location):
                 yield event
         state = fold.state
-        if is_first and place[0] >= state.index:
+        if is_first and location[0] >= state.index:
             raise rewound_before(run_id, after, state.index)
         is_first = False
         if state.finished is not None:
             return
         await watch.beyond(run_id, state.index)
-        await refuse_absent(logs, run_id)
+        await require_run(logs, run_id)
 
 
-async def refuse_absent(logs: RunLogs, run_id: str) -> RunMeta:
-    """The run now. Raises RunNotFound, RunExpired."""
+async def require_run(logs: RunLogs, run_id: str) -> RunMeta:
+    """Return a run's metadata, or raise RunNotFound or RunExpired."""
     meta = await logs.store.meta(run_id)
     if meta is None:
         raise RunNotFound(
-            f"no run {run_id!r} in this store; `agentraft ls` lists those that there are",
+            f"no run {run_id!r} in this store. Use `agentraft ls` to list the runs.",
             run_id=run_id,
         )
     if meta.expired:
         raise RunExpired(
-            f"run {run_id!r} has expired; only its outcome is left: {meta.outcome}",
+            f"run {run_id!r} has expired, and only its outcome remains: {meta.outcome}",
             run_id=run_id,
             outcome=meta.outcome,
         )

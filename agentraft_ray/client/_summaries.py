@@ -1,4 +1,4 @@
-"""Lists of runs, page by page. They read the label and the last record of a run, not its log."""
+"""Paginated lists of runs, built from each run's label and last records, not its whole log."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.result import RunStatusName
 
 __all__ = [
-    "PAGE_RUNS_MAX",
+    "MAX_PAGE_RUNS",
     "STATUSES",
     "RunFilter",
     "list_page",
@@ -42,14 +42,14 @@ __all__ = [
     "summaries_of",
 ]
 
-_TAIL_RECORDS = (8, 300)  # the numbers of records to try if the last one is not enough
+_TAIL_RECORDS = (8, 300)  # How many records to read if the last one is not enough.
 _MAX_CONCURRENT_READS = 32
-_GOAL_CHARS_MAX = 300
-_ERROR_CHARS_MAX = 500
+_MAX_GOAL_CHARS = 300
+_MAX_ERROR_CHARS = 500
 
 
 def status_of(meta: RunMeta) -> RunStatusName:
-    """A run's status by its store entry."""
+    """Return a run's public status, given its metadata in the store."""
     if meta.status == "finished":
         return _outcome(meta.outcome)
     return "waiting" if meta.status == "parked" else "running"
@@ -60,8 +60,9 @@ def _outcome(name: str) -> RunStatusName:
 
 
 async def summaries_of(logs: RunLogs, runs: Sequence[tuple[str, RunMeta]]) -> list[RunSummary]:
-    """Return one summary for each run, in order. The summary of an unreadable run has the error.
-    Raises StoreUnavailable.
+    """Return one summary for each run, in order.
+
+    The summary of an unreadable run contains the error. Raises StoreUnavailable.
     """
     pairs = list(zip(runs, await logs.store.briefs(runs), strict=True))
     found: list[RunSummary] = []
@@ -95,14 +96,15 @@ async def _admitted(logs: RunLogs, run_id: str) -> RunState:
     record = _decoded(logs, run_id, 0, stored[0]) if stored else None
     if not isinstance(record, RunAdmitted):
         raise LogCorrupted(
-            f"run {run_id}: its log does not start with its admission", run_id=run_id, index=0
+            f"run {run_id}: the first record of its log must be RunAdmitted", run_id=run_id, index=0
         )
     return fold(run_id, [(record, stored[0])])
 
 
 async def _tail(logs: RunLogs, run_id: str, meta: RunMeta, last: bytes) -> list[Record]:
-    """Return the last records of a run, newest first: as many as show its time, its error and its
-    reasons to wait.
+    """Return enough of a run's last records to summarize it, newest first.
+
+    A summary needs the time of the last update, the error and the reasons for waiting.
     """
     tail = [_decoded(logs, run_id, meta.index - 1, last)] if last else []
     for count in _TAIL_RECORDS:
@@ -128,7 +130,7 @@ def _summary_of(
     return RunSummary(
         run_id=run_id,
         pipeline=label.pipeline,
-        goal=label.goal[:_GOAL_CHARS_MAX],
+        goal=label.goal[:_MAX_GOAL_CHARS],
         status=status,
         steps=label.steps,
         committed=label.steps if status == "succeeded" else committed,
@@ -155,7 +157,7 @@ def _reasons(tail: Sequence[Record]) -> Sequence[str]:
 
 
 def _error_text(error: ErrorInfo | None) -> str | None:
-    return None if error is None else f"{error.kind}: {error.message}"[:_ERROR_CHARS_MAX]
+    return None if error is None else f"{error.kind}: {error.message}"[:_MAX_ERROR_CHARS]
 
 
 def _unreadable(run_id: str, meta: RunMeta, error: AgentRaftError) -> RunSummary:
@@ -166,16 +168,16 @@ def _unreadable(run_id: str, meta: RunMeta, error: AgentRaftError) -> RunSummary
         status=status_of(meta),
         steps=0,
         committed=None,
-        error=f"{type(error).__name__}: {error}"[:_ERROR_CHARS_MAX],
+        error=f"{type(error).__name__}: {error}"[:_MAX_ERROR_CHARS],
         records=meta.index,
         size_bytes=meta.size_bytes,
     )
 
 
-PAGE_RUNS_MAX = 500
+MAX_PAGE_RUNS = 500
 STATUSES: tuple[RunStatusName, ...] = get_args(RunStatusName)
 
-_MAX_SCANNED_RUNS = 20_000  # for one page
+_MAX_SCANNED_RUNS = 20_000  # For one page.
 _MAX_CHUNK = 2_000
 _ENDED = frozenset({"succeeded", "failed", "cancelled"})
 _CURSOR = re.compile(r"([uf])\.(\d{1,20})\.([A-Za-z0-9._-]{1,128})")
@@ -183,8 +185,12 @@ _CURSOR = re.compile(r"([uf])\.(\d{1,20})\.([A-Za-z0-9._-]{1,128})")
 
 @dataclass(frozen=True, slots=True)
 class RunFilter:
-    """Which runs are wanted: of these statuses (none given: all), of this pipeline, with this text
-    in their id or goal.
+    """A filter for lists of runs. A run must match every field that is set.
+
+    Attributes:
+        statuses: The allowed statuses. An empty set allows all.
+        pipeline: The name of the pipeline.
+        text: Text that must occur in the run's id or goal, ignoring case.
     """
 
     statuses: frozenset[RunStatusName] = frozenset()
@@ -192,9 +198,7 @@ class RunFilter:
     text: str = ""
 
     def parts(self, *, finished: bool) -> tuple[RunPart, ...]:
-        """Return the parts of the index that hold the matching runs that have finished, or those
-        that have not.
-        """
+        """Return the index partitions that hold the matching finished or unfinished runs."""
         statuses = self.statuses or frozenset(STATUSES)
         if not finished:
             return ("unfinished",) if statuses - _ENDED else ()
@@ -206,7 +210,13 @@ class RunFilter:
         )
 
     def matches(self, run_id: str, pipeline: str, goal: str) -> bool:
-        """Return True if a run has the wanted pipeline and text."""
+        """Return True if a run matches the filter's pipeline and text.
+
+        Args:
+            run_id: The id of the run.
+            pipeline: The name of the run's pipeline.
+            goal: The goal of the run's task.
+        """
         if self.pipeline and pipeline != self.pipeline:
             return False
         text = self.text.casefold()
@@ -214,21 +224,22 @@ class RunFilter:
 
 
 def statuses_of(names: Iterable[str]) -> frozenset[RunStatusName]:
-    """Statuses by their names. Raises InvalidConfig for one that there is not."""
+    """Validate status names and return them as a set. Raises InvalidConfig for unknown names."""
     wanted = set(names)
     unknown = sorted(wanted - set(STATUSES))
     if unknown:
-        raise InvalidConfig(f"there is no status {unknown[0]!r}; there are: {', '.join(STATUSES)}")
+        raise InvalidConfig(f"status must be one of {', '.join(STATUSES)}, got {unknown[0]!r}.")
     return frozenset(status for status in STATUSES if status in wanted)
 
 
 async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | None) -> RunPage:
-    """Up to `limit` runs behind the place `after`. Raises InvalidConfig for a place that is none,
-    StoreError.
+    """Return up to `limit` matching runs after the cursor `after`.
+
+    Raises InvalidConfig for an invalid cursor or limit, and StoreError if the store fails.
     """
-    if not 1 <= limit <= PAGE_RUNS_MAX:
-        raise InvalidConfig(f"a page has 1 to {PAGE_RUNS_MAX} runs, not {limit}")
-    is_finished, before = _place_of(after)
+    if not 1 <= limit <= MAX_PAGE_RUNS:
+        raise InvalidConfig(f"limit must be 1 to {MAX_PAGE_RUNS}, got {limit}.")
+    is_finished, before = _parse_cursor(after)
     found: list[tuple[str, RunMeta]] = []
     scanned, count = 0, limit
     while len(found) < limit and scanned < _MAX_SCANNED_RUNS:
@@ -239,15 +250,15 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
             is_finished, before = True, None
             continue
         before, scanned, count = listed[-1][0], scanned + len(listed), min(_MAX_CHUNK, 4 * count)
-        places = await _matching(logs, wanted, listed)
-        for place, meta in zip(
-            places, await logs.store.metas([place.run_id for place in places]), strict=True
+        entries = await _matching(logs, wanted, listed)
+        for entry, meta in zip(
+            entries, await logs.store.metas([entry.run_id for entry in entries]), strict=True
         ):
             if _has_status(wanted, meta, is_finished=is_finished):
                 assert isinstance(meta, RunMeta)
-                found.append((place.run_id, meta))
+                found.append((entry.run_id, meta))
                 if len(found) == limit:
-                    before = place
+                    before = entry
                     break
     assert before is not None
     return RunPage(
@@ -266,25 +277,26 @@ async def _listed(
 async def _matching(
     logs: RunLogs, wanted: RunFilter, listed: Sequence[tuple[RunPlace, bytes]]
 ) -> list[RunPlace]:
-    """Return the runs with the wanted pipeline and text. Only a goal that is longer than its label
-    is read from the log.
+    """Return the listed runs that match the filter's pipeline and text.
+
+    A run's log is read only if its label is missing or its goal was truncated there.
     """
     if not wanted.pipeline and not wanted.text:
-        return [place for place, _ in listed]
+        return [entry for entry, _ in listed]
     found = []
-    for place, stored in listed:
-        label = decode_label(logs.cipher, place.run_id, stored)
+    for entry, stored in listed:
+        label = decode_label(logs.cipher, entry.run_id, stored)
         is_match = wanted.matches(
-            place.run_id, *(("", "") if label is None else (label.pipeline, label.goal))
+            entry.run_id, *(("", "") if label is None else (label.pipeline, label.goal))
         )
         if not is_match and (
             not stored
             if label is None
             else label.is_cut and wanted.pipeline in {"", label.pipeline}
         ):
-            is_match = await _log_matches(logs, wanted, place.run_id)
+            is_match = await _log_matches(logs, wanted, entry.run_id)
         if is_match:
-            found.append(place)
+            found.append(entry)
     return found
 
 
@@ -299,14 +311,14 @@ async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str) -> bool:
 def _has_status(wanted: RunFilter, meta: object, *, is_finished: bool) -> bool:
     if isinstance(meta, StoreUnavailable):
         raise meta
-    # It is listed in the other part.
+    # Skip a run that has expired or moved to the other partition.
     if not isinstance(meta, RunMeta) or meta.expired or (meta.status == "finished") != is_finished:
         return False
     return not wanted.statuses or status_of(meta) in wanted.statuses
 
 
-def _place_of(after: str | None) -> tuple[bool, RunPlace | None]:
-    """Return whether a cursor is among the finished runs, and its place there."""
+def _parse_cursor(after: str | None) -> tuple[bool, RunPlace | None]:
+    """Parse a cursor into whether it points to finished runs, and its position among them."""
     if after is None:
         return False, None
     match = _CURSOR.fullmatch(after)

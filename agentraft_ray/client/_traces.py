@@ -1,6 +1,4 @@
-"""Reads the trace of any attempt at a step, including attempts whose calls have since been
-discarded.
-"""
+"""Reading the trace of any attempt at a step, even if its calls were later discarded."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ __all__ = ["Attempts", "read_attempts", "trace_of_attempt"]
 async def trace_of_attempt(
     logs: RunLogs, run_id: str, step: int, attempt: int | None
 ) -> tuple[TracedCall, ...]:
-    """See `Client.trace`."""
+    """Return the calls of one attempt at a step. See `Client.trace`."""
     attempts = Attempts(step)
     _, attempt = await read_attempts(logs, run_id, attempts, attempt)
     return await CallReader(logs.store, logs.cipher, run_id).trace(attempts.positions(attempt))
@@ -35,8 +33,9 @@ async def trace_of_attempt(
 async def read_attempts(
     logs: RunLogs, run_id: str, attempts: Attempts, attempt: int | None
 ) -> tuple[RunState, int]:
-    """Replay a log into `attempts`. Return the run's state and the number of the attempt, which
-    defaults to the latest.
+    """Replay a log into `attempts`, and return the run's state and the attempt number.
+
+    If `attempt` is None, the number of the latest attempt is returned.
     """
     state = RunState(run_id)
     async for state, _ in logs.replay(run_id, attempts.note):  # noqa: B007 - the last state is used below
@@ -56,7 +55,7 @@ async def read_attempts(
 
 
 class Attempts:
-    """Captures the trace of each attempt at one step just before a record discards calls.
+    """A collector that saves the trace of each attempt at a step before its calls are discarded.
 
     Attributes:
         traces: The traces by attempt number.
@@ -67,11 +66,11 @@ class Attempts:
         self.traces: dict[int, Trace] = {}
         self.started: set[int] = set()
         self.step = step
-        # The previous record discarded calls, as happens just before `AttemptFailed`.
+        # Whether the previous record discarded calls, as happens just before `AttemptFailed`.
         self._has_forgotten = False
 
     def note(self, state: RunState, record: Record) -> None:
-        """Process a record. `state` is the state before it."""
+        """Process a record, given the state before it."""
         step = self.step
         match record:
             case CallRecorded() if record.step == step:
@@ -91,9 +90,7 @@ class Attempts:
         self._has_forgotten = isinstance(record, CallsForgotten) and record.step == step
 
     def latest(self, state: RunState) -> int:
-        """Return the number of the latest attempt that has left a record, or of the current attempt
-        if none has.
-        """
+        """Return the latest attempt that has left a record, or else the current attempt."""
         current = state.history(self.step).attempt
         return (
             current
@@ -114,9 +111,7 @@ class Attempts:
         )
 
     def capture(self, state: RunState, sample: int | None = None) -> None:
-        """Store the trace of the current attempt. A vote that has no winner includes the calls of
-        all samples.
-        """
+        """Save the current attempt's trace. A vote without a winner includes all samples' calls."""
         proposal = state.proposed.get(self.step)
         self.traces[state.history(self.step).attempt] = state.trace_of(
             self.step, sample if proposal is None else proposal.sample

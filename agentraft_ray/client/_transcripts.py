@@ -1,6 +1,4 @@
-"""The transcript of an attempt: its trace as JSON data, with guard verdicts, a time axis and the
-attempt's outcome.
-"""
+"""Transcripts: an attempt's calls as JSON data, with guard verdicts, timing and the outcome."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ from agentraft_ray._values.instances import json_value
 from agentraft_ray.client._traces import Attempts, read_attempts
 from agentraft_ray.client._views import CostView, VerdictView, cost_view, verdict_view
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.result import standing_of
+from agentraft_ray.result import status_result_of
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.trace import CallStatus, TraceKind
 
@@ -48,8 +46,9 @@ _CHARS_PER_ITEM = 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuleView:
-    """The verdict of one rule of a guard. `rule` is "" for an approval that the agent's framework
-    requested.
+    """The verdict of one rule of a guard.
+
+    `rule` is "" for an approval that the agent's framework requested.
     """
 
     rule: str
@@ -59,13 +58,14 @@ class RuleView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallView:
-    """One call in a transcript. See `agentraft_ray.trace.TracedCall` for the attributes that are
-    not listed here.
+    """One call in a transcript.
+
+    See `agentraft_ray.trace.TracedCall` for the attributes that are not listed here.
 
     Attributes:
         index: The number of the call in the transcript, starting at 0.
         position: The log position of the call's record.
-        attempt: The attempt that recorded the call. An earlier attempt's call was kept, not
+        attempt: The attempt that recorded the call. An earlier attempt's call was replayed, not
             repeated.
         status: Also "running" or "waiting" for an effect or child run that has not finished.
         is_truncated: Whether `arguments` or `result` was shortened.
@@ -99,8 +99,9 @@ class CallView:
 
 @dataclass(frozen=True, slots=True)
 class AttemptView:
-    """The number and status of an attempt. It is "stopped" if it was ended from outside, for
-    example by a cancellation.
+    """The number and status of an attempt.
+
+    The status is "stopped" if the attempt was ended externally, for example by a cancellation.
     """
 
     attempt: int
@@ -151,7 +152,7 @@ class _Outcome:
 
 
 class _StepLog(Attempts):
-    """Also collects the outcome of each attempt, and the step's call records without their values."""
+    """A collector that also saves each attempt's outcome, and call records without values."""
 
     def __init__(self, step: int) -> None:
         super().__init__(step)
@@ -202,13 +203,13 @@ class _StepLog(Attempts):
         is_waiting = (
             state.questions.get(self.step)
             or self.step in state.proposed
-            or standing_of(state).status == "waiting"
+            or status_result_of(state).status == "waiting"
         )
         return "waiting" if is_waiting else "running"
 
     def _note_call(self, position: int, record: CallRecorded) -> None:
         check = record.check
-        if record.kind == "effect":  # only the start of an effect has its verdicts
+        if record.kind == "effect":  # Only the start record of an effect has its verdicts.
             if record.stage == "began":
                 self._checks[record.id] = check
             check = check or self._checks.get(record.id)
@@ -231,7 +232,7 @@ async def transcript(
     count: int | None,
     max_chars: int | None,
 ) -> Transcript:
-    """See `Client.transcript`."""
+    """Return a page of one attempt's transcript. See `Client.transcript`."""
     if start < 0 or (count is not None and count < 1):
         raise InvalidConfig(
             f"start must be at least 0 and count at least 1, got {start} and {count}"
@@ -246,22 +247,23 @@ async def transcript(
     records = [log.calls[position] for position in positions]
     spans, order = _spans(records), trace_order(records)
     page = order[start : None if count is None else start + count]
-    wanted = sorted(positions[place.record] for place in page)
+    wanted = sorted(positions[entry.record] for entry in page)
     loaded = dict(
         zip(wanted, await CallReader(logs.store, logs.cipher, run_id).records(wanted), strict=True)
     )
     calls = []
-    for index, place in enumerate(page, start):
-        position = positions[place.record]
-        where = {"index": index, "position": position, "span": spans[place.record]}
+    for index, entry in enumerate(page, start):
+        position = positions[entry.record]
+        where = {"index": index, "position": position, "span": spans[entry.record]}
         calls.append(
             _call_view(
-                loaded[position], records[place.record].check, place, status, max_chars, where
+                loaded[position], records[entry.record].check, entry, status, max_chars, where
             )
         )
     if outcome.rejected is not None and await logs.blob(run_id, outcome.rejected[1]) is not None:
         outcome.output_position = outcome.rejected[0]
-    listed = sorted({*log.started, attempt, log.latest(state)})  # a rollback can skip a number
+    # A rollback can skip an attempt number.
+    listed = sorted({*log.started, attempt, log.latest(state)})
     return Transcript(
         run_id=run_id,
         step=state.plan.name(step),
@@ -287,12 +289,12 @@ async def transcript(
 def _call_view(
     record: CallRecorded,
     check: GuardCheck | None,
-    place: TracePlace,
+    entry: TracePlace,
     status: AttemptStatus,
     max_chars: int | None,
     where: dict[str, Any],
 ) -> CallView:
-    call = traced_call(record, place.depth, is_repeat=place.is_repeat)
+    call = traced_call(record, entry.depth, is_repeat=entry.is_repeat)
     values = [json_value(dict(call.arguments)), json_value(call.result)]
     arguments, result = shown = (
         values if max_chars is None else [_shortened(value, max_chars) for value in values]
@@ -328,8 +330,9 @@ def _call_view(
 
 
 def _spans(records: Sequence[CallRecorded]) -> list[tuple[float, float]]:
-    """Return the place of each call on an axis from 0 to 1. Idle periods are shortened, or a wait
-    for a human would fill the axis.
+    """Return the start and end of each call on a time axis from 0 to 1.
+
+    Idle periods are shortened, because a wait for a human would otherwise fill the axis.
     """
     max_idle = _MAX_IDLE_SHARE * sum(record.seconds for record in records)
     spans = [(0.0, 0.0)] * len(records)
@@ -344,8 +347,9 @@ def _spans(records: Sequence[CallRecorded]) -> list[tuple[float, float]]:
 
 
 def _shortened(value: Any, max_chars: int) -> Any:
-    """Return JSON data in about `max_chars` characters. Long strings and lists are cut first, so
-    that a prompt keeps its messages.
+    """Shorten JSON data to about `max_chars` characters.
+
+    Long strings and lists are truncated first, so that a prompt keeps its structure.
     """
     shown, limit = value, max_chars
     while len(text := msgspec.json.encode(shown).decode()) > max_chars:

@@ -1,5 +1,6 @@
-"""Views of runs for people and programs: plain values, ready for JSON. `run_view` builds one run in
-full, `timeline` a page of its log.
+"""JSON-compatible views of runs, for the CLI, the HTTP API and the monitor.
+
+`run_view` builds the details of a run, and `timeline` builds a page of its log.
 """
 
 from __future__ import annotations
@@ -46,15 +47,15 @@ from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import RunMeta
-from agentraft_ray.client._subscriptions import RunFold, refuse_absent
+from agentraft_ray.client._subscriptions import RunFold, require_run
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
-from agentraft_ray.result import RunResult, RunStatusName, add_actions, last_error, standing_of
+from agentraft_ray.result import RunResult, RunStatusName, add_actions, last_error, status_result_of
 from agentraft_ray.taxonomy import Cost
 from agentraft_ray.trace import Action, BlockedAction, CallStatus
 
 __all__ = [
-    "CHILD_RUNS_SHOWN_MAX",
-    "STEPS_SHOWN_MAX",
+    "MAX_SHOWN_CHILD_RUNS",
+    "MAX_SHOWN_STEPS",
     "ActionView",
     "BlockedView",
     "CostView",
@@ -80,7 +81,7 @@ StepStatus = Literal["pending", "running", "waiting", "committed", "failed"]
 
 @dataclass(frozen=True, slots=True)
 class CostView:
-    """Tokens, US dollars (None: unknown price) and seconds of work."""
+    """A cost in tokens, US dollars and seconds. `usd` is None if a price is unknown."""
 
     tokens: int = 0
     usd: float | None = 0.0
@@ -89,12 +90,22 @@ class CostView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSummary:
-    """One run on one line. Times are seconds since the epoch.
+    """A short summary of a run, as shown in lists.
 
-    `committed` = committed steps, of `steps`; None if the store does not keep this number. `error`
-    also says why a log cannot be read; then `pipeline` is "". `records` and `size_bytes` are those
-    of its log. In a summary, long entries of `waiting_for` are abbreviated; a `RunView` has them in
-    full.
+    Attributes:
+        run_id: The id of the run.
+        pipeline: The name of the pipeline, or "" if the log cannot be read.
+        goal: The goal of the task.
+        status: The status of the run.
+        steps: The number of steps in the pipeline.
+        committed: The number of committed steps, or None if the store does not track it.
+        waiting_for: The reasons for waiting. Long entries are abbreviated, except in a `RunView`.
+        error: The error of the run, or the reason why its log cannot be read.
+        records: The number of records in the log.
+        size_bytes: The size of the log.
+        started_at: When the run was submitted, in seconds since the epoch.
+        updated_at: The time of the last record, in seconds since the epoch.
+        forked_from: The id of the original run, if this run is a fork.
     """
 
     run_id: str
@@ -114,9 +125,14 @@ class RunSummary:
 
 @dataclass(frozen=True, slots=True)
 class RunPage:
-    """Some runs, newest first, and where the next page begins; None where this one is the last.
+    """A page of runs, newest first.
 
-    A page may be short, even empty, and still have a next one: looking for what is rare is bounded.
+    Each request scans a bounded number of runs, so a page may be short or empty even if more
+    follow.
+
+    Attributes:
+        runs: The summaries of the runs.
+        next: The cursor for the next page, or None if this is the last page.
     """
 
     runs: tuple[RunSummary, ...]
@@ -125,7 +141,7 @@ class RunPage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VerdictView:
-    """A verdict as its certificate has it, and what went with it."""
+    """A recorded verdict. The fields are those of `VerificationResult`."""
 
     kind: str
     error_type: str
@@ -140,12 +156,22 @@ class VerdictView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepView:
-    """The state of one step. `attempts` = made so far; `position` = where its commit is in the log,
-    -1 for none.
+    """The state of one step in a run.
 
-    `error` = why the last attempt of a step that is not committed failed, with file and line where
-    it raised; `traceback` is that of what it raised, cut to a bounded length. `calls` is the length
-    of the trace of the step's commit, or else of its open attempt.
+    Attributes:
+        index: The position of the step in the pipeline.
+        name: The name of the step.
+        status: The status of the step.
+        attempts: The number of attempts so far.
+        lineage: The number of rollbacks that have removed this step.
+        verdict: The latest verdict on the step's output.
+        cost: The cost that was recorded with the commit.
+        position: The log position of the commit, or -1 if the step is not committed.
+        committed_at: The time of the commit, in seconds since the epoch, or 0.
+        error: Why the last attempt of an uncommitted step failed, with the file and line if it
+            raised an exception.
+        traceback: The truncated traceback of that exception.
+        calls: The number of calls in the trace of the committed or current attempt.
     """
 
     index: int
@@ -164,8 +190,9 @@ class StepView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeView:
-    """One step of the pipeline's graph. A repeated block has one node for all its repeats:
-    `committed` of `total`.
+    """One step in the graph of a pipeline.
+
+    A repeated step has one node for all `total` repetitions, of which `committed` are committed.
     """
 
     name: str
@@ -180,10 +207,19 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WaitView:
-    """What a person has to decide: whether an output may be committed (`about` "output", with its
-    digest), or a step run; or what a step asks (`about` "question", with its id as `digest`).
-    `options` = the answers that there are, () for any text. `form` = the JSON Schema of the answer,
-    None for a text. `run_id` is the run that waits.
+    """A decision that a run needs from a human.
+
+    Attributes:
+        run_id: The id of the waiting run.
+        step: The name of the waiting step.
+        about: "output" to approve an output, "running" to approve the start of a step, or
+            "question" to answer a question.
+        digest: The hex digest of the output, or the id of the question.
+        size_bytes: The encoded size of the output.
+        verdict: The verifier's verdict on the output.
+        question: The text of the question.
+        options: The allowed answers. An empty tuple allows any text.
+        form: The JSON Schema of the answer, or None if the answer is text.
     """
 
     run_id: str
@@ -199,8 +235,9 @@ class WaitView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActionView:
-    """An effect of a run or of a child run; see `agentraft_ray.trace.Action`. Values are JSON data,
-    and long ones are abbreviated text.
+    """An effect of a run or of a child run. See `agentraft_ray.trace.Action`.
+
+    Values are JSON data. Long values are replaced by abbreviated text.
     """
 
     run_id: str
@@ -224,16 +261,32 @@ class BlockedView(ActionView):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunView(RunSummary):
-    """One run in full, but for its log and its outputs. `steps_shown` begins at step `steps_from`.
+    """The details of a run, without its log and outputs. Extends `RunSummary`.
 
-    `charged` = cost with reservations; `budget` = the limits that are set, by name. `inputs` is
-    None where they are too large to show. `owner_alive` = the run has a coordinator with a live
-    lease. `waits_since` = seconds since the epoch, 0 for one that does not wait. `parent` is the id
-    of the run that started this one. `child_waits` are the decisions that waiting child runs need,
-    for at most `CHILD_RUNS_SHOWN_MAX` of them at a time. `effects` holds the latest
-    `MAX_SHOWN_ACTIONS` of the `effects_total` effects of the run and its child runs, and `blocked`
-    the latest of their `blocked_total` blocked calls. `output_position` is the `position` at which
-    `Client.output` returns the output of a run that has succeeded.
+    Attributes:
+        inputs: The task's inputs, or None if they are too large to show.
+        fingerprint: The hex fingerprint of the pipeline.
+        epoch: The number of the current ownership period.
+        owner: The id of the coordinator that last claimed the run.
+        owner_alive: Whether that coordinator holds a live lease.
+        attempts: The total number of attempts.
+        rollbacks: The number of rollbacks, as in `RunResult.rollbacks`.
+        cost: The total cost.
+        charged: The cost that counts against the budget, including reservations.
+        budget: The budget limits that are set, by name.
+        waits: The decisions that this run needs.
+        child_waits: The decisions that up to 25 waiting child runs need.
+        parent: The id of the run that started this one.
+        waits_since: When the run started to wait, in seconds since the epoch, or 0.
+        graph: The steps of the pipeline, with their dependencies.
+        steps_from: The position of the first step in `steps_shown`.
+        steps_shown: The requested page of steps.
+        effects: The latest 200 effects of the run and its child runs.
+        effects_total: The total number of effects.
+        blocked: The latest 200 blocked calls of the run and its child runs.
+        blocked_total: The total number of blocked calls.
+        output_position: The `position` at which `Client.output` returns the output of a successful
+            run.
     """
 
     inputs: Any = None
@@ -262,8 +315,10 @@ class RunView(RunSummary):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EntryView:
-    """One record of a log: `kind` is the record's name without its version (admitted, claimed,
-    committed, rejected ...). `traceback` is that of what a step raised, cut to a bounded length.
+    """One record in a run's log.
+
+    `kind` is the type of the record, such as "admitted", "claimed", "committed" or "rejected".
+    `traceback` is the truncated traceback of an exception that the step raised.
     """
 
     position: int
@@ -280,8 +335,9 @@ class EntryView:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """Records of one run in their order, and the position at which the next page begins; None where
-    the log ends here.
+    """A page of a run's records, in log order.
+
+    `next` is the position at which the next page starts, or None at the end of the log.
     """
 
     run_id: str
@@ -291,13 +347,23 @@ class Timeline:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutputView:
-    """An output: `state` says whether it is committed, waits for a decision, or was discarded.
-    `position` = that of its record in the log, -1 for the one that waits now.
+    """An output of a step or call, formatted for review.
 
-    `text` is for people who decide: all of it and nothing that hides, or a part (see
-    `client.outputs`); `next` = where the next one begins. `value` is for programs, as JSON has it;
-    None for a large one, whose `is_shown` is False. `highlights` are the ranges of `text`, in code
-    points, that the verdict names as offending.
+    Attributes:
+        step: The name of the step, or "" for the task's inputs.
+        state: Whether the output is committed, proposed for review, rejected, rolled back, or the
+            result of a call.
+        digest: The hex digest of the encoded output.
+        size_bytes: The size of the encoded output.
+        text: The requested part of the output as text, with invisible characters escaped.
+        is_text: Whether the output is a string that is shown verbatim.
+        next: The `start` of the next part of `text`, or None if this is the last part.
+        is_shown: Whether the output is small enough to be included as `value`.
+        value: The output as JSON data, or None if `is_shown` is false.
+        position: The log position of the output's record, or -1 for the output that is waiting.
+        attempt: The number of the attempt that produced the output.
+        verdict: The verdict on the output.
+        highlights: The ranges of `text`, in code points, that the verdict names as offending.
     """
 
     step: str
@@ -316,12 +382,12 @@ class OutputView:
 
 
 def cost_view(cost: Cost) -> CostView:
-    """A cost."""
+    """Convert a cost to its view."""
     return CostView(cost.tokens, cost.usd, cost.seconds)
 
 
 def verdict_view(certificate: Certificate) -> VerdictView:
-    """A verdict, with what the verifier said beside it."""
+    """Convert a certificate and the verifier's remarks to a view."""
     remarks = certificate.remarks or Remarks()
     return VerdictView(
         kind=certificate.kind,
@@ -336,13 +402,13 @@ def verdict_view(certificate: Certificate) -> VerdictView:
     )
 
 
-STEPS_SHOWN_MAX = 500
-CHILD_RUNS_SHOWN_MAX = 25
+MAX_SHOWN_STEPS = 500
+MAX_SHOWN_CHILD_RUNS = 25
 MAX_SHOWN_ACTIONS = 200
 _MAX_ACTION_VALUE_CHARS = 4_000
-_INPUTS_BYTES_MAX = 64 * 1024
-# The name for all repeats of one step.
-_URGENT: tuple[StepStatus, ...] = ("failed", "waiting", "running")
+_MAX_INPUTS_BYTES = 64 * 1024
+# In order of precedence, when one node stands for several repetitions of a step.
+_STATUS_PRECEDENCE: tuple[StepStatus, ...] = ("failed", "waiting", "running")
 
 
 def run_view(
@@ -354,10 +420,10 @@ def run_view(
     steps_from: int,
     steps_count: int,
 ) -> RunView:
-    """The run as its fold has it; `meta` is what the store says of it."""
+    """Build the view of a run from its folded log and its metadata in the store."""
     state = fold.state
-    standing = standing_of(state)
-    add_actions(standing, actions)
+    run_result = status_result_of(state)
+    add_actions(run_result, actions)
     task, policies = state.task, state.plan.policies
     waits = waits_of(state)
     waiting = frozenset(wait.step for wait in waits)
@@ -371,11 +437,11 @@ def run_view(
         run_id=state.run_id,
         pipeline=state.plan.spec.name,
         goal=task.goal,
-        status=standing.status,
+        status=run_result.status,
         steps=state.plan.size,
         committed=state.committed,
-        waiting_for=standing.waiting_for,
-        error=standing.error if state.finished is not None else None,
+        waiting_for=run_result.waiting_for,
+        error=run_result.error if state.finished is not None else None,
         records=state.index,
         size_bytes=meta.size_bytes,
         started_at=state.admitted_at,
@@ -387,21 +453,23 @@ def run_view(
         owner=state.token.owner,
         owner_alive=owner_alive,
         attempts=finished_attempts + sum(_has_open_attempt(fold, step) for step in fold.calling),
-        rollbacks=standing.rollbacks,
+        rollbacks=run_result.rollbacks,
         cost=cost_view(state.cost),
         charged=cost_view(state.charged),
         budget=_limits(policies.budget),
         waits=waits,
         parent=task.parent or None,
         waits_since=0.0 if state.parked is None else state.waits_since,
-        graph=tuple(_nodes(state, standing, waiting)),
+        graph=tuple(_nodes(state, run_result, waiting)),
         steps_from=steps_from,
-        steps_shown=tuple(_step(fold, standing, waiting, step) for step in range(steps_from, last)),
-        effects=tuple(map(_action_view, standing.effects[-MAX_SHOWN_ACTIONS:])),
-        effects_total=len(standing.effects),
-        blocked=tuple(map(_blocked_view, standing.blocked[-MAX_SHOWN_ACTIONS:])),
-        blocked_total=len(standing.blocked),
-        output_position=state.position(state.plan.size - 1) if standing.success else None,
+        steps_shown=tuple(
+            _step(fold, run_result, waiting, step) for step in range(steps_from, last)
+        ),
+        effects=tuple(map(_action_view, run_result.effects[-MAX_SHOWN_ACTIONS:])),
+        effects_total=len(run_result.effects),
+        blocked=tuple(map(_blocked_view, run_result.blocked[-MAX_SHOWN_ACTIONS:])),
+        blocked_total=len(run_result.blocked),
+        output_position=state.position(state.plan.size - 1) if run_result.success else None,
     )
 
 
@@ -435,8 +503,9 @@ def _bounded(value: Any) -> Any:
 
 
 def waits_of(state: RunState) -> tuple[WaitView, ...]:
-    """What a person has to decide about this run now, or can decide although it has failed for lack
-    of a decision.
+    """Return the decisions that a run needs from a human.
+
+    This includes decisions that would reopen a run that failed with `OutputUndecided`.
     """
     found = []
     for step in sorted(state.ready):
@@ -474,7 +543,7 @@ def waits_of(state: RunState) -> tuple[WaitView, ...]:
 
 
 def _inputs(encoded: bytes) -> Any:
-    return None if len(encoded) > _INPUTS_BYTES_MAX else json_value(decode_output(encoded))
+    return None if len(encoded) > _MAX_INPUTS_BYTES else json_value(decode_output(encoded))
 
 
 def _limits(budget: BudgetSpec | None) -> dict[str, float]:
@@ -489,22 +558,24 @@ def _limits(budget: BudgetSpec | None) -> dict[str, float]:
     return {name: limit for name, limit in named.items() if limit is not None}
 
 
-def _status(state: RunState, standing: RunResult, waiting: frozenset[str], step: int) -> StepStatus:
+def _status(
+    state: RunState, run_result: RunResult, waiting: frozenset[str], step: int
+) -> StepStatus:
     if state.is_committed(step):
         return "committed"
     if state.plan.name(step) in waiting:
         return "waiting"
     if state.finished is not None:
-        return "failed" if state.history(step).made and standing.status == "failed" else "pending"
+        return "failed" if state.history(step).made and run_result.status == "failed" else "pending"
     if step not in state.ready:
         return "pending"
-    return "running" if standing.status == "running" else "waiting"
+    return "running" if run_result.status == "running" else "waiting"
 
 
-def _step(fold: RunFold, standing: RunResult, waiting: frozenset[str], step: int) -> StepView:
+def _step(fold: RunFold, run_result: RunResult, waiting: frozenset[str], step: int) -> StepView:
     state = fold.state
     history, commit = state.history(step), fold.commits.get(step)
-    status = _status(state, standing, waiting, step)
+    status = _status(state, run_result, waiting, step)
     is_committed = status == "committed"
     verdict: VerdictView | None = None
     proposal = state.proposed.get(step)
@@ -542,9 +613,7 @@ def _step(fold: RunFold, standing: RunResult, waiting: frozenset[str], step: int
 
 
 def _has_open_attempt(fold: RunFold, step: int) -> bool:
-    """Return True if the step's current attempt has recorded a call or question, and has no output
-    yet.
-    """
+    """Return True if the step's current attempt has recorded a call but has no output yet."""
     state = fold.state
     return (
         fold.calling.get(step) == state.history(step).attempt
@@ -553,21 +622,21 @@ def _has_open_attempt(fold: RunFold, step: int) -> bool:
     )
 
 
-def _nodes(state: RunState, standing: RunResult, waiting: frozenset[str]) -> Iterable[NodeView]:
+def _nodes(state: RunState, run_result: RunResult, waiting: frozenset[str]) -> Iterable[NodeView]:
     plan = state.plan
-    for place, spec in enumerate(plan.spec.block):
-        steps = range(place, plan.size, plan.width)
+    for offset, spec in enumerate(plan.spec.block):
+        steps = range(offset, plan.size, plan.width)
         committed = sum(map(state.is_committed, steps))
         active = {
-            _status(state, standing, waiting, step)
+            _status(state, run_result, waiting, step)
             for step in state.ready
-            if step % plan.width == place
+            if step % plan.width == offset
         }
         yield NodeView(
             name=spec.name,
             after=tuple(plan.spec.block[parent].name for parent in spec.parents),
             status=next(
-                (status for status in _URGENT if status in active),
+                (status for status in _STATUS_PRECEDENCE if status in active),
                 "committed" if committed == len(steps) else "pending",
             ),
             total=len(steps),
@@ -578,19 +647,20 @@ def _nodes(state: RunState, standing: RunResult, waiting: frozenset[str]) -> Ite
         )
 
 
-TIMELINE_ENTRIES_MAX = 1_000
+MAX_TIMELINE_ENTRIES = 1_000
 
 
 async def timeline(logs: RunLogs, run_id: str, start: int, count: int) -> Timeline:
-    """Up to `count` entries from position `start`. Raises RunNotFound, RunExpired, LogCorrupted,
-    InvalidConfig.
+    """Return up to `count` log entries, starting at position `start`.
+
+    Raises RunNotFound, RunExpired, LogCorrupted or InvalidConfig.
     """
-    if start < 0 or not 1 <= count <= TIMELINE_ENTRIES_MAX:
+    if start < 0 or not 1 <= count <= MAX_TIMELINE_ENTRIES:
         raise InvalidConfig(
-            f"a page of a timeline has 1 to {TIMELINE_ENTRIES_MAX} entries from a position on, "
-            f"not {count} from {start}"
+            f"start must not be negative and count must be 1 to {MAX_TIMELINE_ENTRIES}, got "
+            f"{start} and {count}."
         )
-    await refuse_absent(logs, run_id)
+    await require_run(logs, run_id)
     plan = plan_of((await logs.first_record(run_id)).plan)
     stored = await logs.store.read(run_id, start, count + 1)
     opened = [
@@ -604,20 +674,16 @@ async def timeline(logs: RunLogs, run_id: str, start: int, count: int) -> Timeli
 
 
 def entry_view(plan: Plan, position: int, record: Record) -> EntryView:
-    """One record of a run with this plan. Raises LogCorrupted for a step that the plan does not
-    have.
-    """
-    kind, tell = _ENTRIES[type(record)]
+    """Convert a record to its view. Raises LogCorrupted if it refers to an unknown step."""
+    kind, describe = _ENTRIES[type(record)]
     subject = getattr(record, "certificate", None) or record
     step = getattr(record, "suspect", getattr(subject, "step", -1))
     try:
-        more: dict[str, Any] = tell(plan, record)
+        more: dict[str, Any] = describe(plan, record)
         name = _name(plan, step)
     except IndexError:
-        what = (
-            f"record {position} is about a step that the pipeline {plan.spec.name!r} does not have"
-        )
-        raise LogCorrupted(what, index=position) from None
+        what = f"record {position} refers to a step that pipeline {plan.spec.name!r} does not have"
+        raise LogCorrupted(problem, index=position) from None
     cost = getattr(record, "cost", None)
     return EntryView(
         position=position,
@@ -721,14 +787,14 @@ def _forgotten(_: Plan, record: CallsForgotten) -> dict[str, Any]:
 def _rolled_back(plan: Plan, record: RolledBack) -> dict[str, Any]:
     names = ", ".join(_name(plan, step) for step, _ in record.removed)
     return {
-        "detail": f"removed {names}; accused by {_name(plan, record.accuser)}",
+        "detail": f"removed {names}; blamed by {_name(plan, record.accuser)}",
         "verdict": verdict_view(verdict_in(record)),
     }
 
 
 def _cleared(plan: Plan, record: SuspectCleared) -> dict[str, Any]:
     return {
-        "detail": f"confirmed; accused by {_name(plan, record.accuser)}",
+        "detail": f"passed verification again; blamed by {_name(plan, record.accuser)}",
         "verdict": verdict_view(record.certificate),
     }
 
@@ -758,15 +824,15 @@ def _finished(_: Plan, record: RunFinished) -> dict[str, Any]:
 
 
 def _reopened(plan: Plan, record: RunReopened) -> dict[str, Any]:
-    anew = ", ".join(plan.name(step) for step in record.steps)
-    said = [
+    restarted = ", ".join(plan.name(step) for step in record.steps)
+    details = [
         f"by {record.by}" if record.by else "",
-        f"{anew} starts again" if anew else "",
-        "with another budget" if record.budget else "",
+        f"{restarted} starts again" if restarted else "",
+        "with a new budget" if record.budget else "",
     ]
     return {
         "detail": ", ".join(
-            filter(None, [*said, "without replaying calls" if record.is_fresh else ""])
+            filter(None, [*details, "without replaying calls" if record.is_fresh else ""])
         )
     }
 

@@ -1,5 +1,6 @@
-"""The HTTP API and the monitor of a store: one application, for uvicorn and for Ray Serve. Needs
-the extra `serve`.
+"""The HTTP API and the web monitor, as one application for uvicorn or Ray Serve.
+
+This package requires the `serve` extra.
 """
 
 from __future__ import annotations

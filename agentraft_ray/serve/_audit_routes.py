@@ -10,8 +10,8 @@ from pydantic import BaseModel, ConfigDict
 
 from agentraft_ray.evaluation._batch_audit import AuditItem, BatchAudit
 from agentraft_ray.evaluation._sampling import AuditEstimate, Judgment
-from agentraft_ray.serve._auth import refuse_pipeline
-from agentraft_ray.serve._routes import InTurn, Operator, Reader, Serving
+from agentraft_ray.serve._auth import check_pipeline_access
+from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
 from agentraft_ray.serve._schemas import RunId, problems
 
 __all__ = ["audit_router"]
@@ -22,7 +22,7 @@ audit_router = APIRouter(
     prefix="/v1/batches/{name}/audit", tags=["batches"], responses=problems(404)
 )
 
-_Name = Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="the name of a batch")]
+_Name = Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="The name of the batch.")]
 
 
 class AuditLabel(BaseModel):
@@ -36,8 +36,9 @@ class AuditLabel(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class AuditView:
-    """The estimate, also as `text`, and the next output to label. They are null or empty until a
-    sample has been drawn.
+    """The estimated error rate, also as `text`, and the next output to label.
+
+    All fields are null or empty until a sample has been drawn.
     """
 
     estimate: AuditEstimate | None = None
@@ -45,34 +46,37 @@ class AuditView:
     next: AuditItem | None = None
 
 
-async def _changeable(name: _Name, services: Serving, who: Operator) -> BatchAudit:
+async def _writable_audit(name: _Name, services: Serving, who: Operator) -> BatchAudit:
     if who.pipelines:
-        refuse_pipeline(who, (await services.client.batch(name).status(refresh=False)).pipeline)
+        check_pipeline_access(
+            who, (await services.client.batch(name).status(refresh=False)).pipeline
+        )
     return BatchAudit(services.client, name)
 
 
-_Changeable = Annotated[BatchAudit, Depends(_changeable)]
+_WritableAudit = Annotated[BatchAudit, Depends(_writable_audit)]
 
 
 @audit_router.get("", response_model=AuditView)
-async def read_audit(name: _Name, services: Serving, _: Reader, __: InTurn) -> AuditView:
+async def read_audit(name: _Name, services: Serving, _: Reader, __: HeavySlot) -> AuditView:
     """Return the measured error rate of a batch, and the next output to label."""
     audit = BatchAudit(services.client, name)
     return await _view(audit) if await audit.is_drawn() else AuditView()
 
 
 @audit_router.post("", response_model=AuditView)
-async def draw_audit_sample(audit: _Changeable, _: InTurn, again: bool = False) -> AuditView:
-    """Draw a sample of the rows that have succeeded, unless there is one. `again` replaces it, and
-    keeps the labels.
+async def draw_audit_sample(audit: _WritableAudit, _: HeavySlot, again: bool = False) -> AuditView:
+    """Draw a sample of the successful rows, unless a sample exists.
+
+    With `again`, the existing sample is replaced and its labels are kept.
     """
     await audit.draw(again=again)
     return await _view(audit)
 
 
 @audit_router.post("/labels", response_model=AuditView)
-async def label_audited_output(body: AuditLabel, audit: _Changeable, _: InTurn) -> AuditView:
-    """Record whether a sampled output is right. The last label counts."""
+async def label_audited_output(body: AuditLabel, audit: _WritableAudit, _: HeavySlot) -> AuditView:
+    """Record whether a sampled output is correct. A new label replaces an earlier one."""
     await audit.label(body.run_id, body.label)
     return await _view(audit)
 
@@ -82,16 +86,16 @@ async def _view(audit: BatchAudit) -> AuditView:
     if item is not None:
         item = replace(
             item,
-            given=_shown(item.given),
-            effects=tuple(map(_shown, item.effects)),
-            output=_shown(item.output),
+            given=_truncated(item.given),
+            effects=tuple(map(_truncated, item.effects)),
+            output=_truncated(item.output),
         )
     return AuditView(estimate, str(estimate), item)
 
 
-def _shown(text: str) -> str:
+def _truncated(text: str) -> str:
     rest = (
-        f"\n[{len(text) - _MAX_CHARS:,} more characters are on the page of the run]"
+        f"\n[{len(text) - _MAX_CHARS:,} more characters are shown on the run's page]"
         if len(text) > _MAX_CHARS
         else ""
     )

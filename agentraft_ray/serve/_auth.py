@@ -1,7 +1,6 @@
-"""Authentication and authorization: bearer tokens with scopes, and the rule for who may approve
-what.
+"""Authentication with scoped bearer tokens, and the rules for who may approve.
 
-Only the digests of tokens are kept, so a reader of the file cannot use them.
+Only the digests of tokens are stored, so reading the tokens file does not reveal them.
 """
 
 from __future__ import annotations
@@ -30,9 +29,9 @@ __all__ = [
     "Tokens",
     "answer",
     "approve",
+    "check_pipeline_access",
     "new_token",
     "read_tokens",
-    "refuse_pipeline",
 ]
 
 Scope = Literal["read", "submit", "operate"]
@@ -45,10 +44,13 @@ _TOKEN_BYTES = 32
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A client and its permissions: read = read runs, submit = start them, operate = approve, deny,
-    cancel and fork them.
+    """An authenticated client and its permissions.
 
-    `pipelines` = those whose runs it may start and decide about; none of them means all.
+    Attributes:
+        name: The name of the token or user.
+        scopes: "read" allows reading runs, "submit" allows starting them, and "operate" allows
+            approving, denying, cancelling and forking them.
+        pipelines: The pipelines whose runs the client may start and operate. Empty means all.
     """
 
     name: str
@@ -56,23 +58,23 @@ class Principal:
     pipelines: frozenset[str] = frozenset()
 
     def named(self, name: str) -> Principal | None:
-        """The person of that name, with the same rights; None for what is no name.
+        """Return a principal with the same permissions for a user, or None for an invalid name.
 
-        In lower case: where people sign in as ANN as well as ann, they are still one person.
+        The name is converted to lower case, so that ANN and ann count as the same reviewer.
         """
         return replace(self, name=name.lower()) if _NAME.fullmatch(name) else None
 
     def may_use(self, pipeline: str) -> bool:
-        """Whether he may start runs of a pipeline, and decide about them."""
+        """Return True if the client may start and operate runs of a pipeline."""
         return not self.pipelines or pipeline in self.pipelines
 
 
 VISITOR = Principal("visitor", frozenset())
-"""Who asks for a page, which takes no scope."""
+"""The principal for requests for the monitor's static files, which need no token."""
 
 
 class Tokens:
-    """The tokens of a server."""
+    """The access tokens that a server accepts."""
 
     def __init__(self, known: Iterable[tuple[bytes, Principal]]) -> None:
         self._known = tuple(known)
@@ -82,11 +84,11 @@ class Tokens:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Whose they are."""
+        """The names of the tokens."""
         return tuple(principal.name for _, principal in self._known)
 
     def find(self, presented: str) -> Principal | None:
-        """Whose token that is. Takes as long for a wrong one as for any right one."""
+        """Return the principal of a token, or None. The comparison takes constant time."""
         asked = hashlib.sha256(presented.encode("utf-8", "surrogateescape")).digest()
         found: Principal | None = None
         for digest, principal in self._known:
@@ -96,26 +98,26 @@ class Tokens:
 
 
 def read_tokens(text: str, where: str) -> Tokens:
-    """Tokens from lines of
-    ``NAME SCOPES SHA256 [PIPELINES]`` (scopes and pipelines with commas between); ``#`` begins a
-    comment.
+    """Parse the contents of a tokens file.
 
-    Raises InvalidConfig.
+    Each line is
+    ``NAME SCOPES SHA256 [PIPELINES]``, with comma-separated scopes and pipelines. ``#`` starts a
+    comment. Raises InvalidConfig if a line is invalid or there are no tokens.
     """
     known: list[tuple[bytes, Principal]] = []
     for number, line in enumerate(text.splitlines(), 1):
-        words = line.partition("#")[0].split()
-        if not words:
+        fields = line.partition("#")[0].split()
+        if not fields:
             continue
         name, scopes, digest, pipelines = (
-            (*words, "")[:4] if len(words) in {3, 4} else ("", "", "", "")
+            (*fields, "")[:4] if len(fields) in {3, 4} else ("", "", "", "")
         )
         wanted = frozenset(scope for scope in SCOPES if scope in scopes.split(","))
         match = _DIGEST.fullmatch(digest)
         if match is None or not _NAME.fullmatch(name) or len(wanted) != len(set(scopes.split(","))):
             raise InvalidConfig(
-                f"{where}, line {number}: a token is NAME SCOPES SHA256 [PIPELINES], with scopes "
-                f"of {', '.join(SCOPES)}"
+                f"{where}, line {number}: a token must be NAME SCOPES SHA256 [PIPELINES], with "
+                f"scopes from {', '.join(SCOPES)}."
             )
         known.append(
             (
@@ -124,19 +126,22 @@ def read_tokens(text: str, where: str) -> Tokens:
             )
         )
     if not known:
-        raise InvalidConfig(f"{where} holds no token; `agentraft serve --new-token NAME` makes one")
+        raise InvalidConfig(
+            f"{where} contains no tokens. Create one with `agentraft serve --new-token NAME`."
+        )
     return Tokens(known)
 
 
 def new_token(name: str, scopes: Iterable[str] = SCOPES) -> tuple[str, str]:
-    """A new secret, and the line for the file of tokens that makes it known. Raises InvalidConfig
-    for a name or scope that cannot be.
+    """Generate a token, and return the secret and its line for the tokens file.
+
+    Raises InvalidConfig if the name or a scope is invalid.
     """
     wanted = list(scopes)
     if not _NAME.fullmatch(name) or not wanted or set(wanted) - set(SCOPES):
         raise InvalidConfig(
-            "a token has a name of 1 to 128 of A-Z a-z 0-9 . _ @ + - and scopes of "
-            f"{', '.join(SCOPES)}"
+            "A token must have a name of 1 to 128 characters from A-Z a-z 0-9 . _ @ + -, and "
+            f"scopes from {', '.join(SCOPES)}."
         )
     secret = "art_" + secrets.token_urlsafe(_TOKEN_BYTES)
     return secret, f"{name} {','.join(wanted)} sha256:{hashlib.sha256(secret.encode()).hexdigest()}"
@@ -144,9 +149,15 @@ def new_token(name: str, scopes: Iterable[str] = SCOPES) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Approval:
-    """An approval as the function of `approvers` sees it. `by` = who asks; `output` = plain data,
-    None for a step that asks to run, and ``{"question": ..., "answer": ...}`` for an answer to a
-    question of a step.
+    """An approval request, as passed to the function in the `approvers` setting.
+
+    Attributes:
+        by: The name of the reviewer.
+        run_id: The id of the run.
+        pipeline: The name of the pipeline.
+        step: The name of the step.
+        output: The output as plain data, None for the start of a step, or
+            ``{"question": ..., "answer": ...}`` for the answer to a question.
     """
 
     by: str
@@ -157,9 +168,15 @@ class Approval:
 
 
 class Approvers:
-    """`rule` = how many people must approve, or
-    ``module:function``, which is called with the `Approval` and returns that number, or raises
-    PermissionError with the reason why this person may not. Raises InvalidConfig.
+    """The rule for how many reviewers must approve.
+
+    Args:
+        rule: A number, or the import path
+            ``module:function`` of a function that takes an `Approval` and returns the number. The
+            function may raise PermissionError to reject the reviewer.
+
+    Raises:
+        InvalidConfig: The rule is neither a positive integer nor a function.
     """
 
     def __init__(self, rule: int | str) -> None:
@@ -168,11 +185,12 @@ class Approvers:
         )
         if not callable(self._rule) and (not isinstance(self._rule, int) or self._rule < 1):
             raise InvalidConfig(
-                f"approvers={rule!r} is neither a number of people nor a function that returns one"
+                "approvers must be a positive integer or the import path of a function, got "
+                f"{rule!r}."
             )
 
     async def needed(self, approval: Approval) -> int:
-        """How many people must approve this. Raises Refusal."""
+        """Return the number of reviewers required. Raises Refusal if this reviewer is rejected."""
         if not callable(self._rule):
             return self._rule
         try:
@@ -183,8 +201,7 @@ class Approvers:
             ) from None
         if not isinstance(needed, int) or needed < 1:
             raise InvalidConfig(
-                f"the function of approvers returned {needed!r:.100}; it returns how many people "
-                "must approve"
+                f"The approvers function must return a positive integer, got {needed!r:.100}."
             )
         return needed
 
@@ -200,28 +217,32 @@ async def approve(
     digest: str,
     command_id: str,
 ) -> int:
-    """Approve what waits at a step, as soon as enough people have; how many are missing. Raises
-    Refusal, and as `Client.approve` does.
+    """Record a reviewer's approval, and approve the step once enough reviewers agree.
+
+    Return the number of approvals that are still missing. Raises Refusal and the errors of
+    `Client.approve`.
     """
-    # And only about this one the rule is asked.
-    output, about = await client.awaited(run_id, step, digest)
+    # Pin the output's digest, so that the approval applies only to the output that the rule saw.
+    output, pinned_digest = await client.awaited(run_id, step, digest)
     pipeline = (await client.summary(run_id)).pipeline
     needed = await approvers.needed(
         Approval(by=by, run_id=run_id, pipeline=pipeline, step=step, output=output)
     )
     if needed > 1:
-        people = await client.endorse(
+        reviewers = await client.endorse(
             run_id,
             step,
             by=by,
             note=note,
-            digest=about,
+            digest=pinned_digest,
             command_id=command_id and f"{command_id}-endorse",
         )
-        missing = needed - len({person.casefold() for person in people})
+        missing = needed - len({reviewer.casefold() for reviewer in reviewers})
         if missing > 0:
             return missing
-    await client.approve(run_id, step, by=by, note=note, digest=about, command_id=command_id)
+    await client.approve(
+        run_id, step, by=by, note=note, digest=pinned_digest, command_id=command_id
+    )
     return 0
 
 
@@ -229,24 +250,23 @@ async def answer(
     client: Client,
     approvers: Approvers,
     run_id: str,
-    said: str,
+    response: str,
     *,
     question: str,
     who: Principal,
     command_id: str,
 ) -> int:
-    """Answer a question of a run or of its child runs once enough humans give the same answer.
-    Return how many are still missing.
+    """Record a reviewer's answer, and submit it once enough reviewers give the same answer.
 
-    The rules are those of the run that asks, so answering through a parent allows nothing that
-    answering the child would not. Raises as `approve` does.
+    Return the number of answers that are still missing. The rules of the run that asked apply, so
+    answering through a parent run grants no extra permissions. Raises the errors of `approve`.
     """
     if await client.has_command(run_id, command_id):
         return 0
     asked = await client.question(run_id, question)
     pipeline = (await client.summary(asked.run_id)).pipeline
-    refuse_pipeline(who, pipeline)
-    output = {"question": asked.question, "answer": said}
+    check_pipeline_access(who, pipeline)
+    output = {"question": asked.question, "answer": response}
     needed = await approvers.needed(
         Approval(
             by=who.name, run_id=asked.run_id, pipeline=pipeline, step=asked.step, output=output
@@ -254,22 +274,22 @@ async def answer(
     )
     if needed > 1:
         endorsement = command_id and f"{command_id}-endorse"
-        people = await client.endorse_answer(
-            asked.run_id, said, question=asked.digest, by=who.name, command_id=endorsement
+        reviewers = await client.endorse_answer(
+            asked.run_id, response, question=asked.digest, by=who.name, command_id=endorsement
         )
-        missing = needed - len({person.casefold() for person in people})
+        missing = needed - len({reviewer.casefold() for reviewer in reviewers})
         if missing > 0:
             return missing
-    await client.answer_exactly(run_id, asked, said, by=who.name, command_id=command_id)
+    await client.answer_exactly(run_id, asked, response, by=who.name, command_id=command_id)
     return 0
 
 
-def refuse_pipeline(who: Principal, pipeline: str) -> None:
+def check_pipeline_access(who: Principal, pipeline: str) -> None:
     """Raise Refusal if the client's token is restricted to other pipelines."""
     if not who.may_use(pipeline):
         raise Refusal(
             403,
             "pipeline",
-            f"token {who.name!r} is for runs of {', '.join(sorted(who.pipelines))}, not of "
-            f"{pipeline!r:.200}",
+            f"token {who.name!r} is restricted to the pipelines "
+            f"{', '.join(sorted(who.pipelines))}, got {pipeline!r:.200}.",
         )

@@ -1,5 +1,6 @@
-"""Sorted pages of a batch's rows, and its failures by cause. Memory does not depend on the number
-of rows.
+"""Sorted pages of a batch's rows, and its failures grouped by cause.
+
+Memory use does not depend on the number of rows.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _MAX_CAUSES = 50
 _MAX_FIELDS = 20
 _MAX_NAME_CHARS = 100
 _MAX_VALUE_CHARS = 500
-_MAX_READS = 8  # logs at a time; the inputs of a row can be large
+_MAX_READS = 8  # Concurrent log reads. The inputs of a row can be large.
 
 _SORT_KEYS: dict[RowSort, Callable[[Entry], Any]] = {
     "position": lambda _: 0,
@@ -94,7 +95,7 @@ class RowPage(BaseModel):
 
 
 class CauseGroup(BaseModel):
-    """The rows with one status and cause. `example` is the reason of the first."""
+    """The rows with the same status and cause. `example` is the first row's reason."""
 
     status: RowStatus
     cause: str
@@ -110,7 +111,7 @@ class CausePage(BaseModel):
 
 
 class BatchPages(AsyncBatch):
-    """A batch as the HTTP API reads it."""
+    """A batch with the paginated queries that the HTTP API needs."""
 
     def __init__(self, client: Client, name: str) -> None:
         super().__init__(client, name)
@@ -136,7 +137,7 @@ class BatchPages(AsyncBatch):
     async def selection(
         self, filters: RowFilter, among: Collection[RowStatus], start: int, limit: int
     ) -> list[tuple[Entry, str | None]]:
-        """Return the first selected rows from a position on, each with the id of its run."""
+        """Return up to `limit` selected rows from position `start`, each with its run id."""
         table, found = BatchTable(self._reader.logs, self.name), list[Entry]()
         async with contextlib.aclosing(
             self._select(table, filters, among, start=start, refreshes=False)
@@ -184,8 +185,9 @@ class BatchPages(AsyncBatch):
         after: int | None,
         limit: int,
     ) -> list[Entry]:
-        """Read every selected row, and keep the first `limit`. There is no index to maintain while
-        the batch runs.
+        """Scan every selected row, and return the first `limit` in sorted order.
+
+        Scanning avoids maintaining an index while the batch runs.
         """
 
         def key(entry: Entry) -> tuple[Any, int]:
@@ -236,7 +238,7 @@ class BatchPages(AsyncBatch):
             await self._add_from_log(row, table, entry)
         except StoreError:
             raise
-        except AgentRaftError:  # the run has expired, is being created, or was decided meanwhile
+        except AgentRaftError:  # The run has expired, is being created, or was just reviewed.
             pass
         return row
 

@@ -1,5 +1,6 @@
-"""The routes under ``/v1/batches``. An action on a row obeys the rules for the same action on its
-run.
+"""The routes under ``/v1/batches``.
+
+An action on a row follows the same rules as that action on the row's run.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from pydantic import BaseModel, ConfigDict, Field
 from agentraft_ray.batch import BatchState, PauseKind, RowFilter, RowStatus
 from agentraft_ray.batch._table import Entry
 from agentraft_ray.errors import AgentRaftError, StoreError
-from agentraft_ray.serve._auth import Principal, approve, refuse_pipeline
+from agentraft_ray.serve._auth import Principal, approve, check_pipeline_access
 from agentraft_ray.serve._batch_pages import BatchCostView, BatchPages, CausePage, RowPage, RowSort
 from agentraft_ray.serve._routes import (
+    HeavySlot,
     IdempotencyKey,
-    InTurn,
     Operator,
     Reader,
     Serving,
@@ -30,7 +31,7 @@ from agentraft_ray.serve._services import Services
 __all__ = ["batch_router"]
 
 _MAX_POSITION = 10_000_000_000
-_MAX_ROWS = 200  # of a page, and of one request for an action
+_MAX_ROWS = 200  # For one page, and for one action request.
 _MAX_CAUSE_CHARS = 1_000
 
 Position = Annotated[int, Field(ge=0, le=_MAX_POSITION, strict=True)]
@@ -65,8 +66,9 @@ class BatchView(BaseModel):
 
 
 class RowSelection(BaseModel):
-    """The rows for an action, which must match every given field. At least one of `positions`,
-    `status` and `cause` is required.
+    """The rows for an action, which must match every given field.
+
+    At least one of `positions`, `status` and `cause` is required.
     """
 
     model_config = ConfigDict(extra="forbid")
@@ -74,7 +76,7 @@ class RowSelection(BaseModel):
     positions: list[Position] | None = Field(None, max_length=_MAX_ROWS)
     status: list[RowStatus] | None = Field(None, max_length=10)
     cause: str | None = Field(None, max_length=_MAX_CAUSE_CHARS)
-    start: Position = Field(0, description="`next` of the previous response")
+    start: Position = Field(0, description="The `next` value of the previous response.")
 
 
 class RowApproval(RowSelection):
@@ -83,7 +85,7 @@ class RowApproval(RowSelection):
     digests: list[Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]] | None = Field(
         None,
         max_length=_MAX_ROWS,
-        description="if given, an output is approved only if it has one of these digests",
+        description="If given, an output is approved only if it has one of these digests.",
     )
     note: str = Field("", max_length=2_000)
 
@@ -96,8 +98,9 @@ class SkippedRow(BaseModel):
 
 
 class RowsChanged(BaseModel):
-    """The result of an action on up to 200 rows. Unless `next` is null, repeat the request with it
-    as `start`.
+    """The result of an action on up to 200 rows.
+
+    If `next` is not null, repeat the request with that value as `start`.
     """
 
     rows: int
@@ -130,7 +133,8 @@ async def get_batch(
         bool,
         Query(
             description=(
-                "first check the runs of the rows that have not succeeded, which takes longer"
+                "Whether to first check the runs of the rows that have not succeeded. This is "
+                "slower."
             )
         ),
     ] = False,
@@ -143,31 +147,38 @@ async def get_batch(
 
 
 @batch_router.get("/{name}/causes", response_model=CausePage, responses=problems(404))
-async def get_batch_causes(_: InTurn, batch: NamedBatch) -> CausePage:
+async def get_batch_causes(_: HeavySlot, batch: NamedBatch) -> CausePage:
     """Return the waiting, failed and cancelled rows grouped by cause, most frequent first."""
     return await batch.cause_page()
 
 
 @batch_router.get("/{name}/rows", response_model=RowPage, responses=problems(404))
 async def list_batch_rows(
-    _: InTurn,
+    _: HeavySlot,
     batch: NamedBatch,
     status: Annotated[list[RowStatus] | None, Query()] = None,
     cause: Annotated[str | None, Query(max_length=_MAX_CAUSE_CHARS)] = None,
     row_id: Annotated[
-        str | None, Query(alias="id", max_length=2_000, description="the exact id of a row")
+        str | None, Query(alias="id", max_length=2_000, description="The exact id of a row.")
     ] = None,
     sort: Annotated[
-        RowSort, Query(description="any order but ascending `position` reads all selected rows")
+        RowSort,
+        Query(
+            description=(
+                "The sort key. Any order except ascending `position` reads all selected rows."
+            )
+        ),
     ] = "position",
     descending: bool = False,
     after: Annotated[
-        int | None, Query(ge=0, le=_MAX_POSITION, description="`next` of the previous page")
+        int | None,
+        Query(ge=0, le=_MAX_POSITION, description="The `next` value of the previous page."),
     ] = None,
     limit: Annotated[int, Query(ge=1, le=_MAX_ROWS)] = 50,
 ) -> RowPage:
-    """Return a page of rows with their inputs and outputs. A row that changes between two requests
-    may move to another page.
+    """Return a page of rows with their inputs and outputs.
+
+    A row that changes between two requests may move to another page.
     """
     filters = RowFilter(
         status=status or None, cause=cause, ids=None if row_id is None else [row_id]
@@ -181,11 +192,10 @@ async def list_batch_rows(
 async def retry_batch_rows(
     who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
 ) -> RowsChanged:
-    """Queue failed, cancelled and waiting rows to run again. An output or question that waits for a
-    human is discarded.
+    """Queue failed, cancelled and waiting rows to run again.
 
-    The process that is running the batch starts them within its limits. If there is none, the next
-    `agentraft batch run` does.
+    An output or question that is waiting for a human is discarded. The process that is running the
+    batch starts the rows within its limits. If there is none, the next `agentraft batch run` does.
     """
     positions: list[int] = []
 
@@ -207,9 +217,7 @@ async def retry_batch_rows(
 async def cancel_batch_rows(
     who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving
 ) -> RowsChanged:
-    """Cancel rows that have not ended. Rows of the input that the batch has not read yet are not
-    affected.
-    """
+    """Cancel rows that have not ended. Input rows that have not been read are unaffected."""
     runs: dict[int, str | None] = {}
 
     async def collect(entry: Entry, run_id: str | None) -> None:
@@ -235,8 +243,9 @@ async def approve_batch_rows(
     services: Serving,
     idempotency_key: IdempotencyKey = None,
 ) -> RowsChanged:
-    """Approve the outputs and step starts that rows wait for, under the server's rules for
-    approvers. Questions are not answered.
+    """Approve the outputs and step starts that rows are waiting on.
+
+    The server's `approvers` rule applies. Questions are not answered.
     """
     client = services.client
 
@@ -246,17 +255,17 @@ async def approve_batch_rows(
         run = await client.view(run_id, steps_count=0)
         waits = [wait for wait in (*run.waits, *run.child_waits) if wait.about != "question"]
         if not waits:
-            return "The row waits for no approval."
+            return "The row is not waiting for an approval."
         waits = [
             wait
             for wait in waits
             if selection.digests is None or not wait.digest or wait.digest in selection.digests
         ]
         if not waits:
-            return "The output that waits is not the one that was displayed."
+            return "The waiting output differs from the one that was displayed."
         missing = 0
         for wait in waits:
-            refuse_pipeline(who, (await client.summary(wait.run_id)).pipeline)
+            check_pipeline_access(who, (await client.summary(wait.run_id)).pipeline)
             command_id = key_id(who, idempotency_key, "approve", wait.run_id, wait.step)
             details = {
                 "by": who.name,
@@ -282,8 +291,9 @@ async def _for_each(
     among: Collection[RowStatus],
     act: Callable[[Entry, str | None], Awaitable[str | None]],
 ) -> RowsChanged:
-    """Call `act` with each selected row that the client may decide about. It returns the reason for
-    skipping the row, or None.
+    """Call `act` for each selected row that the client is allowed to operate.
+
+    `act` returns None, or the reason why it skipped the row.
     """
     filters = RowFilter(
         positions=selection.positions, status=selection.status, cause=selection.cause
@@ -292,7 +302,7 @@ async def _for_each(
         raise Refusal(
             422, "invalid", "The request must select rows with positions, status or cause."
         )
-    refuse_pipeline(who, (await batch.status(refresh=False)).pipeline)
+    check_pipeline_access(who, (await batch.status(refresh=False)).pipeline)
     skipped = []
     async with services.heavy.one(who.name):
         rows = await batch.selection(filters, among, selection.start, _MAX_ROWS + 1)
@@ -300,7 +310,7 @@ async def _for_each(
             try:
                 # An earlier pipeline of the batch may have had another name.
                 if who.pipelines and run_id is not None:
-                    refuse_pipeline(who, (await services.client.summary(run_id)).pipeline)
+                    check_pipeline_access(who, (await services.client.summary(run_id)).pipeline)
                 reason = await act(entry, run_id)
             except StoreError:
                 raise

@@ -1,4 +1,4 @@
-"""A cluster executes the runs that a server accepts."""
+"""The host that executes a server's runs on a cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._protocol.plan import PlanSpec
 from agentraft_ray._runtime.definitions import definition_in, document_name
-from agentraft_ray.actors.breaker.actor import standings_in
+from agentraft_ray.actors.breaker.actor import statuses_in
 from agentraft_ray.client import Client
 from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.cluster._cluster import Cluster
@@ -23,21 +23,21 @@ from agentraft_ray.serve._services import (
     Opening,
     Services,
     breaker_views,
+    check_distinct_fingerprints,
     not_served,
-    refuse_alike,
 )
 from agentraft_ray.serve.settings import ServeSettings
 
-__all__ = ["ClusterHost", "opened_on_cluster"]
+__all__ = ["ClusterHost", "cluster_services"]
 
 _log = logging.getLogger("agentraft_ray")
 
 
 class ClusterHost:
-    """See `Host`. `coordinators` = what may be submitted, by name.
+    """A `Host` that executes runs on a cluster.
 
-    The cluster resumes their runs without an owner when the host opens, and then every `adopt_s`
-    seconds.
+    `coordinators` maps the names of the served pipelines to their coordinators. The cluster adopts
+    their ownerless runs when the host opens, and then every `adopt_s` seconds.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class ClusterHost:
         self._adopter: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """See `Host.open`."""
+        """Start adopting runs that have no owner."""
         if self._coordinators:
             self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
 
@@ -73,17 +73,17 @@ class ClusterHost:
             await asyncio.sleep(self._adopt_s)
 
     async def close(self) -> None:
-        """See `Host.close`. The runs continue on the cluster."""
+        """Stop adopting runs. Runs in progress continue on the cluster."""
         if self._adopter is not None:
             self._adopter.cancel()
             await asyncio.wait([self._adopter])
 
     def plans(self) -> Mapping[str, PlanSpec]:
-        """See `Host.plans`."""
+        """Return the plans of the served pipelines, by name."""
         return {name: one.compiled.plan.spec for name, one in self._coordinators.items()}
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
-        """See `Host.start`."""
+        """Submit a run to the cluster, and return whether it was newly created."""
         known = self._coordinators.get(name)
         if known is None:
             raise not_served(name, self._coordinators)
@@ -92,9 +92,9 @@ class ClusterHost:
         )
 
     async def resume(self, run_id: str) -> bool:
-        """See `Host.resume`."""
+        """Resume a run on the cluster."""
         plan = await self._client.logs.admitted_plan(run_id)
-        # Started by a script: the cluster needs its definition.
+        # A run that a script started may have no stored definition, which the cluster needs.
         if await definition_in(self._client.store, plan) is None:
             for known in self._coordinators.values():
                 if known.compiled.plan.fingerprint == plan.fingerprint:
@@ -104,22 +104,24 @@ class ClusterHost:
         await self._cluster.background.wait(self._cluster.wake(run_id))
         return True
 
-    async def look(self, run_id: str) -> None:
-        """See `Host.look`."""
+    async def wake(self, run_id: str) -> None:
+        """Resume a run that has received a command, unless it has a live owner."""
         meta = await self._client.logs.meta(run_id)
         if meta.status != "finished" and not await self._client.store.lease_alive(meta.token.owner):
             await self.resume(run_id)
 
     async def breakers(self) -> list[BreakerView]:
-        """See `Host.breakers`; from the cluster's latest snapshot."""
+        """Return the breakers' states from the cluster's latest snapshot."""
         document = await self._client.store.document(f"breakers:{self._cluster.name}")
         now = time.time()
-        return breaker_views(standings_in(document, now) if document is not None else {}, now)
+        return breaker_views(statuses_in(document, now) if document is not None else {}, now)
 
 
-def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Opening:
-    """Runs are driven by the deployment that `place` names: it is joined where it runs, else
-    launched, and then ends with the server.
+def cluster_services(settings: ServeSettings, cluster_settings: ClusterSettings) -> Opening:
+    """Return an `Opening` whose runs execute on the configured cluster.
+
+    The server joins the deployment if it is running. Otherwise it launches the deployment, which
+    then stops with the server.
     """
     if settings.max_runs != ServeSettings.model_fields["max_runs"].default:
         raise InvalidConfig(
@@ -129,7 +131,9 @@ def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Openin
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
-        given = {name: getattr(place, name) for name in place.model_fields_set}
+        given = {
+            name: getattr(cluster_settings, name) for name in cluster_settings.model_fields_set
+        }
         cluster = await runtime_threads.run(lambda: Cluster.auto(**given))
         try:
             store = cluster.new_store()
@@ -155,5 +159,5 @@ def _coordinators(cluster: Cluster, settings: ServeSettings) -> dict[str, Coordi
         name: cluster.coordinator(one.path, one.verifier or None, one.run_settings(), None)
         for name, one in settings.pipelines.items()
     }
-    refuse_alike({name: coordinator.compiled for name, coordinator in found.items()})
+    check_distinct_fingerprints({name: coordinator.compiled for name, coordinator in found.items()})
     return found

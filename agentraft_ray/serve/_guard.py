@@ -1,6 +1,4 @@
-"""The guard in front of every route: authentication, allowed hosts and origins, and the limits of
-each client. Plain ASGI.
-"""
+"""ASGI middleware for authentication, host and origin checks, and per-client limits."""
 
 from __future__ import annotations
 
@@ -19,20 +17,20 @@ from agentraft_ray.serve._auth import VISITOR, Principal, Tokens
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Refusal, encoded
 from agentraft_ray.serve.settings import ServeSettings, is_loopback
 
-__all__ = ["SPARING", "Rates", "RequestGuard", "RequestSlots", "Shares", "room_for"]
+__all__ = ["LOG_RATE_LIMIT", "Rates", "RequestGuard", "RequestSlots", "Shares", "connection_limit"]
 
 _BODY_TIMEOUT_S = 30.0
-_BURST_S = 2.0  # a client may send the requests of this many seconds together
+_BURST_S = 2.0  # A client may send this many seconds' worth of requests in one burst.
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[MutableMapping[str, Any], Receive, Send], Awaitable[None]]
 
-_TOKEN_CHARS_MAX = 1_000
-_PIECE_BYTES = 65_536
+_MAX_TOKEN_CHARS = 1_000
+_CHUNK_BYTES = 65_536
 _API = "/v1/"
-_HEALTH = "/healthz"  # which probes ask for by address
+_HEALTH = "/healthz"  # Exempt from the host check, because probes connect by IP address.
 _SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
 _CONTENT = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src "
@@ -48,7 +46,7 @@ _HEADERS = (
 
 
 class RequestGuard:
-    """Wraps the application. Requests to ``/v1/`` need a token; the monitor's files do not."""
+    """Middleware that checks every request. Only requests to ``/v1/`` need a token."""
 
     def __init__(self, app: App, settings: ServeSettings, tokens: Tokens) -> None:
         self._app = app
@@ -57,7 +55,7 @@ class RequestGuard:
         self._rates = Rates(
             settings.requests_per_s, max(1, int(_BURST_S * settings.requests_per_s))
         )
-        self._in_flight = Shares(room_for(settings.max_connections), "requests")
+        self._in_flight = Shares(connection_limit(settings.max_connections), "requests")
         self._hosts = {
             "localhost",
             "127.0.0.1",
@@ -70,13 +68,13 @@ class RequestGuard:
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
-        if scope["type"] != "http":  # there are no web sockets here
+        if scope["type"] != "http":  # WebSockets are not supported.
             await send({"type": "websocket.close", "code": 1008})
             return
         with ExitStack() as taken:
-            await self._answer(scope, receive, send, taken)
+            await self._handle(scope, receive, send, taken)
 
-    async def _answer(
+    async def _handle(
         self, scope: MutableMapping[str, Any], receive: Receive, send: Send, taken: ExitStack
     ) -> None:
         is_api = _route(scope).startswith(_API)
@@ -86,82 +84,84 @@ class RequestGuard:
         }
         try:
             if self._settings.allowed_hosts and _route(scope) != _HEALTH:
-                self._check_place(scope["method"], headers)
+                self._check_host_and_origin(scope["method"], headers)
             principal = self._check_client(scope, headers) if is_api else VISITOR
             scope.setdefault("state", {})["principal"] = principal
             if is_api:
                 taken.enter_context(self._in_flight.one(principal.name))
             if scope["method"] not in _SAFE:
-                receive = await self._arrived(headers, receive)
+                receive = await self._read_body(headers, receive)
         except Refusal as refusal:
-            await _refuse(refusal, send)
+            await _send_problem(refusal, send)
             return
         await self._app(scope, receive, _with_headers(send, is_api=is_api))
 
     def _check_client(self, scope: MutableMapping[str, Any], headers: dict[str, str]) -> Principal:
-        """Who asks. Raises Refusal."""
+        """Authenticate and rate-limit a request, and return its principal. Raises Refusal."""
         scheme, _, presented = headers.get("authorization", "").partition(" ")
         principal = None
-        if scheme.lower() == "bearer" and 0 < len(presented) <= _TOKEN_CHARS_MAX:
+        if scheme.lower() == "bearer" and 0 < len(presented) <= _MAX_TOKEN_CHARS:
             principal = self._tokens.find(presented.strip())
-        # However often: no token can be guessed, and others may ask from the same address.
+        # Failed attempts are not rate-limited, because tokens cannot be guessed and other clients
+        # may share the address.
         if principal is None:
             raise Refusal(
                 401,
                 "no-token",
-                "send Authorization: Bearer TOKEN",
+                "Send a valid token in the header Authorization: Bearer TOKEN.",
                 {"www-authenticate": 'Bearer realm="agentraft"'},
             )
         if principal.name == self._settings.proxy_token:
-            principal = self._person(scope, principal)
+            principal = self._proxy_user(scope, principal)
         wait_s = self._rates.wait_s(principal.name)
         if wait_s:
-            detail = f"more than {self._settings.requests_per_s:g} requests/s; go slower"
+            detail = f"The limit is {self._settings.requests_per_s:g} requests/s. Retry later."
             raise Refusal(
                 429, "too-many", detail, {"retry-after": str(max(1, round(wait_s + 0.5)))}
             )
         return principal
 
-    def _person(self, scope: MutableMapping[str, Any], proxy: Principal) -> Principal:
-        """Who has signed in at a proxy. A second name beside the proxy's was added by the client."""
+    def _proxy_user(self, scope: MutableMapping[str, Any], proxy: Principal) -> Principal:
+        """Return the user whom a proxy has authenticated.
+
+        A request with several user headers is rejected, because the client may have added one.
+        """
         header = self._settings.proxy_header
         names = [
             value.decode("latin-1")
             for name, value in scope["headers"]
             if name.lower() == header.lower().encode()
         ]
-        person = proxy.named(names[0]) if len(names) == 1 else None
-        if person is None:
+        user = proxy.named(names[0]) if len(names) == 1 else None
+        if user is None:
             raise Refusal(
                 401,
                 "no-user",
-                f"the proxy must say in one header {header} who has signed in, in up to 128 of "
-                "A-Z a-z 0-9 . _ @ + -",
+                f"The proxy must send exactly one {header} header, with a user name of up to 128 "
+                "characters from A-Z a-z 0-9 . _ @ + -",
             )
-        return person
+        return user
 
-    def _check_place(self, method: str, headers: dict[str, str]) -> None:
-        """Refuse requests from pages of other sites, and for host names that are not ours."""
+    def _check_host_and_origin(self, method: str, headers: dict[str, str]) -> None:
+        """Reject requests for unknown host names, and cross-origin requests that change state."""
         host, origin = headers.get("host", ""), headers.get("origin")
         if _host_of(host) not in self._hosts:
             raise Refusal(
                 403,
                 "wrong-host",
-                "this server does not answer to that host name; allow it: --allow-host NAME",
+                "The request's host name is not allowed. Add it with --allow-host NAME.",
             )
         if origin is None or method in _SAFE:
             return
-        place = urlsplit(origin)
-        is_known = place.hostname in self._settings.allowed_hosts and not is_loopback(
-            place.hostname
+        origin_parts = urlsplit(origin)
+        is_known = origin_parts.hostname in self._settings.allowed_hosts and not is_loopback(
+            origin_parts.hostname
         )
-        if place.netloc != host and not is_known:
-            raise Refusal(403, "wrong-origin", "a page of another site may not decide about runs")
+        if origin_parts.netloc != host and not is_known:
+            raise Refusal(403, "wrong-origin", "Cross-origin requests must not change runs.")
 
-    async def _arrived(self, headers: dict[str, str], receive: Receive) -> Receive:
-        """The whole body, within its limits of bytes and time; what the application receives
-        instead.
-        """
+    async def _read_body(self, headers: dict[str, str], receive: Receive) -> Receive:
+        """Read the whole body within the size and time limits, and return a `receive` for it."""
         limit = self._settings.max_body_bytes
         declared = headers.get("content-length", "0")
         if not declared.isdecimal() or int(declared[:20]) > limit:
@@ -172,7 +172,7 @@ class RequestGuard:
                 while True:
                     message = await receive()
                     if message["type"] != "http.request":
-                        raise Refusal(400, "gone", "the client has gone")
+                        raise Refusal(400, "gone", "The client disconnected.")
                     body += message.get("body", b"")
                     if len(body) > limit:
                         raise _too_large(limit)
@@ -180,7 +180,7 @@ class RequestGuard:
                         break
         except TimeoutError:
             raise Refusal(
-                408, "too-slow", f"the request did not arrive within {_BODY_TIMEOUT_S:g} s"
+                408, "too-slow", f"The request did not arrive within {_BODY_TIMEOUT_S:g} s."
             ) from None
         is_delivered = False
 
@@ -196,12 +196,14 @@ class RequestGuard:
 
 def _too_large(limit: int) -> Refusal:
     return Refusal(
-        413, "too-large", f"a request may have {limit:,} bytes; pass references to larger inputs"
+        413,
+        "too-large",
+        f"The request body must be at most {limit:,} bytes. Pass references to larger inputs.",
     )
 
 
 def _route(scope: MutableMapping[str, Any]) -> str:
-    """The path as the application routes it: without the prefix under which it is mounted."""
+    """Return the request's path without the prefix under which the application is mounted."""
     path: str = scope["path"]
     prefix: str = scope.get("root_path", "")
     return path[len(prefix) :] if path.startswith(f"{prefix}/") else path
@@ -212,7 +214,7 @@ def _host_of(header: str) -> str:
     return name.removeprefix("[") if bracket else header.partition(":")[0]
 
 
-async def _refuse(refusal: Refusal, send: Send) -> None:
+async def _send_problem(refusal: Refusal, send: Send) -> None:
     body = encoded(refusal.problem)
     headers = [
         (b"content-type", PROBLEM_JSON.encode()),
@@ -233,24 +235,26 @@ def _with_headers(send: Send, *, is_api: bool) -> Send:
             if is_api and not any(name == b"cache-control" for name, _ in headers):
                 headers.append((b"cache-control", b"no-store"))
             message = {**message, "headers": headers}
-        elif len(body := message.get("body", b"")) > _PIECE_BYTES:
-            # A request is in progress until its client has read the answer.
-            for start in range(0, len(body) - _PIECE_BYTES, _PIECE_BYTES):
+        elif len(body := message.get("body", b"")) > _CHUNK_BYTES:
+            # Send in chunks, so that the request holds its slot until the client has read the
+            # response.
+            for start in range(0, len(body) - _CHUNK_BYTES, _CHUNK_BYTES):
                 await send(
-                    {**message, "body": body[start : start + _PIECE_BYTES], "more_body": True}
+                    {**message, "body": body[start : start + _CHUNK_BYTES], "more_body": True}
                 )
-            message = {**message, "body": body[start + _PIECE_BYTES :]}
+            message = {**message, "body": body[start + _CHUNK_BYTES :]}
         await send(message)
 
     return sending
 
 
-_CLIENTS_MAX = 10_000
+_MAX_CLIENTS = 10_000
 
 
-def room_for(max_connections: int) -> int:
-    """How many connections there may be: at most half of the files that this process may open, for
-    runs need files as well.
+def connection_limit(max_connections: int) -> int:
+    """Return the connection limit, capped at half of the process's open-file limit.
+
+    The other half is left for runs, which also open files.
     """
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return (
@@ -261,8 +265,9 @@ def room_for(max_connections: int) -> int:
 
 
 class Rates:
-    """A token bucket for every client: `burst` at once, `per_s` in the long run. The clients seen
-    last are remembered.
+    """A token-bucket rate limiter with one bucket for each recently seen client.
+
+    A client may send `burst` requests together, and `per_s` requests per second on average.
     """
 
     def __init__(
@@ -271,46 +276,49 @@ class Rates:
         self._per_s = per_s
         self._burst = burst
         self._clock = clock
-        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()  # (what is left, when)
+        # The remaining tokens and the time of the last update, by client.
+        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
 
     def wait_s(self, client: str) -> float:
-        """Take one; 0, or how long until there is one (then nothing was taken)."""
+        """Take a token and return 0, or return the seconds until a token is available."""
         now = self._clock()
         left, at = self._buckets.pop(client, (float(self._burst), now))
         left = min(self._burst, left + (now - at) * self._per_s)
         wait_s = 0.0 if left >= 1 else (1 - left) / self._per_s
         self._buckets[client] = (left if wait_s else left - 1, now)
-        if len(self._buckets) > _CLIENTS_MAX:
+        if len(self._buckets) > _MAX_CLIENTS:
             self._buckets.popitem(last=False)
         return wait_s
 
 
 class Shares:
-    """`total` places. A client gets a further one only while more are free than it has, so there is
-    always one for others.
+    """A pool of `total` slots that clients share fairly.
+
+    A client gets another slot only while more slots are free than it holds, so one client cannot
+    take them all.
     """
 
-    def __init__(self, total: int, what: str) -> None:
+    def __init__(self, total: int, resource_name: str) -> None:
         self._total = total
-        self._what = what
+        self._resource_name = resource_name
         self._taken: Counter[str] = Counter()
 
     @property
     def taken(self) -> int:
-        """How many are taken now."""
+        """The number of slots in use."""
         return self._taken.total()
 
     @contextmanager
     def one(self, client: str) -> Iterator[None]:
-        """Holds one slot during the context. Raises Refusal."""
+        """Hold one slot during the context. Raises Refusal if the client cannot get one."""
         free = self._total - self.taken
         if free <= 0:
-            detail = f"all {self._total:,} {self._what} are taken; try again when some have ended"
+            detail = f"All {self._total:,} slots for {self._resource_name} are in use. Retry later."
             raise Refusal(503, "store-unavailable", detail, {"retry-after": "1"})
         if self._taken[client] >= free:
             detail = (
-                f"you have {self._taken[client]:,} {self._what}, and the {free:,} that are free "
-                "are kept for others; end some of yours"
+                f"You have {self._taken[client]:,} open {self._resource_name}, and the remaining "
+                f"{free:,} slots are reserved for other clients. Close some of yours."
             )
             raise Refusal(429, "too-many", detail, {"retry-after": "1"})
         self._taken[client] += 1
@@ -323,9 +331,7 @@ class Shares:
 
 
 class RequestSlots:
-    """For requests that take much memory or time: one of a client at a time, and `total` in all.
-    The others wait.
-    """
+    """A queue for expensive requests, which runs one for each client and `total` overall."""
 
     def __init__(self, total: int) -> None:
         self._all = asyncio.Semaphore(total)
@@ -339,9 +345,10 @@ class RequestSlots:
             yield
 
 
-class _Sparing(logging.Filter):
-    """Lets through ten lines of a kind at once, and then one every six seconds: clients decide how
-    often these things happen.
+class _LogRateLimit(logging.Filter):
+    """A log filter that rate-limits messages that clients can trigger.
+
+    It allows a burst of ten messages of each kind, and then one every six seconds.
     """
 
     def __init__(self) -> None:
@@ -349,8 +356,8 @@ class _Sparing(logging.Filter):
         self._rates = Rates(1 / 6, 10)
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether the line is written."""
+        """Return True if the record is within the rate limit."""
         return not self._rates.wait_s(f"{record.name} {record.msg}")
 
 
-SPARING = _Sparing()
+LOG_RATE_LIMIT = _LogRateLimit()

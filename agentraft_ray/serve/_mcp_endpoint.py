@@ -1,7 +1,7 @@
-"""The pipelines of a server as tools of agents, over MCP at ``/v1/mcp``. A caller has the rights of
-its token.
+"""An MCP endpoint at ``/v1/mcp`` that offers a server's pipelines as tools for agents.
 
-Needs the extra ``mcp``. It takes a second to import, so that happens at the first request for it.
+A caller has the permissions of its token. The endpoint needs the ``mcp`` extra, which is slow to
+import and is therefore imported on the first request.
 """
 
 from __future__ import annotations
@@ -31,23 +31,25 @@ __all__ = ["PATH", "McpEndpoint"]
 
 PATH = "/v1/mcp"
 
-_LOOK = "look_at_run"
-_WAIT_S = 45.0  # clients time out after a minute
+_STATUS_TOOL = "look_at_run"
+_WAIT_S = 45.0  # MCP clients time out after a minute.
 _OUTPUT_CHARS = 65_536
 _RUN_ID = {"type": "string", "pattern": "^[A-Za-z0-9._-]{1,128}$"}
 _START = {
     "type": "integer",
     "minimum": 0,
-    "description": "for a large output: the character at which the returned part starts",
+    "description": "For a large output, the index of the first character to return.",
 }
 _TASK = {
     "type": "object",
     "properties": {
-        "goal": {"type": "string", "description": "what is to be done"},
-        "inputs": {"type": "object", "description": "data for the steps"},
+        "goal": {"type": "string", "description": "The goal of the task."},
+        "inputs": {"type": "object", "description": "The input data for the steps."},
         "run_id": {
             **_RUN_ID,
-            "description": "an id of your own: with the same one again the task is not done twice",
+            "description": (
+                "An id for the run. Repeating a call with the same id does not run the task twice."
+            ),
         },
     },
     "required": ["goal"],
@@ -55,13 +57,12 @@ _TASK = {
 
 
 class McpEndpoint:
-    """An ASGI application, behind the guard that checks tokens."""
+    """The ASGI application for MCP requests. `RequestGuard` authenticates them first."""
 
     def __init__(self, app: FastAPI) -> None:
-        """`app` has the services, once it serves."""
         self._app = app
-        self._begun: asyncio.Task[Any] | None = None
-        self._serves: asyncio.Task[None] | None = None
+        self._startup: asyncio.Task[Any] | None = None
+        self._serve_task: asyncio.Task[None] | None = None
 
     async def __call__(
         self,
@@ -69,9 +70,9 @@ class McpEndpoint:
         receive: Callable[[], Awaitable[Any]],
         send: Callable[..., Any],
     ) -> None:
-        if self._begun is None:
-            self._begun = asyncio.create_task(self._begin())
-        manager = await asyncio.shield(self._begun)
+        if self._startup is None:
+            self._startup = asyncio.create_task(self._start())
+        manager = await asyncio.shield(self._startup)
         await manager.handle_request(scope, receive, send)
 
     @property
@@ -79,8 +80,8 @@ class McpEndpoint:
         services: Services = self._app.state.services
         return services
 
-    async def _begin(self) -> Any:
-        """The session manager of the package, which runs until the server closes."""
+    async def _start(self) -> Any:
+        """Start and return the MCP session manager, which runs until the server closes."""
         manager = await runtime_threads.run(self._manager)
         is_ready = asyncio.Event()
 
@@ -89,7 +90,7 @@ class McpEndpoint:
                 is_ready.set()
                 await self._services.closing.wait()
 
-        self._serves = asyncio.create_task(serve(), name="serving MCP")
+        self._serve_task = asyncio.create_task(serve(), name="serving MCP")
         await is_ready.wait()
         return manager
 
@@ -102,17 +103,17 @@ class McpEndpoint:
         )
         return StreamableHTTPSessionManager(server, json_response=True, stateless=True)
 
-    # --- the two requests ---
+    # MCP request handlers.
 
     async def _list(self, ctx: Any, _: Any) -> Any:
         from mcp import types  # noqa: PLC0415
 
-        who = _who(ctx)
+        who = _principal_of(ctx)
         tools = []
         if "submit" in who.scopes:
             plans = self._plans(who).items()
             tools += [
-                types.Tool(name=name, description=_described(plan), input_schema=_TASK)
+                types.Tool(name=name, description=_tool_description(plan), input_schema=_TASK)
                 for name, (_, plan) in plans
             ]
         if "read" in who.scopes:
@@ -123,8 +124,8 @@ class McpEndpoint:
             }
             tools.append(
                 types.Tool(
-                    name=_LOOK,
-                    description="The state of a run, and its output when it has ended.",
+                    name=_STATUS_TOOL,
+                    description="Returns the status of a run, and its output if it has finished.",
                     input_schema=schema,
                 )
             )
@@ -134,7 +135,9 @@ class McpEndpoint:
         from mcp import types  # noqa: PLC0415
 
         try:
-            text, found = await self._done(_who(ctx), params.name, params.arguments or {})
+            text, found = await self._execute(
+                _principal_of(ctx), params.name, params.arguments or {}
+            )
         except Refusal as refusal:
             return types.CallToolResult(
                 content=[types.TextContent(text=refusal.problem.detail)], is_error=True
@@ -146,40 +149,40 @@ class McpEndpoint:
             content=[types.TextContent(text=text)], structured_content=found, is_error=is_error
         )
 
-    async def _done(
+    async def _execute(
         self, who: Principal, tool: str, given: dict[str, Any]
     ) -> tuple[str, dict[str, Any]]:
-        """What a tool returns, as text and as data."""
+        """Execute a tool, and return its result as text and as structured data."""
         run_id, goal, inputs = (
             given.get("run_id") or uuid.uuid4().hex,
             given.get("goal", ""),
             given.get("inputs", {}),
         )
         if not (isinstance(run_id, str) and isinstance(goal, str) and isinstance(inputs, dict)):
-            raise Refusal(422, "invalid", "goal and run_id are texts, inputs is an object")
-        start = given.get("start", 0) if tool == _LOOK else 0
+            raise Refusal(
+                422, "invalid", "goal and run_id must be strings, and inputs must be an object."
+            )
+        start = given.get("start", 0) if tool == _STATUS_TOOL else 0
         if type(start) is not int or start < 0:
             raise Refusal(
                 422, "invalid", f"start must be a non-negative integer, got {start!r:.50}."
             )
-        if tool == _LOOK:
-            _check(who, "read")
+        if tool == _STATUS_TOOL:
+            _check_scope(who, "read")
         else:
-            _check(who, "submit")
+            _check_scope(who, "submit")
             if tool not in (plans := self._plans(who)):
                 raise Refusal(
                     404,
                     "not-found",
-                    f"there is no tool {tool!r:.200} for you; there are: "
-                    f"{', '.join(plans) or 'none'}",
+                    f"The tool {tool!r:.200} does not exist or is not available to this token. "
+                    f"Available tools: {', '.join(plans) or 'none'}",
                 )
             await self._services.host.start(plans[tool][0], Task(goal, inputs, run_id), run_id)
-        return await self._reply(await self._settled(run_id), start)
+        return await self._reply(await self._wait_for_run(run_id), start)
 
-    async def _settled(self, run_id: str) -> RunSummary:
-        """The run when it has ended or waits for something, or its state when the client's time is
-        over.
-        """
+    async def _wait_for_run(self, run_id: str) -> RunSummary:
+        """Wait until a run finishes or has to wait, or until the time limit, and summarize it."""
         client = self._services.client
         try:
             async with asyncio.timeout(_WAIT_S):
@@ -217,23 +220,24 @@ class McpEndpoint:
                     value, ensure_ascii=False
                 ), found | {"output": value}
             case "running" | "waiting":
-                # A summary abbreviates them.
+                # A summary abbreviates the reasons, so read the full view.
                 waiting_for = (
                     await self._services.client.view(run.run_id, steps_count=0)
                 ).waiting_for
                 waits = (
-                    f"waits for {written_out(', '.join(waiting_for), coded)}"
+                    f"is waiting for {written_out(', '.join(waiting_for), coded)}"
                     if waiting_for
                     else "is running"
                 )
-                return f"run {run.run_id} {waits}; {_LOOK} returns its state", found | {
-                    "waiting_for": list(waiting_for)
-                }
+                return (
+                    f"run {run.run_id} {waits}. Call {_STATUS_TOOL} to check its status.",
+                    found | {"waiting_for": list(waiting_for)},
+                )
             case _:
                 return run.error or run.status, found | {"error": run.error}
 
     def _plans(self, who: Principal) -> dict[str, tuple[str, PlanSpec]]:
-        """The pipelines that he may start: name of the tool -> (name here, plan)."""
+        """Return the served name and plan of each pipeline that a client may run, by tool name."""
         plans = sorted(self._services.host.plans().items())
         return {
             re.sub(r"[^A-Za-z0-9_-]", "_", name): (name, plan)
@@ -247,7 +251,9 @@ def _part_notice(run_id: str, output: OutputView, start: int) -> str:
     rest = (
         "This is the last part."
         if output.next is None
-        else f"Call {_LOOK} with run_id={run_id!r} and start={output.next} for the next."
+        else (
+            f"Call {_STATUS_TOOL} with run_id={run_id!r} and start={output.next} for the next part."
+        )
     )
     return (
         f"[The output ({output.size_bytes:,} bytes) is returned in parts{notation}. This part "
@@ -255,21 +261,25 @@ def _part_notice(run_id: str, output: OutputView, start: int) -> str:
     )
 
 
-def _who(ctx: Any) -> Principal:
+def _principal_of(ctx: Any) -> Principal:
     request: Request = ctx.request
     principal: Principal = request.state.principal
     return principal
 
 
-def _check(who: Principal, scope: Scope) -> None:
+def _check_scope(who: Principal, scope: Scope) -> None:
     if scope not in who.scopes:
         raise Refusal(
             403,
             "scope",
-            f"token {who.name!r} may {', '.join(sorted(who.scopes))}, but this takes {scope!r}",
+            f"This tool requires the scope {scope!r}, but token {who.name!r} has only: "
+            f"{', '.join(sorted(who.scopes))}",
         )
 
 
-def _described(plan: PlanSpec) -> str:
+def _tool_description(plan: PlanSpec) -> str:
     steps = "; ".join(step.goal or step.name for step in plan.block[:20])
-    return f"Runs the pipeline {plan.name!r}: {steps}. Each result is verified before it counts."
+    return (
+        f"Runs the pipeline {plan.name!r}: {steps}. Each step's output is verified before it is "
+        "committed."
+    )

@@ -1,5 +1,6 @@
-"""The application on Ray Serve: replicas in front of a cluster that executes the runs. Ray Serve is
-on no run's path.
+"""Deployment of the HTTP server on Ray Serve.
+
+The replicas only handle HTTP requests. A cluster executes the runs without going through Serve.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ with importing_extra("Ray Serve", "ray-serve"):
 
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._signals import wait_for_stop_signal
-from agentraft_ray.serve._cluster_host import opened_on_cluster
+from agentraft_ray.serve._cluster_host import cluster_services
 from agentraft_ray.serve._server import ListenAddress
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import (
     ServeSettings,
-    refuse_open_door,
     reject_settings,
+    require_tokens,
     tokens_of,
     with_token,
 )
@@ -30,46 +31,55 @@ from agentraft_ray.serve.settings import (
 __all__ = ["deployment", "run"]
 
 _APPLICATION = "agentraft"
-# Concurrent requests of a replica besides event streams: a stream over the limit must reach it to
-# be refused.
-_ANSWERS_MAX = 1_000
+# The concurrent requests of a replica, besides event streams. A stream over its limit must still
+# reach the replica to be rejected.
+_MAX_REQUESTS = 1_000
 
 
-def deployment(settings: ServeSettings, place: ClusterSettings, *, replicas: int = 1) -> Any:
-    """A Ray Serve application, for `serve.run` or a Serve configuration; its replicas join the
-    deployment that `place` names.
+def deployment(
+    settings: ServeSettings, cluster_settings: ClusterSettings, *, replicas: int = 1
+) -> Any:
+    """Return a Ray Serve application for `serve.run` or a Serve configuration.
 
-    Raises MissingExtra where Ray Serve is not installed, and InvalidConfig for a server without
-    tokens.
+    Its replicas join the AgentRaft deployment that `cluster_settings` describes.
+
+    Raises:
+        MissingExtra: Ray Serve is not installed.
+        InvalidConfig: No tokens are configured.
     """
     with importing_extra("Ray Serve", "ray-serve"):
         from ray import serve  # noqa: PLC0415
-    refuse_open_door(settings.host, tokens_of(settings))
+    require_tokens(settings.host, tokens_of(settings))
     reject_settings(settings, "Ray Serve", "client_timeout_s")
-    if place.directory is not None:  # a replica may have another working directory
-        place = place.model_copy(update={"directory": place.directory.resolve()})
+    if cluster_settings.directory is not None:  # A replica may have another working directory.
+        cluster_settings = cluster_settings.model_copy(
+            update={"directory": cluster_settings.directory.resolve()}
+        )
 
     def build() -> FastAPI:
-        return create_app(settings, opened_on_cluster(settings, place))
+        return create_app(settings, cluster_services(settings, cluster_settings))
 
     return serve.deployment(
         name=_APPLICATION,
         num_replicas=replicas,
-        max_ongoing_requests=settings.max_streams + _ANSWERS_MAX,
+        max_ongoing_requests=settings.max_streams + _MAX_REQUESTS,
     )(serve.ingress(build)()).bind()
 
 
 def run(
-    settings: ServeSettings, place: ClusterSettings, ready: Callable[[ListenAddress], None]
+    settings: ServeSettings,
+    cluster_settings: ClusterSettings,
+    ready: Callable[[ListenAddress], None],
 ) -> None:
-    """Serve on the cluster until Ctrl-C or SIGTERM; `ready` gets the address. A Ray Serve that runs
-    there already keeps its address, and its other applications. Raises as `deployment` and
-    `Cluster.auto` do.
+    """Serve on the cluster until Ctrl-C or SIGTERM, and call `ready` with the address.
+
+    If Ray Serve is already running, it keeps its address and its other applications. Raises the
+    errors of `deployment` and `Cluster.auto`.
     """
     settings, token = with_token(settings)
-    given = {name: getattr(place, name) for name in place.model_fields_set}
+    given = {name: getattr(cluster_settings, name) for name in cluster_settings.model_fields_set}
     with Cluster.auto(**given):
-        application = deployment(settings, place)
+        application = deployment(settings, cluster_settings)
         from ray import serve  # noqa: PLC0415
         from ray.serve.context import _get_global_client  # noqa: PLC0415 - the address is not public
 

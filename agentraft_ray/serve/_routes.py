@@ -1,6 +1,4 @@
-"""The routes under ``/v1``: runs, information about a store and its server, and streams of
-server-sent events.
-"""
+"""The routes under ``/v1`` for runs, the store, and streams of server-sent events."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from pydantic import AfterValidator
 
 from agentraft_ray import __version__
 from agentraft_ray._protocol.plan import PlanSpec
-from agentraft_ray._runtime.observers import place_of
+from agentraft_ray._runtime.observers import location_of
 from agentraft_ray.client import (
     AuditReport,
     FeedUpdate,
@@ -35,7 +33,7 @@ from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunStatusName
-from agentraft_ray.serve._auth import Principal, Scope, answer, approve, refuse_pipeline
+from agentraft_ray.serve._auth import Principal, Scope, answer, approve, check_pipeline_access
 from agentraft_ray.serve._schemas import (
     Accepted,
     AnswerRequest,
@@ -58,8 +56,8 @@ from agentraft_ray.serve._verifiers import CasePage, MeasuredScore, doubtful, la
 from agentraft_ray.verifier.calibration import Calibration
 
 __all__ = [
+    "HeavySlot",
     "IdempotencyKey",
-    "InTurn",
     "Operator",
     "Reader",
     "Serving",
@@ -70,12 +68,10 @@ __all__ = [
     "stream_router",
 ]
 
-_HEARTBEAT_S = 15.0  # keeps proxies from closing a silent event stream
+_HEARTBEAT_S = 15.0  # Keeps proxies from closing an idle event stream.
 
-# For the document.
-_bearer = HTTPBearer(
-    auto_error=False, description="a token of this server; the guard has looked at it before"
-)
+# Only for the OpenAPI document. `RequestGuard` checks the token.
+_bearer = HTTPBearer(auto_error=False, description="An access token for this server.")
 
 
 def _services(request: Request) -> Services:
@@ -88,26 +84,26 @@ def _measured(request: Request) -> Mapping[str, Calibration]:
     return measured
 
 
-def _needs(scope: Scope) -> Callable[..., Principal]:
+def _require_scope(scope: Scope) -> Callable[..., Principal]:
     def principal(request: Request, _: Annotated[Any, Depends(_bearer)]) -> Principal:
-        asks: Principal = request.state.principal
-        if scope not in asks.scopes:
+        client_principal: Principal = request.state.principal
+        if scope not in client_principal.scopes:
             raise Refusal(
                 403,
                 "scope",
-                f"token {asks.name!r} may {', '.join(sorted(asks.scopes))}, but this takes "
-                f"{scope!r}",
+                f"This request requires the scope {scope!r}, but token {client_principal.name!r} "
+                f"has only: {', '.join(sorted(client_principal.scopes))}",
             )
-        return asks
+        return client_principal
 
     return principal
 
 
 Serving = Annotated[Services, Depends(_services)]
 Calibrations = Annotated[Mapping[str, Calibration], Depends(_measured)]
-Reader = Annotated[Principal, Depends(_needs("read"))]
-Submitter = Annotated[Principal, Depends(_needs("submit"))]
-Operator = Annotated[Principal, Depends(_needs("operate"))]
+Reader = Annotated[Principal, Depends(_require_scope("read"))]
+Submitter = Annotated[Principal, Depends(_require_scope("submit"))]
+Operator = Annotated[Principal, Depends(_require_scope("operate"))]
 
 
 async def _stream_slot(services: Serving, who: Reader) -> AsyncIterator[None]:
@@ -115,49 +111,48 @@ async def _stream_slot(services: Serving, who: Reader) -> AsyncIterator[None]:
         yield
 
 
-async def _turn(request: Request, services: Serving, who: Reader) -> AsyncIterator[None]:
+async def _heavy_slot(request: Request, services: Serving, who: Reader) -> AsyncIterator[None]:
     async with services.heavy.one(who.name):
         if await request.is_disconnected():
-            raise Refusal(400, "gone", "the client has gone")
+            raise Refusal(400, "gone", "The client disconnected.")
         yield
 
 
 Streaming = Annotated[None, Depends(_stream_slot)]
-"""Holds one of the server's slots for event streams until the stream closes."""
+"""A dependency that holds one of the server's event stream slots until the stream closes."""
 
-InTurn = Annotated[None, Depends(_turn)]
-"""The request takes much memory or time, so it waits for a slot, and keeps it until the answer is
-read.
-"""
+HeavySlot = Annotated[None, Depends(_heavy_slot)]
+"""A dependency that queues an expensive request, and holds its slot until the response is read."""
 
 RunPath = Annotated[
     str,
     Path(
         pattern=r"^~?[A-Za-z0-9._-]{1,128}$",
-        description="the id of a run; write ~. and ~.. for . and ..",
+        description="The id of the run. Write ~. and ~.. for the ids . and ..",
         examples=["memo-17"],
     ),
     AfterValidator(lambda run_id: run_id.removeprefix("~")),
 ]
-"""Browsers and clients take the ids ``.`` and ``..`` for parts of the path."""
+"""A run id in a URL path. The ``~`` prefix stops clients from normalizing ``.`` and ``..``."""
 
 
 async def _decider(run_id: RunPath, services: Serving, who: Operator) -> Principal:
     if who.pipelines:
-        refuse_pipeline(who, (await services.client.summary(run_id)).pipeline)
+        check_pipeline_access(who, (await services.client.summary(run_id)).pipeline)
     return who
 
 
 async def notify(services: Services, run_id: str) -> None:
-    """Resume a run that has received a command and has no owner. A child run continues only when
-    its ancestors do, so check them too.
+    """Resume a run that has received a command, if it has no owner.
+
+    Its ancestors are resumed too, because a child run continues only when they do.
     """
     for one in (run_id, *await services.client.ancestors(run_id)):
-        await services.host.look(one)
+        await services.host.wake(one)
 
 
 Decider = Annotated[Principal, Depends(_decider)]
-"""An operator who may decide about the run in the path."""
+"""An operator who is allowed to manage the run in the path."""
 
 IdempotencyKey = Annotated[
     str | None,
@@ -165,16 +160,17 @@ IdempotencyKey = Annotated[
         alias="Idempotency-Key",
         pattern=r"^[\x21-\x7e]{1,255}$",
         description=(
-            "a new one for every action; repeating a request with the same one never repeats the "
-            "action"
+            "A unique key for each action. Repeating a request with the same key does not repeat "
+            "the action."
         ),
     ),
 ]
 
 
 def key_id(principal: Principal, key: str | None, *about: str) -> str:
-    """The id for a client's idempotency key, "" without one: the same key of another client, or for
-    another action, gives another id.
+    """Derive a command or run id from a client's idempotency key, or return "" without one.
+
+    The same key gives a different id for another client or another action.
     """
     if key is None:
         return ""
@@ -189,7 +185,7 @@ _END = object()
 
 
 def frame(kind: str, data: Any, event_id: str | None = None) -> bytes:
-    """One event as it is sent; JSON has no line breaks, so it is one line of data."""
+    """Encode one server-sent event, with its data as a single line of JSON."""
     head = f"id: {event_id}\n" if event_id is not None else ""
     return (
         f"{head}event: {kind}\ndata: "
@@ -203,25 +199,27 @@ async def frames(
     heartbeat_s: float,
     closing: asyncio.Event,
 ) -> AsyncIterator[bytes]:
-    """The frames of a source. An
-    ``end`` comes when it has ended, a ``problem`` when it failed; at `closing` the stream just
-    stops, and its client connects again elsewhere or later.
+    """Yield the items of `source` as server-sent events, with heartbeats in between.
+
+    The stream finishes with an
+    ``end`` event, or with a ``problem`` event if the source fails. When `closing` is set, the
+    stream stops without either, so that the client reconnects.
     """
     yield f"retry: {_RETRY_MS}\n\n".encode()
     closed = asyncio.create_task(closing.wait())
-    coming: asyncio.Task[Any] | None = None
+    next_item: asyncio.Task[Any] | None = None
     try:
         while True:
-            coming = coming or asyncio.create_task(_next(source))
+            next_item = next_item or asyncio.create_task(_next(source))
             await asyncio.wait(
-                {coming, closed}, timeout=heartbeat_s, return_when=asyncio.FIRST_COMPLETED
+                {next_item, closed}, timeout=heartbeat_s, return_when=asyncio.FIRST_COMPLETED
             )
             if closed.done():
                 return
-            if not coming.done():
+            if not next_item.done():
                 yield b": still here\n\n"
                 continue
-            item, coming = coming.result(), None
+            item, next_item = next_item.result(), None
             if item is _END:
                 yield frame("end", {})
                 return
@@ -229,12 +227,12 @@ async def frames(
     except AgentRaftError as error:
         yield frame("problem", problem_of(error).model_dump())
     finally:
-        tasks = [task for task in (coming, closed) if task is not None]
+        tasks = [task for task in (next_item, closed) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-        if coming is not None and not coming.cancelled():
-            coming.exception()  # the client has left
+        if next_item is not None and not next_item.cancelled():
+            next_item.exception()  # Mark it as retrieved, because the client has disconnected.
         close = getattr(source, "aclose", None)
         if close is not None:
             await close()
@@ -247,7 +245,7 @@ async def _next(source: AsyncIterator[Any]) -> Any:
         return _END
 
 
-_TEXT_CHARS = 65_536  # of an output, at a time
+_TEXT_CHARS = 65_536  # The characters of an output in one response.
 # For the arguments of all calls in a page, and again for their results.
 _TRACE_PAGE_CHARS = 2_000_000
 
@@ -259,27 +257,27 @@ run_router = APIRouter(prefix="/v1/runs", tags=["runs"])
     status_code=201,
     response_model=Accepted,
     responses={
-        200: {"model": Accepted, "description": "The run was there before"},
+        200: {"model": Accepted, "description": "The run already exists"},
         **problems(409, 410),
     },
 )
 async def submit_run(
-    asked: Submission,
+    payload: Submission,
     response: Response,
     services: Serving,
     who: Submitter,
     idempotency_key: IdempotencyKey = None,
 ) -> Accepted:
-    """Start a run. The answer comes when the run is stored; from then on it is not lost.
+    """Start a run, and respond as soon as it is durably stored.
 
-    With an `Idempotency-Key` or a `run_id` the same request can be sent again at any time, by a
-    client that missed the answer: it never makes a second run.
+    With an `Idempotency-Key` or a `run_id`, the request is safe to repeat and never creates a
+    second run.
     """
-    if who.pipelines and (plan := services.host.plans().get(asked.pipeline)) is not None:
-        refuse_pipeline(who, plan.name)
-    run_id = asked.run_id or key_id(who, idempotency_key, "submit") or uuid.uuid4().hex
+    if who.pipelines and (plan := services.host.plans().get(payload.pipeline)) is not None:
+        check_pipeline_access(who, plan.name)
+    run_id = payload.run_id or key_id(who, idempotency_key, "submit") or uuid.uuid4().hex
     created = await services.host.start(
-        asked.pipeline, Task(asked.goal, asked.inputs, run_id), run_id
+        payload.pipeline, Task(payload.goal, payload.inputs, run_id), run_id
     )
     response.status_code = 201 if created else 200
     response.headers["location"] = _path(run_id)
@@ -291,21 +289,28 @@ async def list_runs(
     services: Serving,
     _: Reader,
     status: Annotated[
-        list[RunStatusName] | None, Query(description="only runs of these statuses")
+        list[RunStatusName] | None, Query(description="Return only runs with these statuses.")
     ] = None,
     pipeline: Annotated[str, Query(max_length=500)] = "",
-    text: Annotated[str, Query(max_length=200, description="in the id or the goal")] = "",
+    text: Annotated[
+        str, Query(max_length=200, description="Text to search for in the id or the goal.")
+    ] = "",
     limit: Annotated[int, Query(ge=1, le=500)] = 50,
     after: Annotated[
-        str | None, Query(max_length=200, description="`next` of the page before")
+        str | None, Query(max_length=200, description="The `next` value of the previous page.")
     ] = None,
     run_id: Annotated[
         list[RunId] | None,
-        Query(alias="id", max_length=100, description="these runs, and no filter"),
+        Query(
+            alias="id",
+            max_length=100,
+            description="Return exactly these runs, ignoring the other filters.",
+        ),
     ] = None,
 ) -> RunPage:
-    """Runs, newest first: those that have not finished, then the others. A page may be short and
-    still have a `next`.
+    """List unfinished runs and then finished runs, newest first.
+
+    A page may be short even if it has a `next` cursor.
     """
     if run_id:
         return RunPage(tuple(await services.client.summaries(run_id)))
@@ -321,7 +326,7 @@ async def get_run(
     steps_from: Annotated[int, Query(ge=0, le=10_000_000)] = 0,
     steps_count: Annotated[int, Query(ge=0, le=500)] = 100,
 ) -> RunView:
-    """One run in full, with some of its steps."""
+    """Return the details of a run, with one page of its steps."""
     return await services.client.view(run_id, steps_from=steps_from, steps_count=steps_count)
 
 
@@ -333,7 +338,7 @@ async def get_timeline(
     start: Annotated[int, Query(ge=0, le=10_000_000_000)] = 0,
     count: Annotated[int, Query(ge=1, le=1_000)] = 200,
 ) -> Timeline:
-    """The records of its log, one entry each."""
+    """Return a page of the records in a run's log."""
     return await services.client.timeline(run_id, start=start, count=count)
 
 
@@ -342,20 +347,21 @@ async def get_output(
     run_id: RunPath,
     services: Serving,
     _: Reader,
-    __: InTurn,
+    __: HeavySlot,
     step: Annotated[str, Query(max_length=250)] = "",
     position: Annotated[
-        int, Query(ge=-1, le=10_000_000_000, description="of a record in the timeline")
+        int,
+        Query(ge=-1, le=10_000_000_000, description="The position of a record in the timeline."),
     ] = -1,
     start: Annotated[
-        int, Query(ge=0, le=10_000_000_000, description="`next` of the part before")
+        int, Query(ge=0, le=10_000_000_000, description="The `next` value of the previous part.")
     ] = 0,
 ) -> OutputView:
-    """What a step has made: the output that waits for a decision, else the one that is committed.
+    """Return a step's output that is waiting for review, or else its committed output.
 
-    With `position` instead the output that this record is about, also one that was rejected, where
-    the run keeps those; at 0 the inputs of the task. `text` is what people decide about, in parts
-    of 65,536 characters; a decision with the `digest` is about exactly that.
+    With `position`, return the output in that record instead. Position 0 holds the task's inputs,
+    and rejected outputs are available if the run keeps them. `text` is the form for reviewers, in
+    parts of 65,536 characters. Pass `digest` with a decision to bind it to exactly this output.
     """
     return await services.client.output(
         run_id, step, position=position, start=start, count=_TEXT_CHARS
@@ -367,21 +373,22 @@ async def get_trace(
     run_id: RunPath,
     services: Serving,
     _: Reader,
-    __: InTurn,
+    __: HeavySlot,
     step: Annotated[str, Query(min_length=1, max_length=250)],
     attempt: Annotated[
         int | None,
         Query(
-            ge=0, le=10_000_000_000, description="starts at 0; the default is the latest attempt"
+            ge=0,
+            le=10_000_000_000,
+            description="The number of the attempt, starting at 0. Defaults to the latest attempt.",
         ),
     ] = None,
     start: Annotated[
-        int, Query(ge=0, le=10_000_000_000, description="`next` of the previous page")
+        int, Query(ge=0, le=10_000_000_000, description="The `next` value of the previous page.")
     ] = 0,
     count: Annotated[int, Query(ge=1, le=500)] = 100,
 ) -> Transcript:
-    """Return a page of the calls that one attempt at a step made, with the verdicts of guards and
-    the attempt's outcome.
+    """Return a page of one attempt's calls, with guard verdicts and the attempt's outcome.
 
     The arguments and the result of each call are shortened to 2,000,000 / `count` characters. If a
     call has `is_truncated` set, request it alone, with its `index` as `start` and a `count` of 1.
@@ -392,10 +399,8 @@ async def get_trace(
 
 
 @run_router.get("/{run_id}/audit", response_model=AuditReport, responses=problems(404, 410))
-async def audit_run(run_id: RunPath, services: Serving, _: Reader, __: InTurn) -> AuditReport:
-    """Whether its log is whole, and every commit carries a passing verdict about exactly its
-    output.
-    """
+async def audit_run(run_id: RunPath, services: Serving, _: Reader, __: HeavySlot) -> AuditReport:
+    """Check that a run's log is intact, and that every commit has a matching verdict."""
     return await services.client.audit(run_id)
 
 
@@ -409,13 +414,14 @@ async def approve_step(
     who: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
-    """Approve what the run waits for at a step. Where several people must, it counts with the last
-    of them.
+    """Approve the output, or the start, of a step that is waiting for review.
+
+    If several reviewers are required, the approval takes effect with the last one.
     """
-    words = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
+    details = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
     command_id = key_id(who, idempotency_key, "approve", run_id)
     missing = await approve(
-        services.client, services.approvers, run_id, decision.step, command_id=command_id, **words
+        services.client, services.approvers, run_id, decision.step, command_id=command_id, **details
     )
     await notify(services, run_id)
     return Done(run_id=run_id, missing=missing)
@@ -431,12 +437,14 @@ async def deny_step(
     who: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
-    """Refuse it: the output is discarded and the step tries again, within its retries; refusing to
-    start a step ends the run.
+    """Deny the output, or the start, of a step that is waiting for review.
+
+    A denied output is discarded, and the step runs again if it has retries left. Denying the start
+    of a step ends the run.
     """
-    words = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
+    details = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
     await services.client.deny(
-        run_id, decision.step, command_id=key_id(who, idempotency_key, "deny", run_id), **words
+        run_id, decision.step, command_id=key_id(who, idempotency_key, "deny", run_id), **details
     )
     await notify(services, run_id)
     return Done(run_id=run_id)
@@ -447,22 +455,24 @@ async def deny_step(
 )
 async def answer_question(
     run_id: RunPath,
-    said: AnswerRequest,
+    posted: AnswerRequest,
     services: Serving,
     who: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
-    """Answer a question of the run or of one of its child runs. `question` is the `digest` that the
-    run shows with it. The first answer counts; if several reviewers must decide, the first answer
-    that enough of them give. The rules of the run that asks apply.
+    """Answer a question from a run or one of its child runs.
+
+    `question` is the `digest` that the run's view shows with the question. The first answer counts.
+    If several reviewers are required, the first answer that enough of them give counts. The rules
+    of the run that asked apply.
     """
     command_id = key_id(who, idempotency_key, "answer", run_id)
     missing = await answer(
         services.client,
         services.approvers,
         run_id,
-        said.answer,
-        question=said.question,
+        posted.answer,
+        question=posted.question,
         who=who,
         command_id=command_id,
     )
@@ -471,13 +481,14 @@ async def answer_question(
 
 
 @run_router.post("/{run_id}/label", response_model=Label, responses=problems(404, 409, 410))
-async def label_output(run_id: RunPath, said: Label, services: Serving, who: Decider) -> Label:
-    """Say whether an output is right, in the server's file of cases: judges are fitted to such
-    labels, and verifiers measured with them. The run stays as it is. The last label counts.
+async def label_output(run_id: RunPath, posted: Label, services: Serving, who: Decider) -> Label:
+    """Label an output in the server's cases file, for training and measuring verifiers.
+
+    The run is not changed. A new label replaces an earlier one.
     """
     async with services.heavy.one(who.name):
-        await label(services.settings.cases, run_id, said)
-    return said
+        await label(services.settings.cases, run_id, posted)
+    return posted
 
 
 @run_router.post(
@@ -486,7 +497,7 @@ async def label_output(run_id: RunPath, said: Label, services: Serving, who: Dec
 async def cancel_run(
     run_id: RunPath, services: Serving, who: Decider, idempotency_key: IdempotencyKey = None
 ) -> Done:
-    """Cancel a run in any state. One that has finished stays as it is."""
+    """Cancel a run. A finished run is left unchanged."""
     command_id = key_id(who, idempotency_key, "cancel", run_id)
     is_ended = await services.client.cancel(run_id, by=who.name, command_id=command_id)
     if not is_ended:
@@ -498,14 +509,12 @@ async def cancel_run(
     "/{run_id}/retry", status_code=202, response_model=Forked, responses=problems(404, 409, 410)
 )
 async def retry_run(
-    run_id: RunPath, services: Serving, who: Decider, asked: Retrying | None = None
+    run_id: RunPath, services: Serving, who: Decider, payload: Retrying | None = None
 ) -> Forked:
-    """Try a run again that has failed or was cancelled: under its own id and keys, from where it
-    failed, with fresh retries.
-    """
-    asked = asked or Retrying.model_validate({})
+    """Retry a failed or cancelled run from the failed step, with the same id and keys."""
+    payload = payload or Retrying.model_validate({})
     await services.client.retry(
-        run_id, budget=budget_of(asked.budget), by=who.name, fresh=asked.fresh
+        run_id, budget=budget_of(payload.budget), by=who.name, fresh=payload.fresh
     )
     return Forked(run_id=run_id, is_driven=await services.host.resume(run_id))
 
@@ -515,33 +524,33 @@ async def retry_run(
 )
 async def fork_run(
     run_id: RunPath,
-    asked: Forking,
+    payload: Forking,
     response: Response,
     services: Serving,
     who: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Forked:
-    """A new run of the same pipeline that shares everything before a step, and continues from
-    there.
-    """
-    new_id = asked.run_id or key_id(who, idempotency_key, "fork", run_id) or None
-    made = await services.client.fork(run_id, asked.step, new_id=new_id, new_keys=asked.new_keys)
-    response.headers["location"] = _path(made)
-    return Forked(run_id=made, is_driven=await services.host.resume(made))
+    """Create a run that reuses the results before a step, and continues from that step."""
+    new_id = payload.run_id or key_id(who, idempotency_key, "fork", run_id) or None
+    fork_id = await services.client.fork(
+        run_id, payload.step, new_id=new_id, new_keys=payload.new_keys
+    )
+    response.headers["location"] = _path(fork_id)
+    return Forked(run_id=fork_id, is_driven=await services.host.resume(fork_id))
 
 
 def _path(run_id: str) -> str:
     return f"/v1/runs/{'~' if run_id in {'.', '..'} else ''}{run_id}"
 
 
-_COUNTING_S = 5.0  # before an answer with what is counted so far
+_COUNTING_S = 5.0  # How long to wait before responding with partial counts.
 
 store_router = APIRouter(prefix="/v1", tags=["store"])
 
 
 @store_router.get("/pipelines", response_model=list[PipelineView], responses=problems())
 async def list_pipelines(services: Serving, _: Reader) -> list[PipelineView]:
-    """What may be submitted here, by name."""
+    """List the pipelines that clients may submit."""
     return [_pipeline(name, spec) for name, spec in sorted(services.host.plans().items())]
 
 
@@ -549,9 +558,10 @@ async def list_pipelines(services: Serving, _: Reader) -> list[PipelineView]:
 async def list_verifiers(
     services: Serving, measured: Calibrations, _: Reader
 ) -> list[MeasuredScore]:
-    """What verifiers did, counted from all logs of the store, and what their calibrations measured,
-    where this server has these. Reading many logs takes a while: until all are read, the counts are
-    too low and `is_complete` is false.
+    """Return each verifier's verdict counts, and its calibration results if available.
+
+    The counts come from the store's logs. Until all logs have been read, the counts are too low and
+    `is_complete` is false.
     """
     scores, is_complete = await services.client.scores.current(_COUNTING_S)
     return measured_scores(scores, measured, is_complete=is_complete)
@@ -561,28 +571,29 @@ async def list_verifiers(
 async def list_doubtful_cases(
     services: Serving,
     _: Reader,
-    __: InTurn,
+    __: HeavySlot,
     start: Annotated[
-        int, Query(ge=0, le=10_000_000_000, description="`next` of the page before")
+        int, Query(ge=0, le=10_000_000_000, description="The `next` value of the previous page.")
     ] = 0,
     limit: Annotated[int, Query(ge=1, le=100)] = 20,
 ) -> CasePage:
-    """Outputs that a person should check: a verifier was unsure, two of them disagreed, or a person
-    decided otherwise. They are in the server's file of cases, which `agentraft verifier logs`
-    writes, until a person has labelled them.
+    """List the unlabelled outputs that a human should check.
+
+    An output is listed if a verifier was unsure, two verifiers disagreed, or a human overruled the
+    verdict. The outputs come from the server's cases file, which `agentraft verifier logs` writes.
     """
     return await doubtful(services.settings.cases, start, limit)
 
 
 @store_router.get("/breakers", response_model=list[BreakerView], responses=problems())
 async def list_breakers(services: Serving, _: Reader) -> list[BreakerView]:
-    """The state of the breakers that runs of this server use, the open ones first."""
+    """List the circuit breakers of this server's runs, open breakers first."""
     return await services.host.breakers()
 
 
 @store_router.get("/me", response_model=Whoami, responses=problems())
 async def who_am_i(who: Reader) -> Whoami:
-    """Who asks, and what he may."""
+    """Return the name and scopes of the calling client."""
     return Whoami(name=who.name, scopes=sorted(who.scopes), version=__version__)
 
 
@@ -612,9 +623,7 @@ _KINDS = [kind.value for kind in EventType if kind not in _LIVE_ONLY]
 
 
 def _stream(*kinds: str) -> dict[int | str, dict[str, Any]]:
-    """For the OpenAPI document: a stream of events of these kinds. Each is described as FastAPI and
-    OpenAPI 3.2 do it.
-    """
+    """Return the OpenAPI 3.2 description of a stream with these kinds of events."""
     item = {
         "type": "object",
         "properties": {
@@ -634,7 +643,7 @@ def _stream(*kinds: str) -> dict[int | str, dict[str, Any]]:
     response_class=Response,
     responses={
         **_stream(*_KINDS),
-        204: {"description": "The run has ended, and nothing comes after that event"},
+        204: {"description": "The run has finished, and there are no later events"},
         **problems(404, 409, 410),
     },
 )
@@ -646,22 +655,21 @@ async def follow_run(
     last_event_id: Annotated[str | None, Header(alias="Last-Event-ID", max_length=200)] = None,
     after: Annotated[
         str | None,
-        Query(max_length=200, description="the same, for clients that cannot send that header"),
+        Query(max_length=200, description="An alternative to the Last-Event-ID header."),
     ] = None,
 ) -> Response:
-    """The events of a run that derive from its log, each once and in order, and further ones as
-    they come; then an `end`.
+    """Stream a run's past and future events in order, followed by an `end` event.
 
-    Who connects again with the id of the last event that came misses none and gets none twice, from
-    any server over this store.
+    A client that reconnects with the id of its last event neither misses nor repeats an event, on
+    any server that uses the same store.
     """
     known = last_event_id or after
-    place = place_of(run_id, known)
+    location = location_of(run_id, known)
     summary = await services.client.summary(run_id)
     is_over = summary.status not in {"running", "waiting"}
     if (
         is_over
-        and place[0] == summary.records - 1
+        and location[0] == summary.records - 1
         and not [event async for event in services.client.events(run_id, known)]
     ):
         return Response(status_code=204)
@@ -672,8 +680,9 @@ async def follow_run(
     "/changes", response_class=Response, responses={**_stream("update"), **problems()}
 )
 async def follow_changes(services: Serving, _: Reader, __: Streaming) -> Response:
-    """The change feed of the store: each `update` event lists the runs that changed. After a gap,
-    or if `is_partial`, list again.
+    """Stream `update` events that list the runs that have changed.
+
+    After a disconnection, or if `is_partial` is true, list the runs again.
     """
     return _streamed(services, services.client.change_feed.updates(), _update_frame)
 

@@ -1,5 +1,6 @@
-"""The bodies of the HTTP API: requests, short answers, and errors as RFC 9457 problem documents.
-The client makes the views of runs.
+"""The request and response bodies of the HTTP API, and errors as RFC 9457 problem documents.
+
+The views of runs are defined in `agentraft_ray.client`.
 """
 
 from __future__ import annotations
@@ -70,26 +71,28 @@ _KINDS: tuple[tuple[type[AgentRaftError], int, str], ...] = (
     (AgentRaftError, 409, "conflict"),
 )
 _MESSAGES = {
-    400: "The request cannot be read",
-    401: "A valid bearer token is needed",
+    400: "Malformed request",
+    401: "A valid bearer token is required",
     403: "Not allowed",
     404: "Not found",
-    405: "Not with this method",
-    408: "The request took too long to arrive",
-    409: "The state of the run does not allow it",
-    410: "Only its outcome is left",
+    405: "Method not allowed",
+    408: "Request timeout",
+    409: "Conflict with the state of the run",
+    410: "The run has expired",
     413: "Too large",
-    415: "Send application/json",
-    422: "A value cannot be what it is",
+    415: "Unsupported media type",
+    422: "Invalid value",
     429: "Too many requests",
-    500: "The server cannot do this",
-    503: "Not now",
+    500: "Internal server error",
+    503: "Service unavailable",
 }
 
 
 class Problem(BaseModel):
-    """An RFC 9457 problem: `type` names its kind, `title` says what that is, `detail` what happened
-    here and what to do next.
+    """An RFC 9457 problem document.
+
+    `type` identifies the kind of error, `title` summarizes it, and `detail` describes this
+    occurrence and how to fix it.
     """
 
     type: str
@@ -99,7 +102,7 @@ class Problem(BaseModel):
 
 
 class Refusal(Exception):
-    """A request that is answered with a problem before or instead of what it asks for."""
+    """An exception that rejects a request with a problem document."""
 
     def __init__(
         self, status: int, kind: str, detail: str, headers: dict[str, str] | None = None
@@ -110,7 +113,7 @@ class Refusal(Exception):
 
 
 def problem_of(error: AgentRaftError) -> Problem:
-    """The problem that an error of ours is to a client."""
+    """Convert an AgentRaft exception to a problem document with the matching HTTP status."""
     status, kind = next(
         (status, kind) for known, status, kind in _KINDS if isinstance(error, known)
     )
@@ -118,14 +121,12 @@ def problem_of(error: AgentRaftError) -> Problem:
 
 
 def encoded(problem: Problem) -> bytes:
-    """As it is sent."""
+    """Serialize a problem document as JSON."""
     return json.dumps(problem.model_dump(), ensure_ascii=True).encode()
 
 
 def problems(*statuses: int) -> dict[int | str, dict[str, Any]]:
-    """For the OpenAPI document: that these problems can be answered, besides those of every
-    request.
-    """
+    """Return the OpenAPI responses for these error statuses and those common to all routes."""
     schema = {"schema": {"$ref": "#/components/schemas/Problem"}}
     every = sorted({400, 401, 403, 408, 413, 415, 422, 429, 500, 503, *statuses})
     return {
@@ -139,15 +140,15 @@ def _problem(status: int, kind: str, detail: str) -> Problem:
     return Problem(type=f"urn:agentraft:{kind}", title=title, status=status, detail=detail)
 
 
-_NOTE_CHARS_MAX = 2_000
-_GOAL_CHARS_MAX = 100_000
-_STEP_CHARS_MAX = 250
+_MAX_NOTE_CHARS = 2_000
+_MAX_GOAL_CHARS = 100_000
+_MAX_STEP_CHARS = 250
 
 RunId = Annotated[
     str,
     Field(
         pattern=r"^[A-Za-z0-9._-]{1,128}$",
-        description="1 to 128 of A-Z a-z 0-9 . _ -",
+        description="1 to 128 characters from A-Z a-z 0-9 . _ -",
         examples=["memo-17"],
     ),
 ]
@@ -155,8 +156,8 @@ StepName = Annotated[
     str,
     Field(
         min_length=1,
-        max_length=_STEP_CHARS_MAX,
-        description="the name of a step of the run's pipeline",
+        max_length=_MAX_STEP_CHARS,
+        description="The name of a step in the run's pipeline.",
     ),
 ]
 
@@ -166,90 +167,94 @@ class _Body(BaseModel):
 
 
 class Submission(_Body):
-    """A task for a pipeline that is served here. With a `run_id` of your own it is safe to send it
-    again.
-    """
+    """A request to run a served pipeline. With a `run_id`, it is safe to repeat."""
 
-    pipeline: str = Field(
-        max_length=500, description="one of the names that GET /v1/pipelines lists"
-    )
-    goal: str = Field(max_length=_GOAL_CHARS_MAX)
-    inputs: dict[str, Any] = Field({}, description="plain data for the steps")
+    pipeline: str = Field(max_length=500, description="A pipeline name from GET /v1/pipelines.")
+    goal: str = Field(max_length=_MAX_GOAL_CHARS)
+    inputs: dict[str, Any] = Field({}, description="The input data for the steps.")
     run_id: RunId | None = None
 
 
 class Decision(_Body):
-    """A decision about what a run waits for at a step; with `digest` only if it is about exactly
-    that output.
-    """
+    """An approval or denial of a step. With `digest`, it applies only to that output."""
 
     step: StepName
     digest: str | None = Field(
-        None, pattern=r"^[0-9a-f]{64}$", description="of the output that was looked at"
+        None, pattern=r"^[0-9a-f]{64}$", description="The digest of the output that was reviewed."
     )
     note: str = Field(
-        "", max_length=_NOTE_CHARS_MAX, description="of a denial: the hint for the next attempt"
+        "",
+        max_length=_MAX_NOTE_CHARS,
+        description="A comment. For a denial, the next attempt receives it as its hint.",
     )
 
 
 class AnswerRequest(_Body):
-    """The answer to a question of a run: one of its options, or any text where it has none."""
+    """The answer to a question: one of its options, or any text if it has no options."""
 
     answer: str = Field(max_length=MAX_ANSWER_CHARS)
-    question: str = Field("", description="its id or text, where the run asks several")
+    question: str = Field("", description="The id or text of the question, if the run has several.")
 
 
 class Label(_Body):
-    """What a person says of an output: NONE where it is right, else what is wrong with it."""
+    """A reviewer's label for an output: NONE if it is correct, and otherwise the error type."""
 
     step: StepName
-    attempt: int = Field(ge=0, le=10_000_000_000, description="the one that made the output")
+    attempt: int = Field(
+        ge=0, le=10_000_000_000, description="The number of the attempt that produced the output."
+    )
     label: ErrorType
 
 
 class Forking(_Body):
-    """A new run that shares everything before `step`."""
+    """A request to create a run that reuses the results before `step`."""
 
     step: StepName
     run_id: RunId | None = Field(
-        None, description="of the new run; with one of your own it is safe to send it again"
+        None, description="The id of the new run. With an id, the request is safe to repeat."
     )
     new_keys: bool = Field(
-        False, description="new idempotency keys: the effects of its steps happen again"
+        False,
+        description="Whether to use new idempotency keys, so that external effects happen again.",
     )
 
 
 class Retrying(_Body):
-    """Another try of a run that has failed."""
+    """A request to retry a failed or cancelled run."""
 
     budget: dict[str, float] = Field(
-        {}, description="limits that replace those of the run: attempts, tokens, usd, seconds"
+        {}, description="New limits for the run: attempts, tokens, usd or seconds."
     )
     fresh: bool = Field(
         False,
         description=(
-            "replay no recorded call of the failed step; its effects still do not run again"
+            "Whether to replay none of the failed step's calls. Its effects still do not run again."
         ),
     )
 
 
 class Accepted(BaseModel):
-    """A stored run. `created`: by this very request."""
+    """A submitted run. `created` is true if this request created it."""
 
     run_id: str
     created: bool
 
 
 class Forked(BaseModel):
-    """A run that shall resume; `is_driven`: it does so here. Else it waits until it is resumed."""
+    """A forked or retried run.
+
+    `is_driven` is true if this server is executing it. Otherwise it waits until it is resumed.
+    """
 
     run_id: str
     is_driven: bool
 
 
 class Done(BaseModel):
-    """An accepted decision. `is_ended`: the run has ended; else its coordinator acts on it.
-    `missing` = how many other people must approve the same before it counts.
+    """An accepted decision.
+
+    `is_ended` is true if the run has already ended. Otherwise its coordinator applies the decision.
+    `missing` is the number of further reviewers who must agree before it takes effect.
     """
 
     run_id: str
@@ -258,7 +263,7 @@ class Done(BaseModel):
 
 
 class PipelineView(BaseModel):
-    """A pipeline that may be submitted."""
+    """A pipeline that clients may submit."""
 
     name: str
     pipeline: str
@@ -267,7 +272,7 @@ class PipelineView(BaseModel):
 
 
 class Whoami(BaseModel):
-    """Who asks, as the server sees it, and what he may."""
+    """The name and scopes of the calling client, and the server's version."""
 
     name: str
     scopes: list[str]

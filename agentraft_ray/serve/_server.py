@@ -1,6 +1,4 @@
-"""uvicorn as this server needs it: limits on connections, deadlines for clients, and event streams
-that end when it stops.
-"""
+"""A uvicorn server with connection limits, client timeouts and graceful shutdown of streams."""
 
 from __future__ import annotations
 
@@ -29,7 +27,7 @@ with importing_extra("The HTTP server", "serve"):
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.serve._auth import VISITOR
-from agentraft_ray.serve._guard import SPARING, Rates, room_for
+from agentraft_ray.serve._guard import LOG_RATE_LIMIT, Rates, connection_limit
 from agentraft_ray.serve._services import Opening, Services
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, with_token
@@ -37,9 +35,9 @@ from agentraft_ray.serve.settings import ServeSettings, with_token
 __all__ = [
     "Connections",
     "HttpConnection",
+    "IdleConnections",
     "ListenAddress",
     "Server",
-    "Waiting",
     "listening",
     "raise_files_limit",
     "run",
@@ -49,17 +47,17 @@ __all__ = [
 _DRAIN_S = 10
 _BACKLOG = 2_048
 _POLL_S = 0.01
-# Longer than the minute after which clients and proxies let idle connections go: who closes first
-# loses requests.
+# Longer than the one-minute idle timeout of clients and proxies. If the server closed an idle
+# connection first, a request could be lost.
 _KEEP_ALIVE_S = 75
 
 
 class Server(uvicorn.Server):
-    """Serves one application until it is stopped. `heeds_signals`: Ctrl-C and SIGTERM stop it."""
+    """A server for one application. With `handles_signals`, Ctrl-C and SIGTERM stop it."""
 
-    def __init__(self, app: FastAPI, services: Services, *, heeds_signals: bool) -> None:
+    def __init__(self, app: FastAPI, services: Services, *, handles_signals: bool) -> None:
         self._services = services
-        self._heeds_signals = heeds_signals
+        self._handles_signals = handles_signals
         self._accepting: list[asyncio.Task[None]] = []
         super().__init__(
             uvicorn.Config(
@@ -76,15 +74,15 @@ class Server(uvicorn.Server):
                 ws="none",
             )
         )
-        logging.getLogger("uvicorn.error").addFilter(SPARING)
+        logging.getLogger("uvicorn.error").addFilter(LOG_RATE_LIMIT)
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Begin to accept connections on the sockets."""
+        """Start accepting connections on the sockets."""
         await super().startup([])
         settings = self._services.settings
         self._connections = Connections(
             self.server_state,
-            room_for(settings.max_connections),
+            connection_limit(settings.max_connections),
             settings.client_timeout_s,
             self._connection,
         )
@@ -94,14 +92,14 @@ class Server(uvicorn.Server):
         ]
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Accept no more connections, and answer the requests in progress."""
+        """Stop accepting connections, and finish the requests in progress."""
         for task in self._accepting:
             task.cancel()
         await asyncio.wait(self._accepting)
         self._connections.close()
         await super().shutdown(sockets)
 
-    def _connection(self, waiting: Waiting) -> HttpConnection:
+    def _connection(self, waiting: IdleConnections) -> HttpConnection:
         client_timeout_s = self._services.settings.client_timeout_s
         return HttpConnection(
             waiting,
@@ -112,16 +110,18 @@ class Server(uvicorn.Server):
         )
 
     def stop(self) -> None:
-        """Stop accepting requests; streams end, and requests in progress are answered."""
+        """Begin a graceful shutdown, which ends event streams and finishes other requests."""
         self._services.closing.set()
         self.should_exit = True
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
-        """Handle signals here while it serves; the second signal does not wait. Nothing is raised
-        again: a requested stop is no failure.
+        """Stop gracefully on the first signal, and immediately on the second.
+
+        Unlike uvicorn, this does not raise the signal again, because a requested stop is not a
+        failure.
         """
-        if not self._heeds_signals:
+        if not self._handles_signals:
             yield
             return
         before = {
@@ -140,13 +140,13 @@ class Server(uvicorn.Server):
 
 
 def listening(host: str, port: int) -> socket.socket:
-    """A socket that listens there. Raises InvalidConfig where it cannot."""
+    """Return a listening socket. Raises InvalidConfig if the address cannot be bound."""
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         found = socket.create_server((host.strip("[]"), port), family=family, backlog=_BACKLOG)
     except OSError as error:
         raise InvalidConfig(
-            f"a server cannot listen on {host}:{port} ({error.strerror}); choose another --port"
+            f"The server cannot listen on {host}:{port} ({error.strerror}). Choose another --port."
         ) from None
     # Connections inherit this; asyncio does not set it on them. Without it, a body waits 40 ms for
     # the client to acknowledge the headers.
@@ -156,8 +156,9 @@ def listening(host: str, port: int) -> socket.socket:
 
 @dataclass(frozen=True, slots=True)
 class ListenAddress:
-    """Where a server is reached. `token` = the one that was made for it when it started, "" where
-    its settings name tokens.
+    """The URL of a running server.
+
+    `token` is the token that was generated at startup, or "" if tokens are configured.
     """
 
     url: str
@@ -165,15 +166,14 @@ class ListenAddress:
 
     @property
     def link(self) -> str:
-        """The monitor, opened with the token. Browsers do not send what follows a ``#``, so no
-        proxy logs it.
-        """
+        """The monitor's URL, with the token in the fragment so that no proxy logs it."""
         return f"{self.url}/#token={self.token}" if self.token else self.url
 
 
 def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddress], None]) -> None:
-    """Serve until Ctrl-C or SIGTERM; `ready` gets the address. Raises InvalidConfig, and any error
-    of opening the services.
+    """Serve until Ctrl-C or SIGTERM, and call `ready` with the address.
+
+    Raises InvalidConfig, and any error from opening the services.
     """
     raise_files_limit()
     settings, token = with_token(settings)
@@ -181,7 +181,7 @@ def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddres
 
     async def main() -> None:
         with listening(settings.host, settings.port) as found:
-            async with _served(app, opening, found, heeds_signals=True) as work:
+            async with _served(app, opening, found, handles_signals=True) as work:
                 ready(ListenAddress(_url(settings.host, found), token))
                 await work
 
@@ -190,21 +190,21 @@ def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddres
 
 @asynccontextmanager
 async def serving(settings: ServeSettings, opening: Opening) -> AsyncIterator[ListenAddress]:
-    """Serve on a free port of loopback, on the running loop, during the context."""
+    """Serve on a free loopback port, on the running event loop, during the context."""
     settings, token = with_token(settings)
     app = create_app(settings, opening)
     with listening("127.0.0.1", 0) as found:
-        async with _served(app, opening, found, heeds_signals=False):
+        async with _served(app, opening, found, handles_signals=False):
             yield ListenAddress(_url("127.0.0.1", found), token)
 
 
 @asynccontextmanager
 async def _served(
-    app: FastAPI, opening: Opening, found: socket.socket, *, heeds_signals: bool
+    app: FastAPI, opening: Opening, found: socket.socket, *, handles_signals: bool
 ) -> AsyncIterator[asyncio.Task[None]]:
     async with opening() as services:
         app.state.services = services
-        server = Server(app, services, heeds_signals=heeds_signals)
+        server = Server(app, services, handles_signals=handles_signals)
         work = asyncio.create_task(server.serve([found]), name="server")
         try:
             while not server.started and not work.done():  # noqa: ASYNC110 - uvicorn has no event for it
@@ -220,127 +220,132 @@ def _url(host: str, found: socket.socket) -> str:
 
 
 _log = logging.getLogger("agentraft_ray.serve")
-_log.addFilter(SPARING)
+_log.addFilter(LOG_RATE_LIMIT)
 
-_FILES_MAX = 65_536  # beyond this, programs that steps start take long to close what they inherit
+# With a higher limit, subprocesses are slow to close inherited descriptors.
+_MAX_OPEN_FILES = 65_536
 _NO_FILES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-_AGAIN_S = 0.1
-_AT_ONCE = 10  # connections are accepted and closed between two steps of the runs
-# To make room: a client that keeps connecting does not slow down the runs.
+_ACCEPT_RETRY_S = 0.1
+_ACCEPT_BATCH = 10  # Connections to accept or close before yielding to the event loop.
+# The rate limit on evictions, so that a client that keeps connecting cannot slow down the runs.
 _CLOSED_PER_S, _CLOSED_BURST = 200, 500
 
 
 def raise_files_limit() -> None:
-    """Let this process open as many files as the system allows it."""
+    """Raise the process's soft limit on open files to the hard limit, up to 65,536."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
+    wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 class HttpConnection(H11Protocol):
-    """One connection. It is closed when for `client_timeout_s` seconds a request does not arrive
-    whole, or nothing of an answer is read.
+    """An HTTP connection with a timeout for slow clients.
+
+    It is closed if a request does not arrive completely within `client_timeout_s` seconds, or if
+    the client reads nothing of a response for that long.
     """
 
-    def __init__(self, waiting: Waiting, client_timeout_s: float, **words: Any) -> None:
-        super().__init__(**words)
+    def __init__(self, waiting: IdleConnections, client_timeout_s: float, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
         self._waiting = waiting
         self._client_timeout_s = client_timeout_s
-        self._has_begun = True  # to send a request; clients do that at once
+        self._is_receiving = True  # A new connection is expected to send its request immediately.
         self._deadline: asyncio.TimerHandle | None = None
         self._unread = 0
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """A client has come."""
+        """Start the timeout for the first request."""
         super().connection_made(transport)
-        self._review()
+        self._update_state()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """It has gone."""
+        """Stop tracking the connection and cancel its timeout."""
         super().connection_lost(exc)
         self._waiting.discard(self)
-        self._expect_nothing()
+        self._cancel_timeout()
 
     def data_received(self, data: bytes) -> None:
-        """A part of a request, or several requests."""
+        """Process received data, and update the timeout."""
         super().data_received(data)
-        self._has_begun = not self._is_answering()
-        self._review()
+        self._is_receiving = not self._is_responding()
+        self._update_state()
 
     def on_response_complete(self) -> None:
-        """An answer was written. The next request may be there already, or a part of it."""
+        """Update the timeout after a response. The next request may already be buffered."""
         super().on_response_complete()
-        self._has_begun = not self._is_answering() and bool(self.conn.trailing_data[0])
-        self._review()
+        self._is_receiving = not self._is_responding() and bool(self.conn.trailing_data[0])
+        self._update_state()
 
     def pause_writing(self) -> None:
-        """The client does not read as fast as it is answered."""
+        """Start the timeout, because the client is reading slower than the server writes."""
         super().pause_writing()
-        self._review()
+        self._update_state()
 
     def resume_writing(self) -> None:
-        """It has caught up."""
+        """Update the timeout, because the client has caught up."""
         super().resume_writing()
-        self._review()
+        self._update_state()
 
     def timeout_keep_alive_handler(self) -> None:
-        """No further request has come for a long time."""
+        """Close the connection after the keep-alive timeout."""
         self.close_now()
 
     def close_now(self) -> None:
-        """Close it without waiting for the client to read what was written. It counts no more."""
+        """Abort the connection without flushing it, and free its slot."""
         self.transport.abort()
         self.connections.discard(self)
 
     @property
     def address(self) -> str:
-        """Where the client is."""
+        """The client's IP address."""
         return self.client[0] if self.client else ""
 
     @property
-    def is_known(self) -> bool:
-        """Whether the last request came with a valid token."""
+    def is_authenticated(self) -> bool:
+        """Whether the last request had a valid token."""
         principal = self.scope["state"].get("principal") if self.scope else None
         return principal is not None and principal is not VISITOR
 
-    def _is_answering(self) -> bool:
+    def _is_responding(self) -> bool:
         return self.cycle is not None and not self.cycle.response_complete
 
-    def _review(self) -> None:
-        """Find out who waits for whom now."""
-        if self._is_answering():
+    def _update_state(self) -> None:
+        """Update the connection's idle status and timeout to match its current state."""
+        if self._is_responding():
             self._waiting.discard(self)
         else:
             self._waiting.add(self)
-        if not (self._has_begun or self.flow.write_paused or self.transport.is_closing()):
-            self._expect_nothing()
+        if not (self._is_receiving or self.flow.write_paused or self.transport.is_closing()):
+            self._cancel_timeout()
         elif self._deadline is None:
-            self._expect()
+            self._start_timeout()
 
-    def _expect(self) -> None:
+    def _start_timeout(self) -> None:
         self._unread = self.transport.get_write_buffer_size()
-        self._deadline = self.loop.call_later(self._client_timeout_s, self._look)
+        self._deadline = self.loop.call_later(self._client_timeout_s, self._on_deadline)
 
-    def _expect_nothing(self) -> None:
+    def _cancel_timeout(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
 
-    def _look(self) -> None:
-        """The time is over: continue only if the client is reading, though slowly."""
+    def _on_deadline(self) -> None:
+        """Close the connection at its deadline, unless the client is still reading."""
         if 0 < self.transport.get_write_buffer_size() < self._unread:
-            self._expect()
+            self._start_timeout()
         else:
             self.close_now()
 
 
 class PendingConnection:
-    """A client that has connected and has said nothing yet. There may be many, so it is no more
-    than a socket. `others` = all of them.
+    """An accepted socket that has sent no data yet.
+
+    There may be many, so they have no protocol object. `others` is the set of all pending
+    connections.
     """
 
-    is_known = False
+    is_authenticated = False
 
     def __init__(self, found: socket.socket, address: str, others: set[PendingConnection]) -> None:
         self.socket = found
@@ -349,66 +354,74 @@ class PendingConnection:
         self._deadline: asyncio.TimerHandle | None = None
 
     def expect(
-        self, said: Callable[[], object], late: Callable[[], object], client_timeout_s: float
+        self,
+        on_readable: Callable[[], object],
+        on_timeout: Callable[[], object],
+        client_timeout_s: float,
     ) -> None:
-        """Call `said` when something comes, or `late` if nothing does."""
+        """Call `on_readable` when data arrives, or `on_timeout` if none arrives in time."""
         loop = asyncio.get_running_loop()
         self._others.add(self)
-        loop.add_reader(self.socket, said)
-        self._deadline = loop.call_later(client_timeout_s, late)
+        loop.add_reader(self.socket, on_readable)
+        self._deadline = loop.call_later(client_timeout_s, on_timeout)
 
     def leave(self) -> None:
-        """Expect nothing any more."""
+        """Stop watching the socket, and cancel its timeout."""
         self._others.discard(self)
         asyncio.get_running_loop().remove_reader(self.socket)
         if self._deadline is not None:
             self._deadline.cancel()
 
     def close_now(self) -> None:
-        """See `HttpConnection.close_now`."""
+        """Close the socket immediately."""
         self.leave()
         self.socket.close()
 
 
-class Waiting:
-    """The connections without a request. To lose one first are those who have shown no token, and
-    of these the address with the most.
+class IdleConnections:
+    """The connections that have no request in progress, and may be evicted.
+
+    Unauthenticated connections are evicted first, starting with the address that has the most.
     """
 
     def __init__(self) -> None:
-        self._places: dict[
+        self._groups: dict[
             tuple[bool, str], OrderedDict[HttpConnection | PendingConnection, None]
         ] = {}
-        self._place_of: dict[HttpConnection | PendingConnection, tuple[bool, str]] = {}
+        self._group_of: dict[HttpConnection | PendingConnection, tuple[bool, str]] = {}
 
     def add(self, connection: HttpConnection | PendingConnection) -> None:
-        """It waits for a request from now on."""
-        if connection not in self._place_of:
-            place = self._place_of[connection] = (not connection.is_known, connection.address)
-            self._places.setdefault(place, OrderedDict())[connection] = None
+        """Mark a connection as idle."""
+        if connection not in self._group_of:
+            group = self._group_of[connection] = (
+                not connection.is_authenticated,
+                connection.address,
+            )
+            self._groups.setdefault(group, OrderedDict())[connection] = None
 
     def discard(self, connection: HttpConnection | PendingConnection) -> None:
-        """It does not any more."""
-        place = self._place_of.pop(connection, None)
-        if place is not None:
-            del self._places[place][connection]
-            if not self._places[place]:
-                del self._places[place]
+        """Mark a connection as no longer idle."""
+        group = self._group_of.pop(connection, None)
+        if group is not None:
+            del self._groups[group][connection]
+            if not self._groups[group]:
+                del self._groups[group]
 
     def close_one(self) -> bool:
-        """Close the one that has waited longest there; whether there was one."""
-        if not self._places:
+        """Evict the oldest connection in the first group to evict. Return False if none is idle."""
+        if not self._groups:
             return False
-        first = max(self._places, key=lambda place: (place[0], len(self._places[place])))
-        connection = next(iter(self._places[first]))
+        first = max(self._groups, key=lambda group: (group[0], len(self._groups[group])))
+        connection = next(iter(self._groups[first]))
         self.discard(connection)
         connection.close_now()
         return True
 
 
 class Connections:
-    """Accepts connections, at most `max_connections` at a time. When all are taken, one that only
-    waits makes room for the next.
+    """An acceptor that limits the number of connections to `max_connections`.
+
+    At the limit, an idle connection is evicted for each new one.
     """
 
     def __init__(
@@ -416,14 +429,14 @@ class Connections:
         state: ServerState,
         max_connections: int,
         client_timeout_s: float,
-        make: Callable[[Waiting], HttpConnection],
+        make: Callable[[IdleConnections], HttpConnection],
     ) -> None:
         self._state = state
         self._max_connections = max_connections
         self._client_timeout_s = client_timeout_s
         self._make = make
-        self._waiting = Waiting()
-        self._newcomers = set[PendingConnection]()
+        self._waiting = IdleConnections()
+        self._pending = set[PendingConnection]()
         self._entering = set[asyncio.Task[None]]()
         self._rates = Rates(_CLOSED_PER_S, _CLOSED_BURST)
 
@@ -433,62 +446,63 @@ class Connections:
         turn = 0
         while True:
             # `sock_accept` does not yield while connections are waiting.
-            if not (turn := (turn + 1) % _AT_ONCE):
+            if not (turn := (turn + 1) % _ACCEPT_BATCH):
                 await asyncio.sleep(0)
             try:
                 found, address = await asyncio.get_running_loop().sock_accept(listener)
-            except ConnectionError:  # the client has gone already
+            except ConnectionError:  # The client has already disconnected.
                 continue
             except OSError as error:
-                # Network errors pass; file descriptors are free again when a client leaves.
-                _log.warning("no connection can be accepted: %s", error)
+                # Network errors are transient, and file descriptors become free when a client
+                # disconnects.
+                _log.warning("Could not accept a connection: %s", error)
                 if error.errno in _NO_FILES:
                     self._waiting.close_one()
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
             try:
-                await self._welcome(PendingConnection(found, str(address[0]), self._newcomers))
+                await self._admit(PendingConnection(found, str(address[0]), self._pending))
             except asyncio.CancelledError:
                 found.close()
                 raise
 
     def close(self) -> None:
-        """Close those that have said nothing; uvicorn closes the others."""
-        for newcomer in tuple(self._newcomers):
-            newcomer.close_now()
+        """Close the pending connections. Uvicorn closes the others."""
+        for pending in tuple(self._pending):
+            pending.close_now()
 
-    async def _welcome(self, newcomer: PendingConnection) -> None:
-        while len(self._newcomers) + len(self._state.connections) >= self._max_connections:
+    async def _admit(self, pending: PendingConnection) -> None:
+        while len(self._pending) + len(self._state.connections) >= self._max_connections:
             if self._rates.wait_s(""):
-                await asyncio.sleep(_AT_ONCE / _CLOSED_PER_S)
+                await asyncio.sleep(_ACCEPT_BATCH / _CLOSED_PER_S)
             elif not self._waiting.close_one():
                 _log.warning(
-                    "all %d connections are answering requests; a further one is refused",
+                    "Rejected a new connection because all %d connections are handling requests.",
                     self._max_connections,
                 )
-                newcomer.socket.close()
+                pending.socket.close()
                 return
-        self._waiting.add(newcomer)
-        newcomer.expect(
-            partial(self._let_in, newcomer),
-            partial(self._turn_away, newcomer),
+        self._waiting.add(pending)
+        pending.expect(
+            partial(self._upgrade, pending),
+            partial(self._drop, pending),
             self._client_timeout_s,
         )
 
-    def _turn_away(self, newcomer: PendingConnection) -> None:
-        self._waiting.discard(newcomer)
-        newcomer.close_now()
+    def _drop(self, pending: PendingConnection) -> None:
+        self._waiting.discard(pending)
+        pending.close_now()
 
-    def _let_in(self, newcomer: PendingConnection) -> None:
-        """It has said something, or has gone."""
-        self._waiting.discard(newcomer)
-        newcomer.leave()
-        entering = asyncio.create_task(self._connected(newcomer))
+    def _upgrade(self, pending: PendingConnection) -> None:
+        """Hand a pending connection to the HTTP protocol once its socket is readable."""
+        self._waiting.discard(pending)
+        pending.leave()
+        entering = asyncio.create_task(self._connected(pending))
         self._entering.add(entering)
         entering.add_done_callback(self._entering.discard)
 
-    async def _connected(self, newcomer: PendingConnection) -> None:
-        with contextlib.suppress(OSError):  # it has gone meanwhile
+    async def _connected(self, pending: PendingConnection) -> None:
+        with contextlib.suppress(OSError):  # The client has disconnected.
             await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: self._make(self._waiting), newcomer.socket
+                lambda: self._make(self._waiting), pending.socket
             )

@@ -1,5 +1,6 @@
-"""What the routes work with: the client of a store, and the host of the runs that a server accepts
-(a cluster: see `cluster_host`).
+"""The services that the routes use: a client for the store, and a host that executes runs.
+
+The host for clusters is in `_cluster_host`.
 """
 
 from __future__ import annotations
@@ -49,17 +50,17 @@ __all__ = [
     "ReadOnlyHost",
     "Services",
     "breaker_views",
+    "check_distinct_fingerprints",
+    "local_services",
     "not_served",
-    "opened_here",
-    "refuse_alike",
 ]
 
-_HEAVY_MAX = 4  # requests that read a whole log or a large output, at a time
+_MAX_HEAVY_REQUESTS = 4  # Concurrent requests that read a whole log or a large output.
 
 
 @dataclass
 class Services:
-    """`closing` is set when the server is about to stop, so that streams end."""
+    """The state that all routes share. `closing` is set at shutdown, to end event streams."""
 
     client: Client
     host: Host
@@ -67,23 +68,22 @@ class Services:
     closing: asyncio.Event = field(default_factory=asyncio.Event)
     streams: Shares = field(init=False)
     approvers: Approvers = field(init=False)
-    heavy: RequestSlots = field(default_factory=lambda: RequestSlots(_HEAVY_MAX))
+    heavy: RequestSlots = field(default_factory=lambda: RequestSlots(_MAX_HEAVY_REQUESTS))
 
     def __post_init__(self) -> None:
-        """Raises InvalidConfig for approvers that cannot be."""
         self.streams = Shares(self.settings.max_streams, "event streams")
         self.approvers = Approvers(self.settings.approvers)
 
 
 Opening = Callable[[], AbstractAsyncContextManager[Services]]
-"""Opens the services of one application, on the loop that serves, and closes them."""
+"""A function that returns a context manager that opens and closes an application's services."""
 
 
-def opened_here(settings: ServeSettings, store: ClusterSettings) -> Opening:
-    """Executes runs in this process, over the store that the settings name; without pipelines,
-    none.
+def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
+    """Return an `Opening` whose runs execute in this process, using the configured store.
 
-    Imports the pipelines now. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable.
+    The pipelines are imported immediately. If there are none, the server executes no runs. Raises
+    InvalidConfig, InvalidPipeline or VerifierUnavailable.
     """
     references = {
         name: load_reference(one.path, one.verifier, one.run_settings())
@@ -116,7 +116,9 @@ _log = logging.getLogger("agentraft_ray")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BreakerView:
-    """A breaker: `failures` of its last `outcomes`; when it is open, nothing starts there before
+    """The state of a circuit breaker.
+
+    `failures` of its last `outcomes` outcomes were failures. An open breaker allows no work before
     `retry_at`.
     """
 
@@ -128,81 +130,82 @@ class BreakerView:
 
 
 class Host(Protocol):
-    """Who drives runs. Every call raises StoreError where the store cannot be reached."""
+    """The component that executes a server's runs. Any method may raise StoreError."""
 
     async def open(self) -> None:
-        """Start; runs without an owner are resumed."""
+        """Start the host, and resume runs that have no owner."""
 
     async def close(self) -> None:
         """Suspend the runs in progress."""
 
     def plans(self) -> Mapping[str, PlanSpec]:
-        """What may be submitted, by name."""
+        """Return the plans of the served pipelines, by name."""
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
-        """Start a run; whether it is a new one. Returns when it is stored. Raises InvalidConfig,
-        RunIdConflict ...
+        """Store and start a run, and return whether it was newly created.
+
+        Raises InvalidConfig for an unknown pipeline, and RunIdConflict if the id has another task.
         """
 
     async def resume(self, run_id: str) -> bool:
-        """Resume an unfinished run; returns whether this host drives it. Raises RunNotFound."""
+        """Resume an unfinished run, and return whether this host executes it."""
 
-    async def look(self, run_id: str) -> None:
+    async def wake(self, run_id: str) -> None:
         """Resume a run that has received a command, unless a coordinator already holds it."""
 
     async def breakers(self) -> list[BreakerView]:
-        """The state of the breakers, the open ones first."""
+        """Return the states of the circuit breakers, open breakers first."""
 
 
 class ReadOnlyHost:
-    """Executes nothing: for a server that only reads runs and leaves decisions in their inboxes."""
+    """A `Host` that executes no runs, for a server that only reads and reviews them."""
 
     async def open(self) -> None:
-        """See `Host.open`."""
+        """Do nothing."""
 
     async def close(self) -> None:
-        """See `Host.close`."""
+        """Do nothing."""
 
     def plans(self) -> Mapping[str, PlanSpec]:
-        """See `Host.plans`."""
+        """Return no plans, because no pipeline is served."""
         return {}
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
-        """See `Host.start`."""
+        """Raise InvalidConfig, because no pipeline is served."""
         raise not_served(name, ())
 
     async def resume(self, run_id: str) -> bool:
-        """See `Host.resume`."""
+        """Return False, because this host cannot execute the run."""
         return False
 
-    async def look(self, run_id: str) -> None:
-        """See `Host.look`."""
+    async def wake(self, run_id: str) -> None:
+        """Do nothing. The command stays in the run's inbox."""
 
     async def breakers(self) -> list[BreakerView]:
-        """See `Host.breakers`."""
+        """Return an empty list."""
         return []
 
 
-def refuse_alike(served: Mapping[str, CompiledPipeline]) -> None:
-    """Raise InvalidConfig for two pipelines with the same plan: a log identifies only the plan, and
-    its run would resume with the code of either one.
+def check_distinct_fingerprints(served: Mapping[str, CompiledPipeline]) -> None:
+    """Raise InvalidConfig if two different pipelines have the same fingerprint.
+
+    A log identifies its pipeline only by fingerprint, so a run could resume with the wrong code.
     """
     names: dict[bytes, str] = {}
     for name, compiled in served.items():
         other = names.setdefault(compiled.plan.fingerprint, name)
         if served[other].identity != compiled.identity:
             raise InvalidConfig(
-                f"the pipelines {other!r} and {name!r} have the same steps; tell them apart with "
-                "Pipeline(name=)"
+                f"The pipelines {other!r} and {name!r} have the same steps. Give them different "
+                "names with Pipeline(name=)."
             )
 
 
 class LocalHost:
-    """Drives runs in this process, over the store of `client`. `references` = what may be
-    submitted, by name.
+    """A `Host` that executes runs in this process.
 
-    Runs of these pipelines without an owner are resumed, wherever they started: at once, and again
-    every `adopt_s` seconds.
+    `references` maps names to the served pipelines. The host adopts their ownerless runs when it
+    opens, and then every `adopt_s` seconds, wherever those runs started.
     """
 
     def __init__(
@@ -216,7 +219,9 @@ class LocalHost:
         self._client = client
         self._references = dict(references)
         self._adopt_s = adopt_s
-        refuse_alike({name: known.compiled for name, known in self._references.items()})
+        check_distinct_fingerprints(
+            {name: known.compiled for name, known in self._references.items()}
+        )
         self._pipelines = {
             known.fingerprint: pipeline_factory(known.compiled, client, self._note_child)()
             for known in self._references.values()
@@ -233,14 +238,14 @@ class LocalHost:
         self._adopter: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """See `Host.open`."""
+        """Store the pipelines' definitions, and start adopting runs that have no owner."""
         for known in self._references.values():
             await keep(self._client.store, known)
         await self._manager.owner.enter()
         self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
 
     async def close(self) -> None:
-        """See `Host.close`."""
+        """Stop adopting runs, and suspend the runs in progress."""
         adopter, self._adopter = self._adopter, None
         if adopter is not None:
             adopter.cancel()
@@ -250,13 +255,11 @@ class LocalHost:
             await asyncio.gather(*(hosted.children.close() for hosted in self._pipelines.values()))
 
     def plans(self) -> Mapping[str, PlanSpec]:
-        """See `Host.plans`."""
+        """Return the plans of the served pipelines, by name."""
         return {name: known.compiled.plan.spec for name, known in self._references.items()}
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
-        """See `Host.start`. Raises StoreUnavailable also if so many runs are in progress that this
-        one has to wait.
-        """
+        """Store and start a run. Raises StoreUnavailable if `max_runs` runs are in progress."""
         known = self._references.get(name)
         if known is None:
             raise not_served(name, self._references)
@@ -276,29 +279,29 @@ class LocalHost:
         return answer
 
     async def resume(self, run_id: str) -> bool:
-        """See `Host.resume`."""
+        """Resume a run, or return False if its pipeline is not served here."""
         hosted = self._pipelines.get((await self._client.logs.admitted_plan(run_id)).fingerprint)
         if hosted is None:
             return False
-        await self._client.refuse_changed(run_id, hosted.compiled)
+        await self._client.check_pipeline_unchanged(run_id, hosted.compiled)
         self._manager.recover([run_id], hosted, passive=True)
         return True
 
-    async def look(self, run_id: str) -> None:
-        """See `Host.look`."""
+    async def wake(self, run_id: str) -> None:
+        """Deliver a run's pending commands, or resume the run if this host does not hold it."""
         if self._manager.holds(run_id):
             await self._manager.deliver([run_id])
         else:
             await self.resume(run_id)
 
     async def breakers(self) -> list[BreakerView]:
-        """See `Host.breakers`."""
+        """Return the states of the served pipelines' breakers, open breakers first."""
         now = time.time()
         return breaker_views(
             {
                 scope: one
                 for hosted in self._pipelines.values()
-                for scope, one in hosted.standings(now).items()
+                for scope, one in hosted.statuses(now).items()
             },
             now,
         )
@@ -307,7 +310,7 @@ class LocalHost:
         hosted = self._pipelines.get(admitted.fingerprint)
         if hosted is None:
             raise FingerprintMismatch(
-                f"this server does not have its version of pipeline {admitted.spec.name!r}"
+                f"this server does not have the run's version of pipeline {admitted.spec.name!r}"
             )
         return hosted
 
@@ -328,36 +331,34 @@ class LocalHost:
                     lambda run_id, _: run_id not in manager.stuck, watch_waiting=True
                 )
             except StoreError as error:
-                _log.warning(
-                    "the runs without an owner could not be listed: %s; trying again", error
-                )
+                _log.warning("Could not list the runs without an owner; retrying: %s", error)
             await asyncio.sleep(self._adopt_s)
 
 
 def not_served(name: str, known: Iterable[str]) -> InvalidConfig:
-    """The error for a pipeline that is not on the list."""
-    there = ", ".join(sorted(known)) or "none"
+    """Return the error for a pipeline that this server does not serve."""
+    served = ", ".join(sorted(known)) or "none"
     return InvalidConfig(
-        f"pipeline {name!r:.200} is not served here; there are: {there}. [serve] pipelines in "
-        "agentraft.toml lists them"
+        f"pipeline {name!r:.200} is not served here. Served pipelines: {served}. Add it under "
+        "[serve.pipelines] in agentraft.toml."
     )
 
 
 def breaker_views(
-    standings: Mapping[str, tuple[ScopeStatus, int, int]], now: float
+    statuses: Mapping[str, tuple[ScopeStatus, int, int]], now: float
 ) -> list[BreakerView]:
-    """Breakers as clients see them, the open ones first."""
+    """Convert breaker statuses to views, open breakers first."""
     urgency = {"open": 0, "half_open": 1, "closed": 2}
     views = [
         BreakerView(
             scope=scope,
-            state=standing.state.value,
-            retry_at=standing.retry_at_s if standing.retry_at_s > now else 0.0,
+            state=status.state.value,
+            retry_at=status.retry_at_s if status.retry_at_s > now else 0.0,
             failures=failures,
             outcomes=outcomes,
         )
-        for scope, (standing, failures, outcomes) in standings.items()
-        # It no longer waits for a service.
-        if standing.state is BreakerState.OPEN or not scope.startswith(SCOPE)
+        for scope, (status, failures, outcomes) in statuses.items()
+        # Show an outage breaker only while it is open.
+        if status.state is BreakerState.OPEN or not scope.startswith(SCOPE)
     ]
     return sorted(views, key=lambda view: (urgency[view.state], -view.failures, view.scope))

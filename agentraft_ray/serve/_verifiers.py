@@ -1,6 +1,4 @@
-"""What the API reports about verifiers: counts from the logs, figures from calibration files, and
-doubtful cases that people label.
-"""
+"""Verifier data for the HTTP API: verdict counts, calibration results, and cases to label."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ __all__ = ["CasePage", "MeasuredScore", "calibrations_of", "doubtful", "label", 
 
 @dataclass(frozen=True, slots=True)
 class ShareView:
-    """A share of `cases` with its 95% interval."""
+    """A rate measured on `cases` cases, with its 95% confidence interval."""
 
     rate: float
     low: float
@@ -38,8 +36,10 @@ class ShareView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasuredScore(VerifierScore):
-    """A score, with what the calibration that its certificates name has measured; None where this
-    server has not got that file. `is_complete`: all logs of the store are counted.
+    """A verifier's verdict counts, with the results of its calibration.
+
+    `recall` and `false_positives` are null if the server does not have the calibration file.
+    `is_complete` is true once all logs in the store have been counted.
     """
 
     recall: ShareView | None = None
@@ -49,7 +49,7 @@ class MeasuredScore(VerifierScore):
 
 
 def calibrations_of(files: Iterable[Path]) -> dict[str, Calibration]:
-    """Calibrations by their versions. Raises InvalidConfig for a file that is none."""
+    """Load calibration files, keyed by version. Raises InvalidConfig for an invalid file."""
     return {found.version: found for found in map(Calibration.load, files)}
 
 
@@ -59,22 +59,22 @@ def measured_scores(
     *,
     is_complete: bool = True,
 ) -> list[MeasuredScore]:
-    """Scores beside what was measured."""
+    """Combine each verifier's verdict counts with the results of its calibration."""
     return [_measured(score, calibrations.get(score.calibration), is_complete) for score in scores]
 
 
 def _measured(
     score: VerifierScore, calibration: Calibration | None, is_complete: bool
 ) -> MeasuredScore:
-    words = {field.name: getattr(score, field.name) for field in fields(score)} | {
+    score_fields = {field.name: getattr(score, field.name) for field in fields(score)} | {
         "is_complete": is_complete
     }
     if calibration is None:
-        return MeasuredScore(**words)
+        return MeasuredScore(**score_fields)
     return MeasuredScore(
-        **words,
+        **score_fields,
         recall=_share([step.recall for step in calibration.steps.values()]),
-        # Right outputs that set a threshold do not estimate its false alarms.
+        # Correct outputs that were used to set a threshold cannot also estimate its false alarms.
         false_positives=_share(
             [step.false_alarms for step in calibration.steps.values() if step.threshold is None]
         ),
@@ -83,21 +83,24 @@ def _measured(
 
 
 def _share(steps: list[Proportion]) -> ShareView | None:
-    """Pool the shares of several steps. Steps of one run are not independent, so the interval uses
-    the largest step's groups.
+    """Pool the proportions of several steps.
+
+    Steps of the same run are not independent, so the interval uses the largest step's group count.
     """
     groups = max((step.groups or step.of for step in steps), default=0)
     share = Proportion(sum(step.count for step in steps), sum(step.of for step in steps), groups)
     return None if share.rate is None else ShareView(share.rate, share.low, share.high, share.of)
 
 
-_CHARS_MAX = 16_000  # of an output, and of what was given
+_MAX_CHARS = 16_000  # For an output, and for its step's input.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CaseView:
-    """An output in doubt. `label`: what is wrong with it, or NONE, as `origin` says; `given` = what
-    its step was to do, and with what. `is_cut`: one of the texts is longer than what is shown.
+    """An output whose verdict is in doubt.
+
+    `label` is the current error type or NONE, and `origin` is the source of that label. `given`
+    holds the step's goal and inputs. `is_cut` is true if `given` or `output` was truncated.
     """
 
     run_id: str
@@ -114,8 +117,10 @@ class CaseView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CasePage:
-    """Some of the outputs in doubt, and where the next ones begin, None after the last. `total` =
-    all that are in doubt. `has_file`: there is a file of cases.
+    """A page of outputs whose verdicts are in doubt.
+
+    `next` is the start of the next page, or null at the end. `total` counts all doubtful outputs.
+    `has_file` is false if the server has no cases file.
     """
 
     cases: tuple[CaseView, ...] = ()
@@ -125,8 +130,9 @@ class CasePage:
 
 
 async def doubtful(file: Path | None, start: int, limit: int) -> CasePage:
-    """`limit` of the outputs in doubt, from the case at `start` in the file on. Raises
-    InvalidConfig for a file that holds other things.
+    """Return up to `limit` doubtful cases, starting at position `start` in the cases file.
+
+    Raises InvalidConfig if the file is not a cases file.
     """
     try:
         return (
@@ -134,7 +140,7 @@ async def doubtful(file: Path | None, start: int, limit: int) -> CasePage:
             if file is None
             else await runtime_threads.run(_page, file, start, limit)
         )
-    except FileNotFoundError:  # the file does not exist yet
+    except FileNotFoundError:  # The file does not exist yet.
         return CasePage(has_file=False)
 
 
@@ -164,28 +170,27 @@ def _view(case: LabelledCase) -> CaseView:
         doubt=_excerpt(case.doubt),
         given=_excerpt(given),
         output=_excerpt(output),
-        is_cut=max(len(given), len(output)) > _CHARS_MAX,
+        is_cut=max(len(given), len(output)) > _MAX_CHARS,
     )
 
 
 def _excerpt(text: str) -> str:
-    return written_out(text[:_CHARS_MAX].replace("\r\n", "\n"), coded)
+    return written_out(text[:_MAX_CHARS].replace("\r\n", "\n"), coded)
 
 
-async def label(file: Path | None, run_id: str, said: Label) -> None:
-    """Write a person's label into the file, as `agentraft verifier label` does. Raises Refusal, and
-    InvalidConfig for no such output.
+async def label(file: Path | None, run_id: str, posted: Label) -> None:
+    """Write a reviewer's label to the cases file, like `agentraft verifier label`.
+
+    Raises Refusal if the file is missing or not writable, and InvalidConfig for an unknown output.
     """
-    missing = Refusal(
-        404, "no-cases", "this server has no file of cases; `cases` under [serve] names one"
-    )
+    missing = Refusal(404, "no-cases", "This server has no cases file. Set `cases` under [serve].")
     if file is None:
         raise missing
     try:
-        await runtime_threads.run(keep_label, file, run_id, said.step, said.label, said.attempt)
+        await runtime_threads.run(
+            keep_label, file, run_id, posted.step, posted.label, posted.attempt
+        )
     except FileNotFoundError:
         raise missing from None
     except OSError as error:
-        raise Refusal(
-            500, "cases", f"the file of cases cannot be changed: {error.strerror}"
-        ) from None
+        raise Refusal(500, "cases", f"The cases file cannot be written: {error.strerror}") from None

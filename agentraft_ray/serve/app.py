@@ -1,6 +1,4 @@
-"""The application: routes, errors as problems, the monitor's files, and the guard in front of all
-of them. One factory for every server.
-"""
+"""The factory for the FastAPI application, with its routes, error handlers and monitor."""
 
 from __future__ import annotations
 
@@ -28,45 +26,57 @@ from agentraft_ray.cluster._stores import settings_here
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
-from agentraft_ray.serve._guard import SPARING, RequestGuard
+from agentraft_ray.serve._guard import LOG_RATE_LIMIT, RequestGuard
 from agentraft_ray.serve._mcp_endpoint import PATH, McpEndpoint
 from agentraft_ray.serve._routes import run_router, store_router, stream_router
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
-from agentraft_ray.serve._services import Opening, opened_here
+from agentraft_ray.serve._services import Opening, local_services
 from agentraft_ray.serve._verifiers import calibrations_of
-from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, reject_settings, tokens_of
+from agentraft_ray.serve.settings import ServeSettings, reject_settings, require_tokens, tokens_of
 
 __all__ = ["create_app", "from_settings"]
 
 _log = logging.getLogger("agentraft_ray.serve")
-_log.addFilter(SPARING)
+_log.addFilter(LOG_RATE_LIMIT)
 
 _STATIC = Path(__file__).parent / "static"
-_TEXT = """Runs of AgentRaft: submit them, read them, decide about them.
+_TEXT = """Submit, inspect and review AgentRaft runs.
 
-Every error is an RFC 9457 problem document. Times are seconds since the epoch. Event streams are server-sent events.
+Every error is an RFC 9457 problem document. Times are seconds since the epoch.
+Event streams are server-sent events.
 """
 
 
 def from_settings() -> FastAPI:
-    """The application as the environment and the files say, for any ASGI server:
-    ``uvicorn --factory agentraft_ray.serve.app:from_settings``. Raises InvalidConfig.
+    """Create the application from environment variables and configuration files.
+
+    Use it with any ASGI server, for example ``uvicorn --factory
+    agentraft_ray.serve.app:from_settings``.
+
+    Raises:
+        InvalidConfig: A setting is invalid, or no tokens are configured.
     """
     settings = made(ServeSettings)
     reject_settings(settings, "another ASGI server", "port", "client_timeout_s")
-    return create_app(settings, opened_here(settings, settings_here()))
+    return create_app(settings, local_services(settings, settings_here()))
 
 
 def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
-    """The application over what `opening` opens. Raises InvalidConfig for tokens or calibrations
-    that cannot be read, or no tokens.
+    """Create the FastAPI application for the HTTP API and the monitor.
+
+    Args:
+        settings: The settings of the server.
+        opening: A function that returns an async context manager for the application's services.
+
+    Raises:
+        InvalidConfig: No tokens are configured, or a tokens or calibration file cannot be read.
     """
     tokens = tokens_of(settings)
-    refuse_open_door(settings.host, tokens)
+    require_tokens(settings.host, tokens)
     if settings.proxy_token and settings.proxy_token not in tokens.names:
         raise InvalidConfig(
-            f"proxy_token names no token of this server: {settings.proxy_token!r}; there are: "
-            f"{', '.join(tokens.names)}"
+            "proxy_token must be the name of one of this server's tokens "
+            f"({', '.join(tokens.names)}), got {settings.proxy_token!r}."
         )
 
     @asynccontextmanager
@@ -123,45 +133,47 @@ def _add_pages(app: FastAPI) -> None:
 def _add_errors(app: FastAPI) -> None:
     @app.exception_handler(Refusal)
     async def refused(_: Request, error: Refusal) -> Response:
-        return _answer(error.problem, error.headers)
+        return _problem_response(error.problem, error.headers)
 
     @app.exception_handler(AgentRaftError)
-    async def ours(_: Request, error: AgentRaftError) -> Response:
+    async def agentraft_error(_: Request, error: AgentRaftError) -> Response:
         problem = problem_of(error)
         if problem.status >= 500:
             _log.warning("a request failed: %s", error)
-        return _answer(problem, {"retry-after": "1"} if problem.status == 503 else {})
+        return _problem_response(problem, {"retry-after": "1"} if problem.status == 503 else {})
 
     @app.exception_handler(RequestValidationError)
     async def invalid(_: Request, error: RequestValidationError) -> Response:
-        if isinstance(error.body, bytes):  # it was not read as JSON
-            return _answer(
+        if isinstance(error.body, bytes):  # The body was not parsed as JSON.
+            return _problem_response(
                 Refusal(
                     415,
                     "content-type",
-                    "send the body with the header Content-Type: application/json",
+                    "Send the body with the header Content-Type: application/json.",
                 ).problem,
                 {},
             )
         wrong = "; ".join(
             f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors()
         )
-        return _answer(Refusal(422, "invalid", wrong[:2_000]).problem, {})
+        return _problem_response(Refusal(422, "invalid", wrong[:2_000]).problem, {})
 
     @app.exception_handler(HTTPException)
     async def http(_: Request, error: HTTPException) -> Response:
         kind = {404: "not-found", 405: "method"}.get(error.status_code, "request")
         detail = error.detail if isinstance(error.detail, str) else json.dumps(error.detail)
-        return _answer(Refusal(error.status_code, kind, detail).problem, dict(error.headers or {}))
+        return _problem_response(
+            Refusal(error.status_code, kind, detail).problem, dict(error.headers or {})
+        )
 
     @app.exception_handler(Exception)
     async def unexpected(_: Request, error: Exception) -> Response:
         _log.error("internal error in a request", exc_info=error)
-        return _answer(
+        return _problem_response(
             Refusal(500, "unexpected", "internal error; the server's log has the details").problem,
             {},
         )
 
 
-def _answer(problem: Problem, headers: dict[str, str]) -> Response:
+def _problem_response(problem: Problem, headers: dict[str, str]) -> Response:
     return Response(encoded(problem), problem.status, headers, PROBLEM_JSON)

@@ -1,6 +1,4 @@
-"""The application for a Serve configuration, such as KubeRay's RayService applies: all settings
-come from the environment and files.
-"""
+"""The entry point for a Ray Serve configuration, such as that of a KubeRay RayService."""
 
 from __future__ import annotations
 
@@ -15,11 +13,17 @@ __all__ = ["application"]
 
 
 def application(arguments: dict[str, str]) -> Any:
-    """What `import_path: agentraft_ray.serve.configured:application` builds; `args` there are
-    settings of the server.
+    """Build the application for `import_path: agentraft_ray.serve.configured:application`.
 
-    One replica, which joins the deployment of AgentRaft that the settings name, or launches it:
-    then that ends with the replica, and the next one resumes its runs. Raises InvalidConfig.
+    The application has one replica, which joins the configured AgentRaft deployment. If none is
+    running, the replica launches one that stops with it, and the next replica resumes its runs.
+
+    Args:
+        arguments: Server settings from `args` in the Serve configuration. Other settings come from
+            the environment and configuration files.
+
+    Raises:
+        InvalidConfig: A setting is invalid.
     """
     settings = made(ServeSettings, **arguments)
     reject_settings(settings, "a Ray Serve configuration", "port")

@@ -1,6 +1,4 @@
-"""The settings of a server: where it listens, what may be run through it, and the limits of a
-client.
-"""
+"""The settings of the HTTP server: its address, pipelines, tokens and client limits."""
 
 from __future__ import annotations
 
@@ -22,16 +20,18 @@ __all__ = [
     "PipelineSettings",
     "ServeSettings",
     "is_loopback",
-    "refuse_open_door",
     "reject_settings",
+    "require_tokens",
     "tokens_of",
     "with_token",
 ]
 
 
 class PipelineSettings(BaseModel):
-    """A pipeline that may be submitted: where it is imported from, and the settings of `wrap` for
-    its runs.
+    """The settings of a served pipeline.
+
+    `path` and `verifier` are import paths. The other fields are the arguments of `wrap` with the
+    same names.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -51,8 +51,10 @@ class PipelineSettings(BaseModel):
     rate_limits: dict[str, RateLimit] = {}
 
     def run_settings(self, base: RunSettings | None = None) -> RunSettings:
-        """Return `base`, or the defaults of `wrap`, with the settings that are given here. Raises
-        InvalidConfig.
+        """Apply the fields that are set here to `base`, or to the defaults of `wrap`.
+
+        Raises:
+            InvalidConfig: A setting is invalid.
         """
         given = {name: getattr(self, name) for name in self.model_fields_set - {"path", "verifier"}}
         return with_settings(base or RunSettings(), given)
@@ -61,8 +63,9 @@ class PipelineSettings(BaseModel):
 class ServeSettings(LayeredSettings):
     """The deployment settings of an HTTP server.
 
-    Sources in order of precedence: arguments, environment variables
-    (``AGENTRAFT_SERVE_PORT=8700``), ``[serve]`` in ``agentraft.toml``, and ``[tool.agentraft.serve]`` in ``pyproject.toml``.
+    In order of precedence, values come from arguments, environment variables (such as
+    ``AGENTRAFT_SERVE_PORT=8700``), ``[serve]`` in ``agentraft.toml``, and
+    ``[tool.agentraft.serve]`` in ``pyproject.toml``.
     """
 
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_SERVE_", extra="forbid", frozen=True)
@@ -163,13 +166,16 @@ class ServeSettings(LayeredSettings):
 
 
 def tokens_of(settings: ServeSettings) -> Tokens:
-    """The tokens that the settings name. Raises InvalidConfig, also where they name two places: one
-    of them may hold revoked tokens.
+    """Load the configured access tokens.
+
+    Raises:
+        InvalidConfig: The tokens cannot be read, or both `tokens` and `tokens_file` are set. Using
+            both is rejected because one of them may hold revoked tokens.
     """
     if settings.tokens is not None and settings.tokens_file is not None:
         raise InvalidConfig(
-            f"tokens come from the file {settings.tokens_file} or from AGENTRAFT_SERVE_TOKENS, "
-            "not both; unset one of them"
+            f"Tokens must come from either the file {settings.tokens_file} or "
+            "AGENTRAFT_SERVE_TOKENS, not both. Unset one of them."
         )
     if settings.tokens is not None:
         return read_tokens(
@@ -181,12 +187,12 @@ def tokens_of(settings: ServeSettings) -> Tokens:
         return read_tokens(settings.tokens_file.read_text(), str(settings.tokens_file))
     except OSError as error:
         raise InvalidConfig(
-            f"the file of tokens {settings.tokens_file} cannot be read: {error.strerror}"
+            f"The tokens file {settings.tokens_file} cannot be read: {error.strerror}"
         ) from None
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach a server that listens there."""
+    """Return True if `host` is a loopback address, which only this machine can reach."""
     if host == "localhost":
         return True
     try:
@@ -195,21 +201,34 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def refuse_open_door(host: str, tokens: Tokens) -> None:
-    """Raise InvalidConfig for a server without authentication beyond loopback. On one machine, too,
-    there are other users, and programs of theirs.
+def require_tokens(host: str, tokens: Tokens) -> None:
+    """Check that a server has tokens. Even on loopback, other local users can connect.
+
+    Args:
+        host: The address on which the server listens.
+        tokens: The server's tokens.
+
+    Raises:
+        InvalidConfig: There are no tokens.
     """
     if not tokens:
         raise InvalidConfig(
-            f"a server on {host} would obey anyone: make a token with `agentraft serve "
-            "--new-token NAME` and name its file by --tokens-file, or run `agentraft serve` on "
-            "127.0.0.1, which makes one by itself"
+            f"A server on {host} requires an access token. Create one with `agentraft serve "
+            "--new-token NAME` and pass its file with --tokens-file, or run `agentraft serve` on "
+            "127.0.0.1, which generates one."
         )
 
 
 def reject_settings(settings: ServeSettings, server: str, *names: str) -> None:
-    """Raise InvalidConfig if one of these settings differs from its default, because `server`
-    manages the connections.
+    """Check that settings which an external server controls have their default values.
+
+    Args:
+        settings: The settings.
+        server: A description of the external server, for the error message.
+        *names: The names of the settings that it controls.
+
+    Raises:
+        InvalidConfig: One of the settings differs from its default.
     """
     for name in names:
         if (value := getattr(settings, name)) != ServeSettings.model_fields[name].default:
@@ -220,14 +239,19 @@ def reject_settings(settings: ServeSettings, server: str, *names: str) -> None:
 
 
 def with_token(settings: ServeSettings) -> tuple[ServeSettings, str]:
-    """The settings of a server that is about to start, and the token that was made for it: "" where
-    they name tokens.
+    """Generate a token for a loopback server that has none.
 
-    Only a server on loopback gets one, and it answers only to its own names. Raises InvalidConfig.
+    Such a server accepts only its own host names.
+
+    Returns:
+        The updated settings and the token, which is "" if tokens were already configured.
+
+    Raises:
+        InvalidConfig: The server has no tokens and does not listen on loopback.
     """
     tokens = tokens_of(settings)
     if tokens or not is_loopback(settings.host):
-        refuse_open_door(settings.host, tokens)
+        require_tokens(settings.host, tokens)
         return settings, ""
     secret, line = new_token("local")
     names = (settings.host, *settings.allowed_hosts)

@@ -1,6 +1,7 @@
-"""Telemetry: spans (`tracing`), metrics (`metrics`), logs as JSON (`logs`).
+"""Telemetry: OpenTelemetry spans, Prometheus metrics and JSON logs.
 
-Nothing here changes what a run does, and without OpenTelemetry configured no span costs anything.
+Telemetry never changes the behavior of a run. No spans are created unless OpenTelemetry is
+configured.
 """
 
 from agentraft_ray.telemetry._logs import JsonFormatter

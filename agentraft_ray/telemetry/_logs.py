@@ -1,8 +1,7 @@
-"""Logs as one JSON object a line, with the ids of its run and step. Attach `JsonFormatter` to any
-handler.
+"""Logging as JSON lines that carry the current run and step.
 
-Our own log calls name their run in `extra`; what a step's own code logs is labelled by the step
-that is running.
+AgentRaft's own log calls pass the run id in `extra`. Messages from step code are labelled with the
+step that is running.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import Any, Protocol
 __all__ = ["FIELDS", "JsonFormatter", "running_step"]
 
 FIELDS = ("run_id", "step", "attempt", "actor")
-"""What `extra` may carry and a line then says. `step` is the step's name."""
+"""The keys of `extra` that are copied to a log line. `step` is the step's name."""
 
 
 class _StepInfo(Protocol):
@@ -31,17 +30,20 @@ class _StepInfo(Protocol):
 
 
 running_step: ContextVar[_StepInfo | None] = ContextVar("agentraft_running_step", default=None)
-"""The context of the step whose code is running here, in its task and in its thread."""
+"""The context of the step that is running in the current task or thread."""
 
 
 class JsonFormatter(logging.Formatter):
-    """Makes a line of a record: time, level, logger, message, and where known run_id, step,
-    attempt, actor, trace_id, span_id, error.
+    """A log formatter that writes each record as one line of JSON.
 
-    `fields` are added to every line. Texts of outputs and hints are never part of our own lines.
+    Each line has the time, level, logger and message. If they are known, it also has run_id, step,
+    attempt, actor, trace_id, span_id and error. AgentRaft's own messages never contain outputs or
+    hints.
 
-    >>> record = logging.LogRecord("agentraft_ray", logging.INFO, __file__, 1, "run %s waits", ("r1",), None)
-    >>> record.run_id = "r1"
+    Args:
+        fields: Constant fields to add to every line.
+
+    >>> record = logging.makeLogRecord({"msg": "run is waiting", "run_id": "r1"})
     >>> json.loads(JsonFormatter(fields={"service": "audit"}).format(record))["run_id"]
     'r1'
     """
@@ -51,7 +53,7 @@ class JsonFormatter(logging.Formatter):
         self._fields = dict(fields or {})
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line of `record`, without its end."""
+        """Return a record as one line of JSON, without a trailing newline."""
         line: dict[str, Any] = {
             "time": dt.datetime.fromtimestamp(record.created, dt.UTC).isoformat(
                 timespec="milliseconds"

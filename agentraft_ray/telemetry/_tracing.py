@@ -1,6 +1,4 @@
-"""The spans of runs. Without OpenTelemetry in the process `tracing` is None, and nothing of it is
-loaded.
-"""
+"""OpenTelemetry spans for runs. OpenTelemetry is used only if the process has imported it."""
 
 from __future__ import annotations
 
@@ -33,31 +31,30 @@ if TYPE_CHECKING:
 __all__ = ["RunTrace", "current_trace", "span_context_of", "trace_text", "traced", "tracing"]
 
 _TRACEPARENT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(?:,(.*))?")
-_TEXT_CHARS_MAX = 600  # a tracestate may have 512 characters
+_MAX_TEXT_CHARS = 600  # A tracestate may have up to 512 characters.
 
 
 def current_trace() -> str:
-    """The context of the span that the caller is in, as text; "" without one, or without
-    OpenTelemetry.
-    """
-    trace = sys.modules.get("opentelemetry.trace")  # who has not imported it has no spans
+    """Return the caller's current span context as text, or "" if there is no span."""
+    # Without OpenTelemetry imported, there is no span.
+    trace = sys.modules.get("opentelemetry.trace")
     return "" if trace is None else trace_text(trace.get_current_span().get_span_context())
 
 
 def trace_text(context: SpanContext) -> str:
-    """A span's context as text; "" for that of no span."""
+    """Serialize a span context as a W3C traceparent and tracestate, or "" if it is invalid."""
     if not context.is_valid:
         return ""
     text = f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
     return (
-        f"{text},{context.trace_state.to_header()}"[:_TEXT_CHARS_MAX]
+        f"{text},{context.trace_state.to_header()}"[:_MAX_TEXT_CHARS]
         if context.trace_state
         else text
     )
 
 
 def span_context_of(text: str) -> SpanContext | None:
-    """The context that a text says; None for one that says none. Needs OpenTelemetry."""
+    """Parse the output of `trace_text`, or return None if it is invalid."""
     found = _TRACEPARENT.fullmatch(text)
     if found is None:
         return None
@@ -75,9 +72,7 @@ def span_context_of(text: str) -> SpanContext | None:
 
 
 def context_of(text: str) -> Context:
-    """A context whose current span is the one that a text says; an empty one where it says none.
-    Needs OpenTelemetry.
-    """
+    """Return a context whose current span is the one in `text`, or an empty context."""
     from opentelemetry.context import Context  # noqa: PLC0415
     from opentelemetry.trace import NonRecordingSpan, set_span_in_context  # noqa: PLC0415
 
@@ -85,13 +80,15 @@ def context_of(text: str) -> Context:
     return Context() if found is None else set_span_in_context(NonRecordingSpan(found), Context())
 
 
-# Of a run: its last steps, whose spans the next ones of the same steps are linked to.
-_REMEMBERED_STEPS_MAX = 1_000
+# The number of recent steps of a run whose spans are remembered for links.
+_MAX_REMEMBERED_STEPS = 1_000
 
 
 class RunTrace:
-    """The spans of one epoch of one run. A span that the sampler drops creates none, but its
-    context is passed on, so that no new trace begins.
+    """The spans of a run during one epoch, that is, under one owner.
+
+    If the sampler drops the run's span, no child spans are created. Its context is still
+    propagated, so that workers do not start a new trace.
     """
 
     def __init__(self, api: Any, tracer: Tracer, plan: Plan, run_id: str, root: str) -> None:
@@ -100,54 +97,52 @@ class RunTrace:
         self._plan = plan
         self._run_id = run_id
         self._root = context_of(root)
-        self._stretch: Span | None = None
+        self._run_span: Span | None = None
         self._text = ""
         self._within: Context = self._root
         self._steps: dict[int, Span] = {}
         self._attempts: dict[int, Span] = {}
-        self._verdicts: dict[int, Span] = {}  # by the number of the call
-        # Of steps whose span has ended: what the next one of the same step is linked to.
+        self._verdicts: dict[int, Span] = {}  # By call number.
+        # The last finished span of each step, to which the step's next span is linked.
         self._before: dict[int, SpanContext] = {}
-        self._last: SpanContext | None = None  # the stretch before
+        self._last: SpanContext | None = None  # The run's previous span.
         self._epoch = 0
 
-    # --- for the host ---
+    # Methods that the run's host calls.
 
     @property
     def context(self) -> str:
-        """The context of the current span, which the claim of this epoch stores."""
-        self._begun()
+        """The serialized context of the run's current span, which is stored with the claim."""
+        self._current_span()
         return self._text
 
     def follow(self, epoch: int, earlier: str) -> None:
-        """The run was claimed: `epoch` is that of the claim, `earlier` the span of the epoch
-        before, "" for none.
-        """
+        """Record the run's new epoch, and link to `earlier`, the previous epoch's span."""
         self._epoch = epoch
-        span = self._begun()
+        span = self._current_span()
         span.set_attribute(names.EPOCH, epoch)
         context = span_context_of(earlier)
         if context is not None:
             span.add_link(context, {names.LINK: names.CONTINUES})
 
     def dispatched(self, command: RunStep) -> str:
-        """A step is about to run: the context of its attempt's span."""
+        """Start the span of an attempt, and return its serialized context."""
         return (
             trace_text(self._attempt(command).get_span_context())
-            if self._begun().is_recording()
+            if self._current_span().is_recording()
             else self.context
         )
 
     def asked(self, command: Verify) -> str:
-        """A verdict is about to be asked for: the context of its span."""
+        """Start the span of a verification, and return its serialized context."""
         return (
             trace_text(self._verdict(command).get_span_context())
-            if self._begun().is_recording()
+            if self._current_span().is_recording()
             else self.context
         )
 
     def judged(self, event: VerdictReturned) -> None:
-        """A verdict has come."""
+        """End the span of a verification, with the verdict as its attributes."""
         span = self._verdicts.pop(event.call.number, None)
         result = event.result
         if span is None or result is None:
@@ -155,7 +150,7 @@ class RunTrace:
                 span.end()
             return
         kind = result.kind.value if result.kind is not None else ""
-        said: dict[str, Any] = {
+        verdict_attributes: dict[str, Any] = {
             names.VERDICT_KIND: kind,
             names.EVALUATION: result.verifier,
             names.EVALUATION_LABEL: result.error_type.value
@@ -165,26 +160,26 @@ class RunTrace:
         }
         known = names.provider_and_model(result.verifier)
         if known is not None:
-            said[names.PROVIDER], said[names.MODEL] = known
-        span.set_attributes(said | _bill(event.cost))
+            verdict_attributes[names.PROVIDER], verdict_attributes[names.MODEL] = known
+        span.set_attributes(verdict_attributes | _cost_attributes(event.cost))
         if result.kind is VerdictKind.FAULT:
             fail(self._api, span, "verifier_fault")
         span.end()
 
     def lost(self, step: int) -> None:
-        """The worker or verifier of this step was lost; another one gets it."""
-        span = self._attempts.get(step) or self._stretch
+        """Add a span event for the loss of a step's worker or verifier."""
+        span = self._attempts.get(step) or self._run_span
         if span is not None:
             span.add_event(names.WORKER_LOST)
 
     async def within(self, command: RunStep | Verify, work: Awaitable[T]) -> T:
-        """Do the work of a command here, with its span as the current one."""
+        """Await the work for a command, with the command's span as the current span."""
         span = (
             self._verdicts.get(command.call.number)
             if isinstance(command, Verify)
             else self._attempts.get(command.step)
         )
-        from opentelemetry import context  # noqa: PLC0415 - it is loaded: tracing is on
+        from opentelemetry import context  # noqa: PLC0415 - optional dependency
 
         token = context.attach(
             self._within if span is None else self._api.set_span_in_context(span, self._root)
@@ -195,48 +190,51 @@ class RunTrace:
             context.detach(token)
 
     def appended(self, records: Sequence[Record]) -> None:
-        """These records are in the log. A run that parks in the middle of them has not waited."""
-        if not self._begun().is_recording():
+        """Update the spans for records that were appended to the log.
+
+        The run's span ends for a wait only if `RunParked` is the last record.
+        """
+        if not self._current_span().is_recording():
             return
         for record in records:
             match record:
                 case StepCommitted(certificate=certificate):
-                    self._settle(certificate.step, "committed", record.cost)
-                    # There is none of a step that a person approved after a wait.
+                    self._end_attempt(certificate.step, "committed", record.cost)
+                    # A step that was approved after a wait has no open span, so create one.
                     self._step(certificate.step, certificate.lineage)
                     self._close_step(certificate.step, "committed")
                 case AttemptRejected(certificate=certificate):
-                    self._settle(certificate.step, "rejected", record.cost, certificate.error_type)
+                    self._end_attempt(
+                        certificate.step, "rejected", record.cost, certificate.error_type
+                    )
                 case AttemptFailed():
-                    self._settle(record.step, "failed", record.cost, record.cause)
+                    self._end_attempt(record.step, "failed", record.cost, record.cause)
                 case CallRecorded() if record.stage not in ("began", "reused", "waived"):
                     self._called(record)
                 case RolledBack():
                     self._rolled_back(record)
                 case SuspectCleared():
-                    self._begun().add_event(
+                    self._current_span().add_event(
                         names.CLEARED, self._about(record.suspect, record.accuser)
                     )
                 case RunParked() if record is records[-1]:
-                    self._begun().set_attribute(
+                    self._current_span().set_attribute(
                         names.WAITING_FOR, [wait.kind for wait in record.waits]
                     )
-                    self._rest(names.WAITING)
+                    self._end_all(names.WAITING)
                 case RunFinished():
                     self._finished(record)
                 case _:
                     pass
 
     def end(self) -> None:
-        """This epoch is over: its run has ended, waits, or has another owner."""
-        if self._stretch is not None:
-            self._rest(names.ABANDONED)
+        """End any open spans, because the run has finished, is waiting or has a new owner."""
+        if self._run_span is not None:
+            self._end_all(names.ABANDONED)
 
-    # --- spans ---
-
-    def _begun(self) -> Span:
-        """The current span of the run, which begins when there is something to report."""
-        if self._stretch is None:
+    def _current_span(self) -> Span:
+        """Return the run's current span, and start one if there is none."""
+        if self._run_span is None:
             plan = self._plan
             attributes: dict[str, Any] = {
                 names.OPERATION: names.INVOKE_WORKFLOW,
@@ -245,15 +243,15 @@ class RunTrace:
             }
             if self._epoch:
                 attributes[names.EPOCH] = self._epoch
-            self._stretch = self._tracer.start_span(
+            self._run_span = self._tracer.start_span(
                 names.RUN.format(pipeline=plan.spec.name),
                 self._root,
                 attributes=attributes,
                 links=links_to(self._api, self._last, names.CONTINUES),
             )
-            self._text = trace_text(self._stretch.get_span_context())
-            self._within = self._api.set_span_in_context(self._stretch, self._root)
-        return self._stretch
+            self._text = trace_text(self._run_span.get_span_context())
+            self._within = self._api.set_span_in_context(self._run_span, self._root)
+        return self._run_span
 
     def _start(
         self,
@@ -263,16 +261,20 @@ class RunTrace:
         attributes: dict[str, Any],
         links: list[Link] | None = None,
         *,
-        began_ns: int | None = None,
+        started_ns: int | None = None,
     ) -> Span:
-        self._begun()
+        self._current_span()
         context = (
             self._within if parent is None else self._api.set_span_in_context(parent, self._root)
         )
-        kind = self._plan.step(step).name  # not `name`, which counts the repeats of a block
+        kind = self._plan.step(step).name  # The name without the repetition index.
         attributes[names.STEP_NAME] = self._plan.name(step)
         return self._tracer.start_span(
-            name.format(step=kind), context, attributes=attributes, links=links, start_time=began_ns
+            name.format(step=kind),
+            context,
+            attributes=attributes,
+            links=links,
+            start_time=started_ns,
         )
 
     def _step(self, step: int, lineage: int | None = None) -> Span:
@@ -305,7 +307,7 @@ class RunTrace:
         return span
 
     def _verdict(self, command: Verify) -> Span:
-        # One is there where a verifier was lost and another one is asked.
+        # The span already exists if a verifier was lost and the request is being repeated.
         span = self._verdicts.get(command.call.number)
         if span is None:
             step = command.step
@@ -321,24 +323,24 @@ class RunTrace:
             )
         return span
 
-    def _settle(self, step: int, result: str, cost: Cost, error: str = "") -> None:
-        """End the attempt that is open for a step."""
+    def _end_attempt(self, step: int, result: str, cost: Cost, error: str = "") -> None:
+        """End the span of a step's current attempt."""
         span = self._attempts.pop(step, None)
         if span is None:
             return
-        span.set_attributes({names.RESULT: result, **_bill(cost)})
+        span.set_attributes({names.RESULT: result, **_cost_attributes(cost)})
         if error:
             fail(self._api, span, error)
         span.end()
 
     def _called(self, record: CallRecorded) -> None:
-        """A span for a call that is over: it took `seconds` until now."""
-        attributes: dict[str, Any] = {names.CALL_KIND: record.kind, **_bill(record.cost)}
+        """Create a span for a finished call, backdated by the call's duration."""
+        attributes: dict[str, Any] = {names.CALL_KIND: record.kind, **_cost_attributes(record.cost)}
         if record.kind == "call":
             attributes[names.CALL_NAME] = record.name
         ended_ns = time.time_ns()
-        parent, began_ns = self._attempts.get(record.step), ended_ns - int(record.seconds * 1e9)
-        span = self._start(names.CALL, record.step, parent, attributes, began_ns=began_ns)
+        parent, started_ns = self._attempts.get(record.step), ended_ns - int(record.seconds * 1e9)
+        span = self._start(names.CALL, record.step, parent, attributes, started_ns=started_ns)
         if record.error is not None:
             fail(self._api, span, str(record.error.fields.get("kind", record.error.kind)))
         span.end(ended_ns)
@@ -348,13 +350,13 @@ class RunTrace:
         span.set_attribute(names.RESULT, result)
         span.end()
         self._before[step] = span.get_span_context()
-        if len(self._before) > _REMEMBERED_STEPS_MAX:
+        if len(self._before) > _MAX_REMEMBERED_STEPS:
             del self._before[next(iter(self._before))]
 
     def _rolled_back(self, record: RolledBack) -> None:
         removed = {step for step, _ in record.removed}
         named = [self._plan.name(step) for step in sorted(removed)]
-        self._begun().add_event(
+        self._current_span().add_event(
             names.ROLLED_BACK,
             self._about(record.suspect, record.accuser) | {names.STEPS_REMOVED: named},
         )
@@ -376,52 +378,52 @@ class RunTrace:
         self._close_step(step, result)
 
     def _finished(self, record: RunFinished) -> None:
-        span = self._begun()
+        span = self._current_span()
         span.set_attribute(names.OUTCOME, record.outcome)
         if record.outcome != "succeeded":
             fail(self._api, span, record.error.kind if record.error is not None else record.outcome)
-        self._rest("failed" if record.outcome == "failed" else names.ABANDONED)
+        self._end_all("failed" if record.outcome == "failed" else names.ABANDONED)
 
-    def _rest(self, result: str) -> None:
-        """End all that is open, and the stretch."""
+    def _end_all(self, result: str) -> None:
+        """End all open spans, including the run's span."""
         for verdict in self._verdicts.values():
             verdict.end()
         self._verdicts.clear()
         for step in list(self._steps):
             self._drop_step(step, result)
-        stretch = self._begun()
-        stretch.end()
-        self._last, self._stretch = stretch.get_span_context(), None
+        run_span = self._current_span()
+        run_span.end()
+        self._last, self._run_span = run_span.get_span_context(), None
 
 
 def links_to(api: Any, context: SpanContext | None, why: str) -> list[Link]:
-    """A link to that span, if there is one; `why` as in `semantics.LINK`."""
+    """Return a link to a span, or no links if it is None. See `semantics.LINK` for `why`."""
     return [] if context is None else [api.Link(context, {names.LINK: why})]
 
 
 def fail(api: Any, span: Span, error: str) -> None:
-    """Mark a span as failed, by the class of its error."""
+    """Mark a span as failed, with `error` as its error type."""
     span.set_attribute(names.ERROR_TYPE, error)
     span.set_status(api.StatusCode.ERROR, error)
 
 
-def _bill(cost: Cost) -> dict[str, float]:
-    bill: dict[str, float] = {names.COST_SECONDS: cost.seconds}
+def _cost_attributes(cost: Cost) -> dict[str, float]:
+    usage: dict[str, float] = {names.COST_SECONDS: cost.seconds}
     if cost.tokens:
-        bill[names.COST_TOKENS] = cost.tokens
+        usage[names.COST_TOKENS] = cost.tokens
     if cost.usd:
-        bill[names.COST_USD] = cost.usd
-    return bill
+        usage[names.COST_USD] = cost.usd
+    return usage
 
 
 T = TypeVar("T")
 
-# An exception's text is the user's.
+# Exception messages may contain user data, so they are not recorded.
 _QUIET: dict[str, Any] = {"record_exception": False, "set_status_on_exception": False}
 
 
 def tracing() -> Tracing | None:
-    """The tracer; None unless this process has a tracer provider, which it has once one was set."""
+    """Return a `Tracing`, or None if this process has not set a tracer provider."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None:
         return None
@@ -434,15 +436,16 @@ def tracing() -> Tracing | None:
 
 
 def traced(plan: Plan, run_id: str, root: str) -> RunTrace | None:
-    """The spans of a run that was just claimed, if tracing is on; `root` = the trace that it was
-    admitted with.
+    """Return the `RunTrace` for a newly claimed run, or None if tracing is off.
+
+    `root` is the span context that was stored when the run was submitted.
     """
     spans = tracing()
     return None if spans is None else spans.run(plan, run_id, root)
 
 
 class Tracing:
-    """Makes spans by one tracer provider. `api` = the module `opentelemetry.trace`."""
+    """A factory for the spans of one tracer provider. `api` is `opentelemetry.trace`."""
 
     def __init__(self, api: Any, provider: Any) -> None:
         self._api = api
@@ -451,8 +454,9 @@ class Tracing:
     def admission(
         self, plan: Plan, run_id: str, caller: str, *, forked_from: str | None = None
     ) -> AdmissionSpan:
-        """Begin the span that admits a run: a child of the caller's span. `forked_from` = the trace
-        of the run that it is forked from.
+        """Start the span for submitting a run, as a child of the caller's span.
+
+        For a fork, `forked_from` is the span context of the original run.
         """
         name = names.SUBMIT if forked_from is None else names.FORK
         attributes = {names.RUN_ID: run_id, names.AGENT: plan.spec.name}
@@ -466,7 +470,7 @@ class Tracing:
         return AdmissionSpan(span)
 
     def run(self, plan: Plan, run_id: str, root: str) -> RunTrace:
-        """Start the spans of one epoch of a run. `root` = the trace that it was admitted with."""
+        """Return the `RunTrace` for one epoch of a run, under the submission's span `root`."""
         return RunTrace(self._api, self._tracer, plan, run_id, root)
 
     async def within(
@@ -477,11 +481,10 @@ class Tracing:
         work: Awaitable[T],
         flaw: Callable[[T], str],
     ) -> T:
-        """Run `work` in its own span, which is the current one there: spans that it creates become
-        its children.
+        """Await `work` in a new span, which becomes the parent of any spans that it creates.
 
-        `flaw` says what was wrong with the result, "" for nothing. Where the parent was not sampled
-        its context is all there is.
+        `flaw` returns the error type of a result, or "" for success. If the parent was not sampled,
+        only its context is propagated.
         """
         context, kind, quiet = context_of(parent), self._api.SpanKind.CONSUMER, _QUIET
         current = self._api.get_current_span(context)
@@ -499,18 +502,16 @@ class Tracing:
 
 
 class AdmissionSpan:
-    """The span of an admission in progress."""
+    """The span of a run's submission while it is in progress."""
 
     def __init__(self, span: Span) -> None:
         self._span = span
 
     @property
     def context(self) -> str:
-        """What the log keeps of it: the trace of all epochs of the run."""
+        """The serialized span context, which the log stores as the root of the run's trace."""
         return trace_text(self._span.get_span_context())
 
     def end(self) -> None:
-        """The run was stored by this call. One that was there before makes no span: it has a trace
-        already.
-        """
+        """End the span. Call this only for a new run, because an existing run has its trace."""
         self._span.end()

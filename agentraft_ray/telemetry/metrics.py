@@ -1,4 +1,4 @@
-"""Metrics: their table, their registry in a process, and the counting of run events."""
+"""Prometheus metrics: their definitions, the per-process registry, and counters for runs."""
 
 from __future__ import annotations
 
@@ -57,17 +57,21 @@ _SECONDS: Final = (
     300.0,
     900.0,
 )
-"""Buckets for what takes from a millisecond (rules) over seconds (models) to a quarter of an hour
-(agents).
-"""
+"""Histogram buckets that span rules (milliseconds), models (seconds) and agents (minutes)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One metric. `figure` = the name of the figure (`stats`) that it shows of the actors of
-    `roles`, where it is one of those.
+    """The definition of a metric.
 
-    `about` is the text for people. `buckets` are upper bounds, for histograms alone.
+    Attributes:
+        name: The name, without Ray's prefix or a Prometheus suffix.
+        kind: "counter", "gauge" or "histogram".
+        about: The help text.
+        labels: The names of the labels.
+        buckets: The upper bounds of a histogram's buckets.
+        figure: For a metric that actors report, its key in their `stats`.
+        roles: The roles of the actors that report it.
     """
 
     name: str
@@ -87,23 +91,21 @@ def _seconds(name: str, about: str, *labels: str) -> Metric:
     return Metric(f"agentraft_{name}_seconds", "histogram", about, labels, _SECONDS)
 
 
-def _figure(kind: Kind, name: str, roles: str, figure: str, about: str) -> Metric:
+def _actor_metric(kind: Kind, name: str, roles: str, figure: str, about: str) -> Metric:
     return Metric(f"agentraft_{name}", kind, about, figure=figure, roles=tuple(roles.split()))
 
 
-# Counted from records when they are appended, in the process that appends them.
-RUNS_STARTED = _counter(
-    "runs_started", "runs that started here: new runs, and runs that were taken over", "pipeline"
-)
+# These are counted from records, in the process that appends them.
+RUNS_STARTED = _counter("runs_started", "runs that this process started or took over", "pipeline")
 RUNS_FINISHED = _counter(
     "runs_finished",
-    "runs that ended, by outcome: succeeded, failed, cancelled",
+    "finished runs, by outcome: succeeded, failed, cancelled",
     "pipeline",
     "outcome",
 )
 RUNS_PARKED = _counter(
     "runs_parked",
-    "times that a run began to wait, by what for: approval, breaker, verifier ...",
+    "times that a run started to wait, by reason, such as approval, breaker or verifier",
     "pipeline",
     "reason",
 )
@@ -112,23 +114,21 @@ STEPS_COMMITTED = _counter(
 )
 ATTEMPTS_REJECTED = _counter(
     "attempts_rejected",
-    "outputs that were judged bad, by error class",
+    "rejected outputs, by error class",
     "pipeline",
     "step",
     "error_class",
 )
 ATTEMPTS_FAILED = _counter(
     "attempts_failed",
-    "attempts without an output, by cause: raised, timed_out ...",
+    "attempts that produced no output, by cause, such as raised or timed_out",
     "pipeline",
     "step",
     "cause",
 )
-ROLLBACKS = _counter(
-    "rollbacks", "committed steps that were rolled back, with their dependents", "pipeline"
-)
+ROLLBACKS = _counter("rollbacks", "rollbacks of a committed step and its dependents", "pipeline")
 SUSPECTS_CLEARED = _counter(
-    "suspects_cleared", "accused steps that were confirmed when they were judged again", "pipeline"
+    "suspects_cleared", "blamed steps that passed verification again", "pipeline"
 )
 ACTIONS_BLOCKED = _counter(
     "actions_blocked",
@@ -142,101 +142,105 @@ ACTIONS_BLOCKED = _counter(
 TOKENS = _counter("tokens", "model tokens used", "pipeline")
 USD = _counter("usd", "US dollars spent, where prices are known", "pipeline")
 
-# Where it happens.
+# These are counted where the work happens.
 VERDICTS = _counter(
     "verdicts", "verdicts, by kind: pass, reject, abstain, fault", "pipeline", "step", "verdict"
 )
 RUN_SECONDS = _seconds(
-    "run", "from a run's admission to its end, waiting included", "pipeline", "outcome"
+    "run", "time from a run's submission to its end, including waits", "pipeline", "outcome"
 )
-STEP_SECONDS = _seconds("step", "time in a step function", "pipeline", "step")
+STEP_SECONDS = _seconds("step", "time spent in a step function", "pipeline", "step")
 VERDICT_SECONDS = _seconds(
     "verdict",
-    "time that a verifier took; on a cluster without rules that take none",
+    "time spent in a verifier; on a cluster, fast inline rules are excluded",
     "pipeline",
     "step",
 )
 RESTARTS = _counter("actor_restarts", "restarts of actors, by role", "role")
 
-# What the actors of a cluster say about themselves.
+# The statistics that the actors of a cluster report.
 FIGURES: Final = (
-    _figure("gauge", "runs_live", "coordinator", "runs", "runs that a coordinator holds"),
-    _figure(
+    _actor_metric("gauge", "runs_live", "coordinator", "runs", "runs that a coordinator holds"),
+    _actor_metric(
         "gauge",
         "runs_waiting",
         "coordinator",
         "waiting",
-        "of them, runs that wait for something outside",
+        "held runs that are waiting for an external condition",
     ),
-    _figure("gauge", "runs_arriving", "coordinator", "arriving", "runs that are being recovered"),
-    _figure("gauge", "runs_stuck", "coordinator", "stuck", "runs whose pipeline is unknown"),
-    _figure(
+    _actor_metric(
+        "gauge", "runs_arriving", "coordinator", "arriving", "runs that are being recovered"
+    ),
+    _actor_metric("gauge", "runs_stuck", "coordinator", "stuck", "runs whose pipeline is unknown"),
+    _actor_metric(
         "gauge",
         "requests_open",
         "coordinator",
         "open_requests",
-        "steps and verdicts that wait for workers and verifiers, or run there",
+        "steps and verifications that are queued or running on workers and verifiers",
     ),
-    _figure(
+    _actor_metric(
         "gauge",
         "appends_waiting",
         "coordinator",
         "waiting_appends",
-        "runs whose next append waits to be sent",
+        "runs whose next append is queued",
     ),
-    _figure("gauge", "worker_queued", "worker", "queued", "steps that wait in a worker"),
-    _figure("gauge", "worker_running", "worker", "running", "steps that run in a worker"),
-    _figure(
+    _actor_metric("gauge", "worker_queued", "worker", "queued", "steps queued in a worker"),
+    _actor_metric("gauge", "worker_running", "worker", "running", "steps running in a worker"),
+    _actor_metric(
         "gauge",
         "worker_overdue_threads",
         "worker",
         "overdue_threads",
-        "threads that hang in abandoned steps",
+        "threads still running an abandoned step",
     ),
-    _figure("gauge", "verifier_queued", "verifier", "queued", "verdicts that wait in a verifier"),
-    _figure("gauge", "verifier_running", "verifier", "running", "verdicts in progress"),
-    _figure(
+    _actor_metric(
+        "gauge", "verifier_queued", "verifier", "queued", "verifications queued in a verifier"
+    ),
+    _actor_metric("gauge", "verifier_running", "verifier", "running", "verifications in progress"),
+    _actor_metric(
         "counter", "store_appends", "coordinator", "items", "appends that coordinators sent to logs"
     ),
-    _figure(
+    _actor_metric(
         "counter",
         "store_batches",
         "coordinator store",
         "batches",
-        "scripts that carried appends and admissions to the server",
+        "batches of appends and submissions sent to the server",
     ),
-    _figure(
+    _actor_metric(
         "counter",
         "store_refused",
         "coordinator store",
         "refused",
-        "appends, admissions and calls that were refused",
+        "appends, submissions and calls that were rejected",
     ),
-    _figure(
+    _actor_metric(
         "counter", "store_sent_bytes", "coordinator store", "sent_bytes", "bytes sent to the server"
     ),
-    _figure(
+    _actor_metric(
         "counter",
         "store_server_seconds",
         "coordinator store",
         "server_s",
-        "total time that the server took for batches",
+        "total time that the server spent on batches",
     ),
-    _figure(
+    _actor_metric(
         "gauge",
         "breaker_scopes_open",
         "breaker",
         "scopes_open",
         "breakers that are open or half-open",
     ),
-    _figure(
+    _actor_metric(
         "counter",
         "breaker_outcomes",
         "breaker",
         "outcomes",
-        "outcomes that breakers counted: few successes while all is well",
+        "outcomes that breakers counted; successes of healthy scopes are mostly not reported",
     ),
-    _figure(
+    _actor_metric(
         "counter",
         "breaker_store_failures",
         "breaker",
@@ -244,9 +248,7 @@ FIGURES: Final = (
         "failed writes of the breakers' snapshot",
     ),
     *(
-        _figure(
-            "gauge", f"{role}_lag_seconds", role, "lag_s", f"how late the event loop of a {role} is"
-        )
+        _actor_metric("gauge", f"{role}_lag_seconds", role, "lag_s", f"event loop lag of a {role}")
         for role in ("coordinator", "worker", "verifier", "store")
     ),
 )
@@ -270,11 +272,16 @@ METRICS: Final[tuple[Metric, ...]] = (
     RESTARTS,
     *FIGURES,
 )
-"""Every metric that there is."""
+"""All metrics that AgentRaft exports."""
 
 
 def exported_names(metric: Metric, prefix: str = "ray_") -> tuple[str, ...]:
-    """The names of the series that Prometheus gets of a metric."""
+    """Return the names of the Prometheus series for a metric.
+
+    Args:
+        metric: The metric.
+        prefix: The prefix of the names. Ray adds "ray_".
+    """
     name = prefix + metric.name
     if metric.kind == "counter":
         return (f"{name}_total",)
@@ -285,14 +292,14 @@ def exported_names(metric: Metric, prefix: str = "ray_") -> tuple[str, ...]:
     )
 
 
-SERIES_MAX: Final = 2_000  # of one process; what would be more is counted under OTHER
+MAX_SERIES: Final = 2_000  # For each process. Further series are counted under OTHER.
 OTHER: Final = "other"
 
 S = TypeVar("S")
 
 
 class Series:
-    """One counter or gauge with its labels; `value` is for its meter and for who counts with it."""
+    """The current value of a counter or gauge for one set of labels."""
 
     __slots__ = ("labels", "metric", "value")
 
@@ -303,8 +310,15 @@ class Series:
 
 
 class Distribution:
-    """One histogram with its labels: counts per bucket, one more for what is beyond them, and the
-    sum.
+    """The bucket counts and sum of a histogram for one set of labels.
+
+    Args:
+        metric: The histogram's definition.
+        labels: The label values, in the order of `metric.labels`.
+
+    Attributes:
+        counts: The number of values in each bucket, with a final bucket for larger values.
+        total: The sum of all values.
     """
 
     __slots__ = ("counts", "labels", "metric", "total")
@@ -316,14 +330,12 @@ class Distribution:
         self.total = 0.0
 
     def observe(self, value: float) -> None:
-        """Put a value into its bucket."""
+        """Add a value to the histogram."""
         self.counts[bisect_left(self.metric.buckets, value)] += 1
         self.total += value
 
     def samples(self) -> Iterator[tuple[str, dict[str, str], float]]:
-        """(name, labels, value) of its series in Prometheus: the cumulative buckets, the sum and
-        the count.
-        """
+        """Yield the name, labels and value of each cumulative bucket, the sum and the count."""
         buckets, total, count = exported_names(self.metric, "")
         labels = dict(zip(self.metric.labels, self.labels, strict=True))
         below = list(accumulate(self.counts))
@@ -336,10 +348,10 @@ class Distribution:
 
 
 class Meter:
-    """Counters, gauges and histograms of one process, for its event loop; other threads may read.
-    Labels in the table's order.
+    """The registry of the counters, gauges and histograms of one process.
 
-    Code that counts often gets the series once, and keeps it.
+    Update it from one event loop. Other threads may read it. Pass label values in the order of
+    `Metric.labels`. In hot paths, look up a series once and keep it.
     """
 
     def __init__(self) -> None:
@@ -347,25 +359,35 @@ class Meter:
         self._distributions: dict[tuple[str, tuple[str, ...]], Distribution] = {}
 
     def series(self, metric: Metric, *labels: str) -> Series:
-        """The series of a counter or a gauge; that of OTHER where there are too many."""
-        return self._found(self._series, metric, labels, Series)
+        """Return a counter's or gauge's series, or the OTHER series if there are too many."""
+        return self._get_or_create(self._series, metric, labels, Series)
 
     def distribution(self, metric: Metric, *labels: str) -> Distribution:
-        """The series of a histogram; that of OTHER where there are too many."""
-        return self._found(self._distributions, metric, labels, Distribution)
+        """Return a histogram's series, or the OTHER series if there are too many."""
+        return self._get_or_create(self._distributions, metric, labels, Distribution)
 
     def add(self, metric: Metric, amount: float, *labels: str) -> None:
-        """Count `amount` more."""
+        """Increase a counter.
+
+        Args:
+            metric: The counter.
+            amount: The amount to add.
+            *labels: The label values.
+        """
         self.series(metric, *labels).value += amount
 
     def set(self, metric: Metric, value: float, *labels: str) -> None:
-        """Set a gauge, or the total of a counter that is added up elsewhere."""
+        """Set a gauge, or the total of a counter that is accumulated elsewhere.
+
+        Args:
+            metric: The gauge or counter.
+            value: The new value.
+            *labels: The label values.
+        """
         self.series(metric, *labels).value = value
 
     def text(self, labels: Mapping[str, str] | None = None) -> str:
-        """All of it in Prometheus' text format, names without a prefix; `labels` are added to every
-        series.
-        """
+        """Return all metrics in the Prometheus text format, with `labels` added to each series."""
         lines: list[str] = []
         for metric in METRICS:
             series = list(self._lines(metric, dict(labels or {})))
@@ -374,7 +396,7 @@ class Meter:
                 lines += [f"# HELP {name} {metric.about}", f"# TYPE {name} {metric.kind}", *series]
         return "\n".join(lines) + "\n" if lines else ""
 
-    def _found(
+    def _get_or_create(
         self,
         known: dict[tuple[str, tuple[str, ...]], S],
         metric: Metric,
@@ -383,7 +405,7 @@ class Meter:
     ) -> S:
         found = known.get((metric.name, labels))
         if found is None:
-            if len(self._series) + len(self._distributions) >= SERIES_MAX:
+            if len(self._series) + len(self._distributions) >= MAX_SERIES:
                 labels = (OTHER,) * len(labels)
             found = known.setdefault((metric.name, labels), make(metric, labels))
         return found
@@ -398,44 +420,45 @@ class Meter:
         exported = exported_names(metric, "")[0]
         for (name, labels), series in sorted(self._series.items()):
             if name == metric.name:
-                yield (
-                    f"{exported}{_labels({**fixed, **dict(zip(metric.labels, labels, strict=True))})} "
-                    f"{series.value:.17g}"
-                )
+                tags = dict(zip(metric.labels, labels, strict=True))
+                yield f"{exported}{_labels(fixed | tags)} {series.value:.17g}"
 
 
 _meter: Meter | None = None
 
 
 def collect(meter: Meter | None = None) -> Meter:
-    """Collect metrics in this process from now on; what collects them. Coordinators made before
-    collect nothing.
+    """Start collecting metrics in this process, and return the meter.
+
+    Coordinators that were created before this call do not report metrics.
 
     >>> meter = collect()
     >>> from agentraft_ray import Pipeline, Step, Task, wrap
-    >>> wrap(Pipeline([Step("greet", lambda ctx: "Hello.")], "letters"), store="memory").run_sync(Task("world")).success
+    >>> pipeline = Pipeline([Step("greet", lambda ctx: "Hello.")], "letters")
+    >>> wrap(pipeline, store="memory").run_sync(Task("world")).success
     True
     >>> 'agentraft_steps_committed_total{pipeline="letters",step="greet"} 1' in meter.text()
     True
     >>> stop_collecting()
     """
-    global _meter  # noqa: PLW0603 - what is collected is the process's, as the log of its lines
+    global _meter  # noqa: PLW0603 - metrics are process-wide, like logging
     if _meter is None:
         _meter = meter or Meter()
     elif meter is not None and meter is not _meter:
         raise InvalidConfig(
-            "this process collects metrics already; use what collect() returned first"
+            "This process already collects metrics with another meter. Use the meter that "
+            "collect() returned."
         )
     return _meter
 
 
 def collecting() -> Meter | None:
-    """What this process collects its metrics with, if it does."""
+    """Return this process's meter, or None if it does not collect metrics."""
     return _meter
 
 
 def stop_collecting() -> None:
-    """Collect no more; for tests."""
+    """Stop collecting metrics in this process. This is mainly useful in tests."""
     global _meter  # noqa: PLW0603
     _meter = None
 
@@ -453,13 +476,18 @@ def _escaped(value: str) -> str:
 
 
 def counter_of(plan: Plan) -> PipelineCounter | None:
-    """What counts the runs of a plan in this process, if that collects metrics."""
+    """Return the counter for a pipeline's runs, or None if metrics are not collected."""
     meter = collecting()
     return None if meter is None else PipelineCounter(meter, plan)
 
 
 class PipelineCounter:
-    """Counts for the runs of one pipeline in one process. Series of every step are cached."""
+    """The metrics recorder for the runs of one pipeline in one process.
+
+    Args:
+        meter: The process's meter.
+        plan: The plan of the pipeline.
+    """
 
     def __init__(self, meter: Meter, plan: Plan) -> None:
         self._meter = meter
@@ -472,8 +500,13 @@ class PipelineCounter:
         self._verdict_seconds: list[Distribution | None] = [None] * plan.width
 
     def note(self, state: RunState, record: Record) -> None:  # noqa: C901 - one case per record
-        """A record was appended to the log of a run; `state` is the run's state after it."""
-        if type(record) is StepCommitted:  # most are
+        """Count a record that was appended to a run's log.
+
+        Args:
+            state: The state of the run after the record.
+            record: The record.
+        """
+        if type(record) is StepCommitted:  # The fast path for the most common record.
             step = record.certificate.step % self._width
             series = self._committed[step]
             if series is None:
@@ -482,19 +515,19 @@ class PipelineCounter:
                 )
             series.value += 1
             if record.cost.tokens or record.cost.usd:
-                self._bill(record.cost)
+                self._add_cost(record.cost)
             return
         meter, pipeline = self._meter, self._pipeline
         match record:
             case AttemptRejected():
                 labels = self._labels[record.certificate.step % self._width]
                 meter.add(ATTEMPTS_REJECTED, 1, *labels, record.certificate.error_type)
-                self._bill(record.cost)
+                self._add_cost(record.cost)
             case AttemptFailed():
                 meter.add(
                     ATTEMPTS_FAILED, 1, *self._labels[record.step % self._width], record.cause
                 )
-                self._bill(record.cost)
+                self._add_cost(record.cost)
             case CallRecorded(check=GuardCheck(is_new_block=True) as check):
                 first = check.objections[0]
                 outcome = "shadow" if check.is_shadow else first.outcome
@@ -508,12 +541,12 @@ class PipelineCounter:
                 )
             case RolledBack():
                 meter.add(ROLLBACKS, 1, pipeline)
-                self._bill(record.cost)
+                self._add_cost(record.cost)
             case SuspectCleared():
                 meter.add(SUSPECTS_CLEARED, 1, pipeline)
-                self._bill(record.cost)
+                self._add_cost(record.cost)
             case CostBooked():
-                self._bill(record.cost)
+                self._add_cost(record.cost)
             case RunParked():
                 for kind in sorted({wait.kind for wait in record.waits}):
                     meter.add(RUNS_PARKED, 1, pipeline, kind)
@@ -522,16 +555,21 @@ class PipelineCounter:
                 meter.distribution(RUN_SECONDS, pipeline, record.outcome).observe(
                     max(0.0, record.at - state.admitted_at)
                 )
-                self._bill(record.late)
+                self._add_cost(record.late)
             case _:
                 pass
 
     def began(self) -> None:
-        """A run was claimed here."""
+        """Count a run that this process has claimed."""
         self._meter.add(RUNS_STARTED, 1, self._pipeline)
 
     def ran(self, step: int, seconds: float) -> None:
-        """A step function has run."""
+        """Record the duration of a step function.
+
+        Args:
+            step: The position of the step.
+            seconds: The duration.
+        """
         step %= self._width
         found = self._step_seconds[step]
         if found is None:
@@ -541,7 +579,12 @@ class PipelineCounter:
         found.observe(seconds)
 
     def judged(self, step: int, result: VerificationResult | None) -> None:
-        """A verdict has come; None is that of a second opinion which there is not."""
+        """Count a verdict.
+
+        Args:
+            step: The position of the step.
+            result: The verdict, or None if a second opinion was requested but is not available.
+        """
         step %= self._width
         if result is None or result.kind is None:
             return
@@ -556,7 +599,12 @@ class PipelineCounter:
             self._meter.add(VERDICTS, 1, *self._labels[step], result.kind.value)
 
     def took(self, step: int, seconds: float) -> None:
-        """A verifier has been at work for so long."""
+        """Record the duration of a verification.
+
+        Args:
+            step: The position of the step.
+            seconds: The duration.
+        """
         step %= self._width
         found = self._verdict_seconds[step]
         if found is None:
@@ -565,7 +613,7 @@ class PipelineCounter:
             )
         found.observe(seconds)
 
-    def _bill(self, cost: Cost) -> None:
+    def _add_cost(self, cost: Cost) -> None:
         if cost.tokens:
             self._meter.add(TOKENS, cost.tokens, self._pipeline)
         if cost.usd:

@@ -1,12 +1,10 @@
-"""The names of spans and their attributes: ours, and those of OpenTelemetry's GenAI conventions;
-nothing else.
+"""The names of AgentRaft's spans and span attributes.
 
-The GenAI conventions are in development and move (in 2026 they left OpenTelemetry's own repository,
-and the constants of its Python package are deprecated), so the names that we use are written down
-here, and only here: those of semantic-conventions-genai 0.1.0.
+OpenTelemetry's GenAI conventions are still changing. In 2026 they moved to a separate repository,
+and their Python constants were deprecated. The names are therefore defined only here, following
+semantic-conventions-genai 0.1.0.
 
-No span carries what a user wrote or a model made: no goal, input, output, hint, reasoning or
-evidence.
+No span contains user or model text, such as a goal, input, output, hint, reasoning or evidence.
 """
 
 from __future__ import annotations
@@ -19,47 +17,45 @@ __all__ = ["provider_and_model"]
 INSTRUMENTATION: Final = "agentraft_ray"
 """The name of the tracer."""
 
-# --- spans. What follows the blank is a name from the pipeline, so that span names are few.
+# Span names. They contain only pipeline and step names, to keep their cardinality low.
 
 SUBMIT: Final = "submit {pipeline}"
-"""A run is admitted, durably. The parent of all that follows in its trace; a child of the caller's
-span, where there is one.
-"""
+"""The submission of a run. It is the run's root span, and a child of the caller's span."""
 FORK: Final = "fork {pipeline}"
-"""The same for a fork; linked to the trace that it was forked from."""
+"""The creation of a fork. It is linked to the trace of the original run."""
 RUN: Final = "invoke_workflow {pipeline}"
-"""A run from its claim, or from when it resumes, until it has ended, waits for something outside,
-or is released. Linked to the stretch before.
+"""One period of a run's execution, until the run finishes, waits or is released.
+
+It is linked to the span of the previous period.
 """
 STEP: Final = "step {step}"
-"""A step within a stretch, over all of its attempts. Linked to the span of the same step before,
-after a rollback or a wait.
+"""All attempts at a step within one period of execution.
+
+After a rollback or a wait, it is linked to the step's previous span.
 """
 ATTEMPT: Final = "invoke_agent {step}"
-"""One attempt at a step: from its dispatch until its outcome is in the log."""
+"""One attempt at a step, from its dispatch until its outcome is in the log."""
 EXECUTE: Final = "execute {step}"
-"""The step function itself, in the process of a worker."""
+"""The execution of the step function in a worker process."""
 CALL: Final = "call {step}"
-"""What a step called through its context, from the log: it does not repeat what a crash left
-behind.
-"""
+"""A call made through the step's context. It is derived from the log, so replays add no spans."""
 VERDICT: Final = "evaluate {step}"
-"""One verdict about an output."""
+"""One verification of an output."""
 JUDGE: Final = "judge {step}"
-"""The verifier itself, in the process of a verifier actor."""
+"""The execution of the verifier in a verifier actor."""
 
-# --- GenAI conventions
+# Attributes from the GenAI conventions.
 
 OPERATION: Final = "gen_ai.operation.name"
 INVOKE_WORKFLOW: Final = "invoke_workflow"
 INVOKE_AGENT: Final = "invoke_agent"
-AGENT: Final = "gen_ai.agent.name"  # of a workflow too
+AGENT: Final = "gen_ai.agent.name"  # Also used for the name of a workflow.
 PROVIDER: Final = "gen_ai.provider.name"
 MODEL: Final = "gen_ai.request.model"
 EVALUATION: Final = "gen_ai.evaluation.name"
 EVALUATION_LABEL: Final = "gen_ai.evaluation.score.label"
 EVALUATION_SCORE: Final = "gen_ai.evaluation.score.value"
-ERROR_TYPE: Final = "error.type"  # of the general conventions
+ERROR_TYPE: Final = "error.type"  # From the general semantic conventions.
 
 _MODEL = re.compile(r"(?:.*:)?llm-([a-z-]+):(.+)")
 _PROVIDERS = {
@@ -69,7 +65,7 @@ _PROVIDERS = {
     "openai": "openai",
 }
 
-# --- ours
+# AgentRaft's own attributes.
 
 RUN_ID: Final = "agentraft.run.id"
 EPOCH: Final = "agentraft.run.epoch"
@@ -83,10 +79,10 @@ ATTEMPT_NUMBER: Final = "agentraft.attempt.number"
 SAMPLE: Final = "agentraft.attempt.sample"
 CALL_KIND: Final = "agentraft.call.kind"
 CALL_NAME: Final = "agentraft.call.name"
-"""Of calls alone: the names of effects may say what they are about."""
+"""Set only for calls, because the name of an effect may contain user data."""
 HINTED: Final = "agentraft.attempt.hinted"
 RESULT: Final = "agentraft.result"
-"""What became of a step or an attempt: committed, rejected, failed, or one of the three below."""
+"""The result of a step or attempt: committed, rejected, failed, waiting, abandoned or removed."""
 WAITING, ABANDONED, REMOVED = "waiting", "abandoned", "removed"
 VERDICT_KIND: Final = "agentraft.verdict.kind"
 SUSPECT: Final = "agentraft.verdict.suspect"
@@ -94,12 +90,10 @@ COST_TOKENS: Final = "agentraft.cost.tokens"
 COST_USD: Final = "agentraft.cost.usd"
 COST_SECONDS: Final = "agentraft.cost.seconds"
 LINK: Final = "agentraft.link"
-"""Why a span is linked: continues (an earlier stretch, or an earlier span of the same step),
-forked.
-"""
+"""The reason for a link: "continues" for an earlier span of the run or step, or "forked"."""
 CONTINUES, FORKED = "continues", "forked"
 
-# --- events of spans
+# Span events and their attributes.
 
 ROLLED_BACK: Final = "rolled_back"
 CLEARED: Final = "suspect_cleared"
@@ -109,11 +103,11 @@ ACCUSER: Final = "agentraft.accuser"
 
 
 def provider_and_model(verifier: str) -> tuple[str, str] | None:
-    """The GenAI names of the provider and the model in a verifier's name; None if there are none.
+    """Return the GenAI provider and model names in a verifier's name, or None.
 
     >>> provider_and_model("llm-bedrock:vendor.small-v1:0")
     ('aws.bedrock', 'vendor.small-v1:0')
-    >>> provider_and_model("review:llm-openai:mini")  # the one that answered is last
+    >>> provider_and_model("review:llm-openai:mini")  # The deciding verifier is named last.
     ('openai', 'mini')
     """
     found = _MODEL.fullmatch(verifier)

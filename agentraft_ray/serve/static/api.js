@@ -1,12 +1,13 @@
-// The HTTP client: JSON requests, and event streams that resume where they broke. A token lasts as long as its tab.
+// The HTTP client: JSON requests, and event streams that resume after a disconnection. The token is
+// kept only for the lifetime of the tab.
 
 const KEY = "agentraft-token";
 const ASK_MS = 200;
-const tabs = new BroadcastChannel("agentraft"); // reaches only pages of this server
+const tabs = new BroadcastChannel("agentraft"); // Reaches only pages from this server.
 
 export class Problem extends Error {
   constructor(status, problem) {
-    super(problem.detail || problem.title || `the server answered ${status}`);
+    super(problem.detail || problem.title || `the server responded with ${status}`);
     this.status = status;
     this.kind = problem.type ?? "";
   }
@@ -32,12 +33,12 @@ tabs.onmessage = ({ data }) => {
   }
 };
 
-// The token in the link to this page becomes that of this tab. Without one, ask the other tabs for theirs.
+// Use the token in this page's link. If there is none, request one from the other tabs.
 export async function findToken() {
   const [, brought] = location.hash.match(/^#token=(.+)$/) ?? [];
   if (brought) {
     session.token = decodeURIComponent(brought);
-    history.replaceState(null, "", "#/"); // keep it out of the history and of copied links
+    history.replaceState(null, "", "#/"); // Keep the token out of the history and copied links.
   }
   if (sessionStorage.getItem(KEY)) return;
   tabs.postMessage("token?");
@@ -53,7 +54,7 @@ async function refused(answer) {
   let problem = {};
   try {
     problem = await answer.json();
-  } catch { /* the answer of a proxy, not of the server */ }
+  } catch { /* A proxy's error page is not JSON. */ }
   return new Problem(answer.status, problem);
 }
 
@@ -70,7 +71,7 @@ function keepLargeInteger(_, value, context) {
 }
 
 export async function post(path, body) {
-  const key = crypto.getRandomValues(new Uint32Array(4)).join("-"); // the server recognizes a request that is repeated after a lost answer
+  const key = crypto.getRandomValues(new Uint32Array(4)).join("-"); // Lets the server recognize a retried request.
   for (let attempt = 0; ; attempt += 1) {
     try {
       const answer = await fetch(path, {
@@ -89,7 +90,7 @@ export async function post(path, body) {
 }
 
 export function pathOf(runId) {
-  return `/v1/runs/${/^\.\.?$/.test(runId) ? "~" : ""}${encodeURIComponent(runId)}`; // ".." alone would be another path
+  return `/v1/runs/${/^\.\.?$/.test(runId) ? "~" : ""}${encodeURIComponent(runId)}`; // A bare ".." would be normalized away.
 }
 
 export function pause(ms, signal) {
@@ -99,7 +100,8 @@ export function pause(ms, signal) {
   });
 }
 
-// Follow a stream until it ends or `signal` aborts. `take(event)` gets {event, id, data}; `state(text)` the state of the connection.
+// Follow a stream until it ends or `signal` aborts. `take` receives each {event, id, data}, and
+// `state` receives the connection's status.
 export async function follow(path, { signal, take, state = () => {} }) {
   let last = null;
   let wait = 1000;

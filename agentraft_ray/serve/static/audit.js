@@ -26,7 +26,7 @@ export async function auditPage(main, signal, name) {
     const buttons = h("fieldset", { class: "row labels" }, h("legend", {}, "This output and its effects are"),
       ["right", "wrong", "unsure"].map((label) => h("button", {
         type: "button", "data-label": label,
-        // The second click of a double click would label the next output unseen.
+        // Ignore the second click of a double click, which would label the next output unseen.
         onclick: (event) => event.detail < 2 && send(buttons, `${path}/labels`, { run_id: item.run_id, label }),
       }, label)));
     const part = (title, text) => text ? [h("h3", {}, title), h("pre", { class: "output" }, text)] : null;

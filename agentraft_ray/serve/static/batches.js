@@ -8,13 +8,13 @@ const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pen
 const PAGE_ROWS = 50;
 const MAX_SELECTED = 200; // the server's limit for one request
 const POLL_MS = 2000;
-const IDLE_FACTOR = 10; // rows and causes are read again after ten times the duration of the last read
+const IDLE_FACTOR = 10; // Reload after ten times the duration of the last read.
 const COLLAPSED_CHARS = 160;
 const COLLAPSED_FIELDS = 4;
 const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts", cost: "cost", seconds: "time" };
 const ACTIONS = {
   retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
-  approve: { label: "Approve", done: "Approved", statuses: ["waiting"], about: "The outputs and step starts that these rows wait for are approved. This page may show only the beginning of an output. Questions are not answered." },
+  approve: { label: "Approve", done: "Approved", statuses: ["waiting"], about: "The outputs and step starts that these rows are waiting on are approved. This page may show only the beginning of an output. Questions are not answered." },
   cancel: { label: "Cancel", done: "Cancelled", statuses: ["pending", "running", "waiting"], about: "Effects that have happened are not undone. A cancelled row can be retried." },
 };
 
@@ -39,7 +39,7 @@ class BatchPage {
     Object.assign(this, { signal, path, batch });
     this.filter = { status: null, cause: null, id: "" };
     this.order = { sort: "position", descending: false };
-    this.cursors = []; // `after` of each page but the first
+    this.cursors = []; // The `after` cursor of each page except the first.
     this.page = { rows: [], next: null };
     this.groups = { causes: [], other_rows: 0 };
     this.selected = new Map(); // position -> the row as it was displayed when it was selected

@@ -1,4 +1,4 @@
-// The boards of verifiers and breakers. Read again every few seconds while they are shown.
+// The verifier and breaker pages. They refresh every few seconds while they are shown.
 
 import { get, pause } from "./api.js";
 import { clock, h, money, number, percent, replace, toast } from "./dom.js";
@@ -20,9 +20,9 @@ export async function keepReading(path, signal, draw) {
 export async function verifiersPage(main, signal) {
   const board = h("div");
   replace(main, h("section", { class: "card", "aria-label": "Verifiers" }, h("h1", {}, "Verifiers"),
-    h("p", { class: "dim" }, "Verdicts are counted from all logs of the store. No log says whether they were right: ",
-      "recall and false alarms are what a verifier's calibration measured, with 95% intervals."), board));
-  await keepReading("/v1/verifiers", signal, (scores) => replace(board, scores.some((one) => !one.is_complete) && h("p", { class: "dim" }, "Still reading logs: the counts are too low."), scores.length ? table(
+    h("p", { class: "dim" }, "Verdicts are counted from all logs in the store. Logs do not show whether a verdict was correct, so ",
+      "recall and false alarms come from each verifier's calibration, with 95% confidence intervals."), board));
+  await keepReading("/v1/verifiers", signal, (scores) => replace(board, scores.some((one) => !one.is_complete) && h("p", { class: "dim" }, "The logs are still being read, so the counts are incomplete."), scores.length ? table(
     ["verifier", "judged", "rejected", "abstained", "classes", "recall", "false alarms", "mean confidence", "ms per verdict", "tokens", "cost"],
     scores.map((one) => [
       one.verifier, number(one.judged), share(one.rejected, one.judged), number(one.abstained),
@@ -35,20 +35,20 @@ export async function verifiersPage(main, signal) {
 export async function breakersPage(main, signal) {
   const board = h("div");
   replace(main, h("section", { class: "card", "aria-label": "Breakers" }, h("h1", {}, "Breakers"),
-    h("p", { class: "dim" }, "A breaker opens when the attempts of a step, or the calls of a model, fail in a row or in half of the cases, in at least three runs."), board));
+    h("p", { class: "dim" }, "A step's breaker opens after consecutive rejections, or when half of its recent attempts are rejected, in at least three runs. A model's breaker opens when its requests keep failing."), board));
   const looks = { closed: "succeeded", open: "failed", half_open: "waiting" };
   await keepReading("/v1/breakers", signal, (breakers) => replace(board, breakers.length ? table(
-    ["scope", "state", "failed of the last", "tries again"],
+    ["scope", "state", "recent failures", "next retry"],
     breakers.map((one) => [
       one.scope, h("span", { class: `badge is-${looks[one.state]}` }, one.state.replace("_", " ")), `${one.failures} of ${one.outcomes}`, clock(one.retry_at) || "–",
-    ])) : h("p", { class: "empty" }, "No breaker has counted anything yet.")));
+    ])) : h("p", { class: "empty" }, "No breaker has recorded an outcome yet.")));
 }
 
 function share(part, whole) {
   return `${number(part)} (${number((100 * part) / Math.max(1, whole), 1)}%)`;
 }
 
-// On a phone every row is a card, and each cell has its name.
+// On a phone, each row is displayed as a card, so each cell needs its column name.
 export function table(names, rows) {
   return h("div", { class: "scroll" }, h("table", { class: "board" },
     h("thead", {}, h("tr", {}, names.map((name) => h("th", { scope: "col" }, name)))),

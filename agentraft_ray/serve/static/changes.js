@@ -1,4 +1,4 @@
-// The change feed of the store: one stream for all pages.
+// The store's change feed. All pages share one stream.
 
 import { follow } from "./api.js";
 

@@ -1,7 +1,9 @@
-// Building the page: elements, dialogs, toasts, times. Every text is inserted as text, never as markup: models and other people wrote it.
+// Helpers for elements, dialogs, toasts and times. Text is always inserted as text, never as
+// markup, because it may come from a model or a third party.
 
 const SVG = "http://www.w3.org/2000/svg";
-// Invisible characters, and those that change the direction of text. Joiners stay: scripts and emoji need them. (Outputs have it written out already.)
+// Invisible and bidirectional control characters. Joiners are allowed, because some scripts and
+// emoji need them. The server has already escaped these characters in outputs.
 const HIDDEN = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\uffa0\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}\u{e0100}-\u{e01ef}]/gu;
 
 const written = (text) => text.replace(HIDDEN, (char) => `[U+${char.codePointAt(0).toString(16).toUpperCase().padStart(4, "0")}]`);
@@ -78,12 +80,12 @@ export function percent(share) {
   return share ? `${number(100 * share.rate, 1)}% (${number(100 * share.low, 1)} to ${number(100 * share.high, 1)})` : "";
 }
 
-// What a run waits for comes as `kind:detail`.
+// A reason for waiting has the form `kind:detail`.
 export function reason(text) {
   return text.replace(/^drained$/, "a coordinator to resume it").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
 }
 
-// Redraw the focused part and keep the focus: the new element has the same id or data-key.
+// Redraw part of the page, and move the focus to the new element with the same id or data-key.
 export function keepingFocus(parent, draw) {
   const now = parent.contains(document.activeElement) ? document.activeElement : null;
   const { id, key } = { id: now?.id, key: now?.dataset?.key };
@@ -99,7 +101,8 @@ export function toast(text, kind = "note") {
   setTimeout(() => box.remove(), kind === "bad" ? 9000 : 4000);
 }
 
-// A dialog that asks for input, or with `no: ""` only shows something. `fields` are elements with names; resolves to their values, or null.
+// Show a dialog, and resolve to the values of the named elements in `fields`, or to null if it is
+// dismissed. With `no: ""`, the dialog has no cancel button.
 export function ask(title, fields, { yes = "OK", danger = false, no = "Cancel" } = {}) {
   return new Promise((resolve) => {
     const form = h("form", { method: "dialog" },

@@ -1,4 +1,4 @@
-// The inputs for an answer that has the form of a JSON Schema, and the text that they make together.
+// Builds the inputs for an answer with a JSON Schema, and serializes their values.
 
 import { field, h } from "./dom.js";
 
@@ -22,7 +22,8 @@ function inputOf(part, name) {
   return h("input", { type: part.format === "date" ? "date" : (TYPES[part.type] ?? "text"), step: "any", maxlength: 100000, "aria-label": name });
 }
 
-// What is no text is written as JSON; what is neither goes as it is, and the step says what is wrong with it.
+// Non-string values are parsed as JSON. Invalid JSON is sent unchanged, so that the step reports
+// the error.
 function valueOf(part, text) {
   if (part.type === "string") return text;
   try {

@@ -1,4 +1,5 @@
-// The pipeline as a graph: layers by the longest way from the start, edges drawn behind, every node shows its state.
+// Draws the pipeline as a graph with the status of each step. A node's layer is its longest path
+// from the start.
 
 import { s } from "./dom.js";
 
@@ -33,7 +34,7 @@ export function graphOf(nodes, { vertical, open }) {
 function layered(nodes) {
   const depth = new Map();
   const known = new Map(nodes.map((node) => [node.name, node]));
-  for (const node of nodes) { // only the graph itself orders parents before children
+  for (const node of nodes) { // A parent may be listed after its children.
     const stack = [node.name];
     while (stack.length) {
       const name = stack[stack.length - 1];

@@ -1,4 +1,5 @@
-// The frame: the current page, the signed-in client, light or dark, keys. One page at a time, each with a signal that ends its work.
+// The application shell: routing, sign-in, the theme and keyboard shortcuts. Each page receives a
+// signal that aborts its work when the user leaves it.
 
 import { findToken, get, Problem, session } from "./api.js";
 import { auditPage } from "./audit.js";
@@ -54,8 +55,8 @@ async function signIn() {
       }
       state("no token");
       const values = await ask("This server needs a token", [
-        h("p", {}, "It is in the link that ", h("code", {}, "agentraft serve"), " printed when it started, or was made by ",
-          h("code", {}, "agentraft serve --new-token NAME"), ". It stays in this tab."),
+        h("p", {}, "Copy it from the link that ", h("code", {}, "agentraft serve"), " printed at startup, or create one with ",
+          h("code", {}, "agentraft serve --new-token NAME"), ". It is stored only in this tab."),
         field("Token", h("input", { type: "password", name: "token", autocomplete: "off", required: true, autofocus: true })),
       ], { yes: "Continue" });
       session.token = values?.token.trim() ?? "";
@@ -70,7 +71,7 @@ function state(text) {
   link.className = `link is-${text.replace(" ", "-")}`;
 }
 
-// --- light and dark, keys --------------------------------------------------------------------------------------------------------
+// --- theme and keyboard shortcuts ---
 
 function theme(next) {
   if (next) localStorage.setItem("agentraft-theme", next);
@@ -86,7 +87,7 @@ document.getElementById("theme").addEventListener("click", () => {
 const KEYS = [["/", "search"], ["j k ↑ ↓", "move in the list"], ["Enter", "open"], ["g", "all runs"], ["t", "batches"], ["v", "verifiers"], ["b", "breakers"], ["r", "review"], ["?", "this"]];
 
 function showKeys() {
-  ask("Keys", [h("dl", { class: "facts" }, KEYS.map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]))], { yes: "Close", no: "" });
+  ask("Keyboard shortcuts", [h("dl", { class: "facts" }, KEYS.map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]))], { yes: "Close", no: "" });
 }
 
 document.getElementById("keys").addEventListener("click", showKeys);

@@ -1,4 +1,5 @@
-// Outputs with doubtful verdicts, and their labels by people. A labelled output leaves the page.
+// The review page, on which humans label outputs with doubtful verdicts. A labelled output is
+// removed from the page.
 
 import { get, pathOf, post, session } from "./api.js";
 import { count, h, replace, toast } from "./dom.js";
@@ -14,14 +15,14 @@ export async function reviewPage(main, signal) {
   let next = 0;
   let total = 0;
 
-  const drawLeft = () => replace(left, total ? `${count(total, "output")} to look at` : "Nothing is in doubt.");
+  const drawLeft = () => replace(left, total ? `${count(total, "output")} to review` : "No outputs need review.");
   const read = async () => {
     more.disabled = true;
     try {
       const page = await get(`/v1/cases?start=${next}`, signal);
       if (!page.has_file) {
-        replace(left, "This server has no file of cases. Make one with ", h("code", {}, "agentraft verifier logs --out cases.jsonl"),
-          ", and name it as ", h("code", {}, "cases"), " under ", h("code", {}, "[serve]"), ".");
+        replace(left, "This server has no cases file. Create one with ", h("code", {}, "agentraft verifier logs --out cases.jsonl"),
+          ", and set its path as ", h("code", {}, "cases"), " under ", h("code", {}, "[serve]"), ".");
         return;
       }
       ({ next, total } = page);
@@ -34,8 +35,8 @@ export async function reviewPage(main, signal) {
   };
   more.addEventListener("click", () => read().catch((error) => signal.aborted || toast(error.message, "bad")));
   replace(main, h("section", { class: "card", "aria-label": "Review" }, h("h1", {}, "Review"),
-    h("p", { class: "dim" }, "Outputs for which a verifier was unsure, two verifiers disagreed, or a person decided otherwise. ",
-      "Your labels train the judges; they do not change the runs."), left), list, more);
+    h("p", { class: "dim" }, "Outputs for which a verifier was unsure, two verifiers disagreed, or a human overruled the verdict. ",
+      "Your labels are used to train verifiers. They do not change the runs."), left), list, more);
   await read();
 }
 
@@ -46,7 +47,7 @@ function caseBox(one, labelled) {
       await post(`${pathOf(one.run_id)}/label`, { step: one.step, attempt: one.attempt, label });
       const following = box.nextElementSibling ?? box.previousElementSibling;
       box.remove();
-      following?.querySelector("button")?.focus({ preventScroll: true }); // for work with the keyboard
+      following?.querySelector("button")?.focus({ preventScroll: true }); // Supports keyboard navigation.
       labelled();
       toast(`${one.step}: ${inWords(label)}`);
     } catch (error) {
@@ -58,10 +59,10 @@ function caseBox(one, labelled) {
   const buttons = h("fieldset", { class: "row labels" }, h("legend", {}, "This output is"), button("NONE", "main"), WRONG.map((label) => button(label, "danger")));
   const box = h("section", { class: "card case", "aria-label": `${one.step} of ${one.run_id}` },
     h("h2", {}, h("a", { href: `#/run/${encodeURIComponent(one.run_id)}` }, one.run_id), ` ${one.step} `, h("small", { class: "dim" }, `#${one.attempt}`)),
-    h("p", {}, one.doubt, h("span", { class: "dim" }, `. Until now it counts as ${inWords(one.label)}.`)),
-    h("details", { open: true }, h("summary", {}, "What was given"), h("pre", { class: "output" }, one.given)),
+    h("p", {}, one.doubt, h("span", { class: "dim" }, `. Its current label is ${inWords(one.label)}.`)),
+    h("details", { open: true }, h("summary", {}, "Step input"), h("pre", { class: "output" }, one.given)),
     h("pre", { class: "output" }, one.output),
-    one.is_cut ? h("p", { class: "dim" }, "Only the beginning is shown; the run has all of it.") : null,
+    one.is_cut ? h("p", { class: "dim" }, "Only the beginning is shown. Open the run to see the full text.") : null,
     session.may("operate") ? buttons : null);
   return box;
 }

@@ -8,8 +8,8 @@ import { TranscriptCard } from "./transcript.js";
 import { outputBox, remarksOf, valueBox, verdictName } from "./values.js";
 
 const GATHER_MS = 120;
-const ENTRIES_SHOWN = 200; // at first, and further ones at a time
-const ENTRIES_SHOWN_MAX = 1000; // of a log that grows; earlier ones that were requested stay
+const ENTRIES_SHOWN = 200; // Initially, and for each further page.
+const MAX_ENTRIES_SHOWN = 1000; // For a growing log. Explicitly requested records are kept.
 const PAGE = 1000;
 const ENDED = new Set(["succeeded", "failed", "cancelled"]);
 const REASON_CHARS = 500;
@@ -21,7 +21,7 @@ const NO_OUTPUT = {
   cancelled: "No output. The run was cancelled.",
 };
 
-// The questions are shown in full below the facts.
+// Questions are shown in full further down the page.
 const abbreviated = (text) => (text.startsWith("answer:") && text.length > REASON_CHARS ? `${text.slice(0, REASON_CHARS)} […]` : text);
 const keyOf = (wait) => `${wait.run_id} ${wait.step}${wait.about === "question" ? wait.digest : ""}`;
 
@@ -53,10 +53,10 @@ class RunPage {
     this.steps = h("div", { class: "scroll" });
     this.entries = h("ol", { class: "log", "aria-label": "Log" });
     this.earlier = h("button", { type: "button", class: "quiet", hidden: true, onclick: () => this.showEarlier() }, "Show earlier records");
-    this.shownFrom = 0; // positions in the log: the first shown record
-    this.nextPosition = null; // and the one after the last
+    this.shownFrom = 0; // The log position of the first record shown.
+    this.nextPosition = null; // The log position after the last record shown.
     this.keepsEarlier = false;
-    this.answered = new Map(); // keyOf(wait) -> the digest that was decided about, until the log has it
+    this.answered = new Map(); // keyOf(wait) -> the reviewed digest, until the log has the decision.
     replace(main,
       h("p", { class: "crumb" }, h("a", { href: "#/" }, "← Runs")),
       this.head, this.waits, h("div", { class: "columns" }, this.input, this.output), this.actions, transcript.element,
@@ -82,7 +82,7 @@ class RunPage {
     }).then(() => this.readNew()).catch((error) => toast(error.message, "bad"));
   }
 
-  // Events come in bursts: read the run once for each burst, one read at a time.
+  // Events arrive in bursts. Reload the run once for each burst, with one request at a time.
   readNew() {
     this.isStale = true;
     if (this.timer) return;
@@ -116,7 +116,7 @@ class RunPage {
 
   trim() {
     if (this.keepsEarlier) return;
-    while (this.entries.childElementCount > ENTRIES_SHOWN_MAX) {
+    while (this.entries.childElementCount > MAX_ENTRIES_SHOWN) {
       this.entries.firstElementChild.remove();
       this.shownFrom += 1;
     }
@@ -129,7 +129,7 @@ class RunPage {
     const from = Math.max(0, to - ENTRIES_SHOWN);
     try {
       const page = await get(`${this.path}/timeline?start=${from}&count=${to - from}`, this.signal);
-      if (this.shownFrom !== to) return; // pressed twice
+      if (this.shownFrom !== to) return; // The button was pressed twice.
       this.entries.prepend(...page.entries.map((entry) => this.entry(entry)));
       this.shownFrom = from;
       this.earlier.hidden = from === 0;
@@ -138,7 +138,7 @@ class RunPage {
     }
   }
 
-  // --- drawing -----------------------------------------------------------------------------------------------------------------
+  // --- rendering ---
 
   draw() {
     document.title = `${this.runId} · AgentRaft`;
@@ -224,7 +224,7 @@ class RunPage {
   drawWaits() {
     const open = [...this.run.waits, ...this.run.child_waits].filter((wait) => this.answered.get(keyOf(wait)) !== (wait.digest || "running"));
     const key = open.map((wait) => keyOf(wait) + wait.digest).join();
-    if (key === this.waitsKey) return; // keep a field while a person types into it
+    if (key === this.waitsKey) return; // Do not replace a field while the user is typing.
     this.waitsKey = key;
     replace(this.waits, open.map((wait) => this.waitBox(wait)));
   }
@@ -258,7 +258,7 @@ class RunPage {
 
   waitBox(wait) {
     if (wait.about === "question") return this.questionBox(wait);
-    if (wait.run_id !== this.runId) return h("div", { class: "card wait" }, h("h2", {}, `${wait.step} waits for your approval`), this.childLink(wait));
+    if (wait.run_id !== this.runId) return h("div", { class: "card wait" }, h("h2", {}, `${wait.step} is waiting for your approval`), this.childLink(wait));
     const output = this.outputBox(wait.about === "output" ? { step: wait.step } : { position: 0 });
     const note = h("input", { type: "text", placeholder: "Optional note. If you deny, the next attempt receives it as a hint.", maxlength: 2000, "aria-label": "Note" });
     const decide = async (kind, button) => {
@@ -278,7 +278,7 @@ class RunPage {
     };
     const verdict = wait.verdict ? `${wait.verdict.verifier}: ${wait.verdict.kind}, confidence ${number(wait.verdict.confidence, 2)}` : "";
     return h("div", { class: "card wait", "data-step": wait.step },
-      h("h2", {}, wait.about === "output" ? `${wait.step} waits for your approval` : `${wait.step} needs your approval to run`),
+      h("h2", {}, wait.about === "output" ? `${wait.step} is waiting for your approval` : `${wait.step} needs your approval to run`),
       verdict ? h("p", { class: "dim" }, verdict) : null,
       remarksOf(wait.verdict),
       wait.about === "output" ? null : h("p", { class: "dim" }, "The step has not run yet. These are the task's inputs:"),
@@ -309,7 +309,7 @@ class RunPage {
     this.run.steps > this.run.steps_shown.length ? h("p", { class: "dim" }, `Showing the first ${this.run.steps_shown.length} of ${number(this.run.steps)} steps.`) : null);
   }
 
-  // --- deciding ----------------------------------------------------------------------------------------------------------------
+  // --- review actions ---
 
   async openStep(name) {
     const step = this.run.steps_shown.find((one) => one.name === name);

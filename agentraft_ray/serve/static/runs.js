@@ -9,7 +9,7 @@ const PAGE = 200;
 const IDS_MAX = 100;
 const AHEAD_ROWS = 20;
 const REFRESH_MS = 700;
-const RUNS_MAX = 5000; // that were added by updates; then the list is read again
+const MAX_RUNS = 5000; // When updates have added more runs, the list is reloaded.
 
 export async function runsPage(main, signal) {
   const filters = { statuses: new Set(), pipeline: "", text: "" };
@@ -24,7 +24,7 @@ export async function runsPage(main, signal) {
     oninput: delayed(() => { filters.text = search.value.trim(); list.reload(); }, 250),
   });
   const select = h("select", { "aria-label": "Pipeline", onchange: () => { filters.pipeline = select.value; list.reload(); } },
-    h("option", { value: "" }, "every pipeline"),
+    h("option", { value: "" }, "all pipelines"),
     [...new Set(pipelines.map((one) => one.pipeline))].map((name) => h("option", { value: name }, name)));
   const chips = STATUSES.map((status) => h("button", {
     type: "button", class: `chip is-${status}`, "aria-pressed": "false", "data-status": status,
@@ -69,25 +69,25 @@ async function submit(pipelines) {
     const { run_id: runId } = await post("/v1/runs", { pipeline: values.pipeline, goal: values.goal, inputs });
     location.hash = `#/run/${runId}`;
   } catch (error) {
-    toast(error instanceof SyntaxError ? `The inputs are no JSON: ${error.message}` : error.message, "bad");
+    toast(error instanceof SyntaxError ? `The inputs are not valid JSON: ${error.message}` : error.message, "bad");
   }
 }
 
-// --- the list ------------------------------------------------------------------------------------------------------------------
+// --- the list ---
 
 class RunList {
   constructor(filters, signal) {
     this.filters = filters;
     this.signal = signal;
     this.runs = [];
-    this.at = new Map(); // run id -> its place in `runs`
+    this.at = new Map(); // run id -> its index in `runs`
     this.next = null;
     this.isLoading = false;
     this.generation = 0;
-    this.came = 0; // runs that were added on top since the list was read
-    this.changed = new Set(); // in the list, and stale
-    this.strangers = new Set(); // changed, and not in the list
-    this.rows = new Map(); // place -> row that is in the document
+    this.added = 0; // The number of runs added at the top since the last reload.
+    this.changed = new Set(); // Listed runs that are stale.
+    this.unlisted = new Set(); // Changed runs that are not in the list.
+    this.rows = new Map(); // index -> rendered row
     this.space = h("div", { class: "space" });
     this.news = h("button", { type: "button", class: "news", hidden: true, onclick: () => this.reload() });
     this.empty = h("p", { class: "empty", hidden: true });
@@ -114,9 +114,9 @@ class RunList {
 
   async reload() {
     const generation = ++this.generation;
-    this.came = 0;
+    this.added = 0;
     this.changed.clear();
-    this.strangers.clear();
+    this.unlisted.clear();
     this.news.hidden = true;
     const page = await this.read(null);
     if (page === null || generation !== this.generation) return;
@@ -152,7 +152,7 @@ class RunList {
 
   append(page) {
     for (const run of page.runs) {
-      if (this.at.has(run.run_id)) continue; // it has moved within the store's index meanwhile
+      if (this.at.has(run.run_id)) continue; // It has moved within the store's index.
       this.at.set(run.run_id, this.runs.length);
       this.runs.push(run);
     }
@@ -161,13 +161,13 @@ class RunList {
     if (this.next !== null && this.runs.length * this.rowHeight < this.view.clientHeight) this.more();
   }
 
-  // --- live --------------------------------------------------------------------------------------------------------------------
+  // --- live updates ---
 
   take(update) {
     for (const [runId, status, records] of update.changed) {
       const place = this.at.get(runId);
       if (place === undefined) {
-        this.strangers.add(runId);
+        this.unlisted.add(runId);
         continue;
       }
       const run = this.runs[place];
@@ -178,24 +178,24 @@ class RunList {
         this.rows.delete(place);
       }
     }
-    if (this.strangers.size > 5000) this.strangers = new Set([...this.strangers].slice(-1000));
+    if (this.unlisted.size > 5000) this.unlisted = new Set([...this.unlisted].slice(-1000));
     this.draw();
   }
 
   async refresh() {
     for (const row of this.rows.values()) row.querySelector(".age").textContent = ago(this.runs[row.place].updated_at);
     const seen = [...this.rows.keys()].map((place) => this.runs[place]?.run_id).filter((id) => this.changed.has(id));
-    const strangers = [...this.strangers].slice(-IDS_MAX);
+    const unlisted = [...this.unlisted].slice(-IDS_MAX);
     const generation = this.generation;
-    this.strangers.clear();
+    this.unlisted.clear();
     if (seen.length) this.put(await this.readSome(seen.slice(0, IDS_MAX)));
-    if (!strangers.length) return;
-    const found = (await this.readSome(strangers)).filter((run) => this.wants(run) && !this.at.has(run.run_id));
+    if (!unlisted.length) return;
+    const found = (await this.readSome(unlisted)).filter((run) => this.wants(run) && !this.at.has(run.run_id));
     if (!found.length || generation !== this.generation) return;
     if (this.isAtTop) this.prepend(found);
     else {
       this.news.hidden = false;
-      this.news.textContent = "There are new runs: show them";
+      this.news.textContent = "Show new runs";
     }
   }
 
@@ -222,8 +222,8 @@ class RunList {
   }
 
   prepend(found) {
-    this.came += found.length;
-    if (this.came > RUNS_MAX) {
+    this.added += found.length;
+    if (this.added > MAX_RUNS) {
       this.reload();
       return;
     }
@@ -245,7 +245,7 @@ class RunList {
     return !text || `${run.run_id}\n${run.goal}`.toLowerCase().includes(text.toLowerCase());
   }
 
-  // --- drawing -----------------------------------------------------------------------------------------------------------------
+  // --- rendering ---
 
   clear() {
     for (const row of this.rows.values()) row.remove();
@@ -282,7 +282,7 @@ class RunList {
     }
     this.view.setAttribute("aria-busy", String(this.isLoading));
     this.empty.hidden = this.runs.length > 0;
-    this.empty.textContent = "No such runs.";
+    this.empty.textContent = "No matching runs.";
     if (last >= this.runs.length - AHEAD_ROWS) this.more();
   }
 
@@ -309,7 +309,7 @@ function head() {
 
 function rowOf(run, place) {
   const steps = `${run.committed ?? "?"}/${run.steps}`;
-  const what = run.error ?? (run.waiting_for.length ? `waits for ${run.waiting_for.map(reason).join("; ")}` : run.goal);
+  const what = run.error ?? (run.waiting_for.length ? `waiting for ${run.waiting_for.map(reason).join("; ")}` : run.goal);
   const row = h("div", { class: "run", role: "listitem" },
     h("a", { class: "id", href: `#/run/${run.run_id}`, "data-run": run.run_id, title: run.run_id }, run.run_id),
     h("span", { class: "state" }, badge(run.status)),

@@ -52,7 +52,7 @@ export class TranscriptCard {
       this.tools, this.list, this.pager, this.outcome);
   }
 
-  // Take the latest view of the run, and read the transcript if it can have changed.
+  // Accept the latest view of the run, and reload the transcript if it may have changed.
   async update(run) {
     this.run = run;
     const shown = run.steps_shown;

@@ -14,7 +14,7 @@ export function textOf(value) {
   return line.length <= INLINE_JSON_CHARS ? line : lines;
 }
 
-// A string as prose, or other data as JSON. A long value shows its beginning until it is expanded.
+// Display a string as text, or other data as JSON. A long value is truncated until it is expanded.
 export function valueBox(value, isExpanded = false) {
   const text = textOf(value);
   const start = text.slice(0, COLLAPSED_CHARS).split("\n").slice(0, COLLAPSED_LINES).join("\n");
