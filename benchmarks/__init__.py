@@ -1,9 +1,7 @@
-"""Programs that measure and prove: each prints what it found, also when it hurts.
-`python -m benchmarks` lists them.
+"""Benchmarks and fault-injection campaigns. Run `python -m benchmarks --help` to list them.
 
-Of what they are made of, `evaluate` and its values are for use in other programs as well; they are
-imported when they are asked for, since some of the programs run where this project's own packages
-are not installed.
+Other programs can import `evaluate` and its data classes from here. They are imported lazily,
+because some benchmarks run in environments where AgentRaft is not installed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""The command line of the benchmarks: each program answers one question, and is imported only when
-it is chosen.
-"""
+"""The command line of the benchmarks. Only the selected benchmark is imported."""
 
 from __future__ import annotations
 
@@ -13,20 +11,20 @@ from agentraft_ray.errors import MissingExtra
 from agentraft_ray.extras import require_extra
 
 PROGRAMS = {
-    "faults": "What does the layer buy where agents and verifiers err? (default)",
+    "faults": "How much does AgentRaft help when agents and verifiers err? (default)",
     "detection": "What does it cost to test a fault in a recorded run?",
     "concurrency": "How many steps can be in progress at the same time?",
     "commands": "How soon does an approval or a cancellation take effect?",
     "million": "Does a run of a million dependent steps end without an error?",
-    "chaos": "Does everything hold while processes are killed?",
-    "performance": "What does a step cost, here and in other systems?",
+    "chaos": "Do the guarantees hold while processes are killed?",
+    "performance": "What does a step cost in AgentRaft and in other systems?",
     "long-agent": "Does the cost of a turn stay constant as an agent runs longer?",
     "history": "What do finished runs cost, and does the archive keep them?",
     "idle": "How much CPU does an idle cluster use?",
     "batch": "Does a batch run in constant memory, and as fast as Ray Data?",
     "rate-limits": "Does a rate limit hold across workers, and is it used in full?",
     "soak": "Does any process keep growing under a steady load?",
-    "verifiers": "How well and how fast are outputs judged?",
+    "verifiers": "How accurate and how fast are the verifiers?",
     "actions": "Which failed runs and wrong writes of real agents are caught?",
 }
 
@@ -60,8 +58,9 @@ examples:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the chosen program with the words after its name, `DEFAULT` where the first word is an
-    option; its exit code.
+    """Run the benchmark named by the first argument, and return its exit code.
+
+    If the first argument is an option, run the `DEFAULT` benchmark.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words and words[0] in {"-h", "--help"}:
@@ -69,7 +68,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     name, *rest = words if words and not words[0].startswith("-") else [DEFAULT, *words]
     if name not in PROGRAMS:
-        print(f"benchmarks: there is no program {name!r}\n\n{_usage()}", file=sys.stderr)
+        print(f"benchmarks: unknown program {name!r}\n\n{_usage()}", file=sys.stderr)
         return USAGE_ERROR
     try:
         require_extra(f"python -m benchmarks {name}", *_EXTRAS.get(name, ()))
@@ -82,7 +81,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         print("\nbenchmarks: stopped", file=sys.stderr)
         return INTERRUPTED
-    except BrokenPipeError:  # the reader of the output has seen enough: `| head`
+    except BrokenPipeError:  # The reader closed the pipe, as `head` does.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
 

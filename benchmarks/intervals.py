@@ -1,4 +1,4 @@
-"""Estimates with 95 % intervals for clustered data, where cases of one group are not independent."""
+"""Estimates with 95 % confidence intervals for data whose cases are correlated within groups."""
 
 from __future__ import annotations
 
@@ -43,8 +43,9 @@ def grouped(pairs: Iterable[tuple[str, T]]) -> dict[str, list[T]]:
 def bootstrap(
     statistic: Callable[[Sequence[T]], float], groups: Sequence[T], resamples: int = 1_000
 ) -> Interval:
-    """Return a statistic of the groups with its percentile interval. Resamples on which it is NaN
-    are left out.
+    """Return a statistic of the groups with its 95 % percentile bootstrap interval.
+
+    Resamples for which the statistic is NaN are skipped.
     """
     if not groups or math.isnan(estimate := statistic(groups)):
         return Interval(math.nan, math.nan, math.nan)
@@ -56,8 +57,9 @@ def bootstrap(
 
 
 def rate(cases: Iterable[tuple[str, bool]]) -> Rate:
-    """Return the rate of ``(group, is_hit)`` cases. The interval covers both Wilson's and a
-    bootstrap that resamples whole groups.
+    """Return the hit rate of `(group, is_hit)` cases.
+
+    The interval covers both the Wilson interval and a bootstrap that resamples whole groups.
     """
     counts = [(sum(hits), len(hits)) for hits in grouped(cases).values()]
     hits, total = sum(count for count, _ in counts), sum(size for _, size in counts)

@@ -1,4 +1,4 @@
-"""Where figures were made: cores, load, Python, and what an fsync costs on the disk in question."""
+"""A description of the benchmark machine: cores, load, Python version and fsync latency."""
 
 from __future__ import annotations
 
@@ -17,9 +17,7 @@ _SYNCS = 50
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """The machine and its state when the measurement began. `load` = runnable processes in the last
-    minute, ours excluded.
-    """
+    """The machine and its state before a measurement. `load` is the one-minute load average."""
 
     cores: int
     load: float
@@ -30,7 +28,7 @@ class Machine(msgspec.Struct, frozen=True):
 
 
 def describe_machine(directory: Path) -> Machine:
-    """Look at the machine, and at the disk that holds `directory`."""
+    """Describe this machine and the disk that holds `directory`."""
     return Machine(
         cores=len(os.sched_getaffinity(0)),
         load=os.getloadavg()[0],
@@ -49,17 +47,20 @@ def _cpu_name() -> str:
 
 
 def _file_system(directory: Path) -> str:
-    said = subprocess.run(  # noqa: S603 - our own arguments, no shell
+    process = subprocess.run(  # noqa: S603 - our own arguments, no shell
         ["/usr/bin/env", "stat", "--file-system", "--format=%T", str(directory)],
         capture_output=True,
         text=True,
         check=False,
     )
-    return said.stdout.strip() or "unknown"
+    return process.stdout.strip() or "unknown"
 
 
 def fsync_us(directory: Path) -> float:
-    """Median microseconds of a small write and fdatasync: what a lone durable step cannot go below."""
+    """Return the median time of a small write and fdatasync, in microseconds.
+
+    This is a lower bound for the latency of a single durable step.
+    """
     path = directory / "fsync.probe"
     fd = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600)
     try:

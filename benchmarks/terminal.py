@@ -1,6 +1,4 @@
-"""What programs print for people, in 80 columns: paragraphs, tables, shares with their intervals,
-and what is under way meanwhile.
-"""
+"""Terminal output in 80 columns: paragraphs, tables, percentages and progress."""
 
 from __future__ import annotations
 
@@ -27,11 +25,11 @@ __all__ = [
 ]
 
 WIDTH = 80
-_TOLD_EVERY_S = 10.0
+_REPORT_INTERVAL_S = 10.0
 
 
 class Interval(NamedTuple):
-    """An estimate of what counts tell, and where the truth lies at the level of 95 %."""
+    """An estimate with its 95 % confidence interval."""
 
     estimate: float
     low: float
@@ -39,31 +37,30 @@ class Interval(NamedTuple):
 
 
 def wilson(hits: int, of: int) -> Interval:
-    """The share of `hits` with Wilson's interval; with none of N the upper end is about 3.8 / N."""
+    """Return `hits / of` with its Wilson interval. With no hits, the upper end is about 3.8 / N."""
     found = Proportion(hits, of)
     return Interval(math.nan if found.rate is None else found.rate, found.low, found.high)
 
 
 def paragraph(text: str, indent: str = "") -> str:
-    """Text in lines that fit; `indent` stands before all but the first."""
+    """Wrap text to the terminal width, indenting every line but the first by `indent`."""
     return textwrap.fill(
         text, WIDTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
     )
 
 
 def heading(title: str, what: str = "") -> str:
-    """A title with a line under it, and what is shown below it."""
+    """Return an underlined title, followed by an optional description."""
     return "\n".join(
         ["", title, "-" * min(WIDTH, len(title)), *([paragraph(what), ""] if what else [])]
     )
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[str]], widths: Sequence[int] = ()) -> str:
-    """Columns under their heads, the first to the left, the others to the right; a row of one text
-    may take the whole line.
+    """Format a table with the first column aligned left and the others aligned right.
 
-    `widths` are least widths. No cell is ever cut: a table that is too wide for the line gets less
-    room between its columns.
+    A row with a single cell spans the whole line. `widths` are minimum widths. Cells are never
+    truncated, and a table that is too wide gets narrower gaps between its columns.
     """
     rows = [tuple(row) for row in rows]
     full = [tuple(headers), *(row for row in rows if len(row) > 1)]
@@ -84,7 +81,7 @@ def table(headers: Sequence[str], rows: Iterable[Sequence[str]], widths: Sequenc
 
 
 def percent(value: float) -> str:
-    """A share for people: enough digits to see it."""
+    """Format a share as a percentage, with more digits for small values."""
     return "-" if math.isnan(value) else f"{_hundredths(value)}%"
 
 
@@ -103,7 +100,7 @@ def _hundredths(value: float) -> str:
 
 
 def share(interval: Interval) -> str:
-    """A share with its interval, "9.50% [7.83, 11.5]"; a dash where there was nothing to estimate."""
+    """Format a share and its interval as "9.50% [7.83, 11.5]", or "-" if there is no estimate."""
     if math.isnan(interval.estimate):
         return "-"
     return (
@@ -113,24 +110,25 @@ def share(interval: Interval) -> str:
 
 @contextmanager
 def progress_on(what: str) -> Iterator[Callable[[int, int], None]]:
-    """A function of (made, total) that says on standard error how far it is: in place on a
-    terminal, else a line now and then.
+    """Yield a `(done, total)` callback that reports progress on standard error.
+
+    On a terminal it updates one line in place. Otherwise it prints a line every ten seconds.
     """
     is_terminal = sys.stderr.isatty()
-    started = told = time.monotonic()
+    started = reported_at = time.monotonic()
 
-    def tell(made: int, total: int) -> None:
-        nonlocal told
+    def report(done: int, total: int) -> None:
+        nonlocal reported_at
         now = time.monotonic()
-        if now - told < (0.2 if is_terminal else _TOLD_EVERY_S):
+        if now - reported_at < (0.2 if is_terminal else _REPORT_INTERVAL_S):
             return
-        told = now
-        left_s = (total - made) * (now - started) / made if made else 0.0
-        line = f"{what}: {made:,} of {total:,}, {left_s:,.0f} s left"
+        reported_at = now
+        left_s = (total - done) * (now - started) / done if done else 0.0
+        line = f"{what}: {done:,} of {total:,}, {left_s:,.0f} s left"
         sys.stderr.write(f"\r{line:<{WIDTH - 1}}" if is_terminal else f"{line}\n")
         sys.stderr.flush()
 
-    yield tell
-    if is_terminal and told > started:
+    yield report
+    if is_terminal and reported_at > started:
         sys.stderr.write(f"\r{'':<{WIDTH - 1}}\r")
         sys.stderr.flush()

@@ -1,1 +1,1 @@
-"""Programs that show the library at work; each is run with ``python -m examples.<name>``."""
+"""Example programs. Run each with `python -m examples.<name>`."""

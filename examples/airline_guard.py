@@ -1,8 +1,7 @@
-"""A guard for an airline's support agent: ten rules, written from the airline policy of tau-bench
-(Yao et al. 2024).
+"""A guard with ten rules for an airline's support agent.
 
-Pass it to an adapter, as in ``pydantic_ai(agent, guard=guard)``, or try it on recorded
-conversations first:
+The rules are written from the airline policy of tau-bench (Yao et al. 2024). Pass the guard to an
+adapter, as in ``pydantic_ai(agent, guard=guard)``, or try it on recorded conversations first:
 
     agentraft verifier replay --chats airline.jsonl --guard examples.airline_guard:guard
 
@@ -11,6 +10,9 @@ agent has looked up, so they need no connection of their own. If other systems c
 reservation during a conversation, use `trace.read` instead. The rules are async because they never
 block; a sync rule runs in a thread, which takes longer than any of these checks.
 """
+
+# A rule's docstring is the hint that the agent receives, so it is written for the agent.
+# ruff: noqa: D205, D401
 
 from __future__ import annotations
 
@@ -60,8 +62,11 @@ def records(trace: GuardTrace, key: str) -> Iterator[Record]:
 
 
 def find(trace: GuardTrace, key: str, **wanted: str) -> Record:
-    """Return the newest record that has `key` and the wanted values. A rule that raises blocks the
-    call, and the agent sees why.
+    """Return the newest record that has `key` and the wanted values.
+
+    Raises:
+        LookupError: The agent has not looked up such a record. This blocks the tool call, and the
+            agent sees the message.
     """
     for record in records(trace, key):
         if wanted.items() <= record.items():
@@ -100,9 +105,7 @@ def is_flown(trace: GuardTrace, trip: Record) -> bool:
 def extra_bags(
     trace: GuardTrace, user_id: str, cabin: str, passengers: int, total_bags: int
 ) -> int | None:
-    """Return the number of bags that are not free, or None if the agent has not looked up the
-    membership.
-    """
+    """Return the number of paid bags, or None if the agent has not looked up the membership."""
     user = next(
         (user for user in records(trace, "membership") if user.get("user_id", user_id) == user_id),
         None,
@@ -142,7 +145,9 @@ async def cancellation_is_covered(trace: GuardTrace, reservation_id: str) -> boo
 async def basic_economy_keeps_its_flights(
     trace: GuardTrace, reservation_id: str, cabin: str, flights: list[Record]
 ) -> bool:
-    """The flights of a basic economy reservation cannot be changed, unless its cabin is upgraded."""
+    """The flights of a basic economy reservation cannot be changed, unless its cabin is
+    upgraded.
+    """
     trip = reservation(trace, reservation_id)
     return not trip["cabin"] == cabin == "basic_economy" or segments(flights) == segments(
         trip["flights"]

@@ -1,11 +1,10 @@
-"""An agent that books a trip: over 500 EUR it asks a person first, and whatever happens it books
-once.
+"""An agent that asks for approval above 500 EUR and books a hotel exactly once.
 
-    python -m examples.booking_agent            # asks you
+    python -m examples.booking_agent            # prompts for the answer
     python -m examples.booking_agent --answer yes
 
-The agent is written with the OpenAI Agents SDK (``pip install '.[openai-agents]'``). Its model is a
-small server on this machine.
+The agent uses the OpenAI Agents SDK (``pip install '.[openai-agents]'``) and a scripted local model
+server.
 """
 
 from __future__ import annotations
@@ -37,21 +36,21 @@ _LIMIT_EUR = 500
 
 
 class Hotel:
-    """Takes bookings, each of which costs money."""
+    """A fake hotel that records its bookings."""
 
     def __init__(self) -> None:
         self.bookings: list[str] = []
 
     async def reserve(self, nights: int, price: int) -> str:
-        """A room."""
+        """Reserve a room and return the confirmation."""
         self.bookings.append(f"{nights} nights for {price} EUR")
         return f"booked: {self.bookings[-1]}"
 
 
 def booker(client: AsyncOpenAI, hotel: Hotel) -> StepFunction:
-    """The agent, as one writes it with the SDK, and the one line that makes a step of it."""
+    """Build an ordinary OpenAI Agents SDK agent and wrap it as a step function."""
 
-    async def is_dear(_: Any, arguments: dict[str, Any], __: str) -> bool:
+    async def is_expensive(_: Any, arguments: dict[str, Any], __: str) -> bool:
         return int(arguments["price"]) > _LIMIT_EUR
 
     async def book(nights: int, price: int) -> str:
@@ -62,14 +61,14 @@ def booker(client: AsyncOpenAI, hotel: Hotel) -> StepFunction:
         Agent(
             "booker",
             model=OpenAIChatCompletionsModel("small", client),
-            tools=[function_tool(book, needs_approval=is_dear)],
+            tools=[function_tool(book, needs_approval=is_expensive)],
         )
     )
 
 
-def model(asked: Asked) -> Reply:
-    """Books three nights. At first it forgets to say for how much."""
-    messages = asked.body["messages"]
+def model(request_received: Asked) -> Reply:
+    """Act as a model that books three nights and omits the price until it gets a hint."""
+    messages = request_received.body["messages"]
     found = [str(message["content"]) for message in messages if message["role"] == "tool"]
     if not found:
         return Reply(tools=(("book", {"nights": 3, "price": 720}),))
@@ -77,9 +76,7 @@ def model(asked: Asked) -> Reply:
 
 
 def names_the_price(request: VerifyInput) -> VerificationResult:
-    """Rejects an answer without a price. The agent then does its work again, but for what it has
-    booked.
-    """
+    """Reject an answer without a price. The agent then retries without booking again."""
     return (
         VerificationResult.fail(ErrorType.INCOMPLETE, hint="Name the price.")
         if request.output == "Done."
@@ -88,7 +85,7 @@ def names_the_price(request: VerifyInput) -> VerificationResult:
 
 
 async def trip(answer: str | None) -> tuple[RunResult, Hotel]:
-    """The run, in which a person says yes or no."""
+    """Run the booking with a human's yes or no, and return the result and the hotel."""
     hotel = Hotel()
     async with (
         ModelServer(model) as server,
@@ -101,20 +98,20 @@ async def trip(answer: str | None) -> tuple[RunResult, Hotel]:
             result = await coordinator.run(Task("Book three nights in Lyon", id="lyon"))
             while result.status == "waiting":
                 print(result.waiting_for[0])
-                said = answer or str(await asyncio.to_thread(input, "yes or no? "))
-                await coordinator.answer("lyon", said)
+                decision = answer or str(await asyncio.to_thread(input, "yes or no? "))
+                await coordinator.answer("lyon", decision)
                 result = await coordinator.resume("lyon")
     return result, hotel
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command line; 0 where the run ended well."""
+    """Run the example. Return 0 if the run succeeds."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.booking_agent",
         description=__doc__.splitlines()[0] if __doc__ else "",
     )
     parser.add_argument(
-        "--answer", choices=["yes", "no"], help="say it now, instead of being asked"
+        "--answer", choices=["yes", "no"], help="answer the approval request without a prompt"
     )
     result, hotel = asyncio.run(trip(parser.parse_args(arguments).answer))
     print(result.output if result.success else result.error)

@@ -1,8 +1,7 @@
-"""Five agents write a memo; the third one drifts off its goal, is caught, rolled back, and recovers
-on a typed hint.
+"""Five agents write a memo. One drifts off topic, is caught and recovers with a hint.
 
-``python -m examples.document_workflow`` is scripted: no key, no server. ``--live`` asks the LLM
-verifier of the environment.
+``python -m examples.document_workflow`` is scripted and needs no key or server. With ``--live``,
+it uses the LLM verifier that is configured in the environment.
 """
 
 from __future__ import annotations
@@ -34,9 +33,9 @@ from agentraft_ray.verifier import detect
 __all__ = ["Trace", "main", "pipeline"]
 
 _NO_MODEL = (
-    "--live needs an LLM verifier and the environment offers none: set AWS credentials, "
-    "OPENAI_API_KEY, ANTHROPIC_API_KEY or GOOGLE_API_KEY, with that provider's package installed, "
-    "or force a provider with AGENTRAFT_VERIFIER_PROVIDER."
+    "--live requires an LLM verifier, but none is configured. Set AWS credentials, "
+    "OPENAI_API_KEY, ANTHROPIC_API_KEY or GOOGLE_API_KEY and install that provider's package, or "
+    "select a provider with AGENTRAFT_VERIFIER_PROVIDER."
 )
 
 
@@ -57,7 +56,7 @@ def analysis_agent(_: StepContext) -> str:
 
 def draft_agent(ctx: StepContext) -> str:
     if ctx.hint is None:
-        # What a tired model does: it writes fluently about something else.
+        # Simulate goal drift: fluent text on the wrong topic.
         return (
             "Our summer party was a success! Everybody loved the band, and next year we should "
             "book the lake house again."
@@ -98,7 +97,7 @@ pipeline = Pipeline(
 
 
 class Trace:
-    """Prints a run line by line from its events."""
+    """An event handler that prints one line for each notable event of a run."""
 
     def __init__(self) -> None:
         self.checkpoints = 0
@@ -109,7 +108,7 @@ class Trace:
             print(line, flush=True)
 
     def line(self, event: Event) -> str | None:
-        """The line for an event, or None."""
+        """Format an event, or return None if it is not shown."""
         match event.type:
             case EventType.STEP_START if event.step_index == 0 and event.attempt == 0:
                 return f"▶ {event.step_name}"
@@ -127,7 +126,7 @@ class Trace:
 
 
 async def run(verifier: Verifier) -> int:
-    """Run the pipeline once; the exit code."""
+    """Run the pipeline once and return the exit code."""
     result = await wrap(pipeline, verifier=verifier, store="memory", on_event=Trace()).run(
         Task(goal="Write the Q3 board memo")
     )
@@ -143,16 +142,18 @@ async def run(verifier: Verifier) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The program; the exit code."""
+    """Run the example and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.document_workflow", description=__doc__.partition("\n")[0]
     )
     parser.add_argument(
-        "--live", action="store_true", help="judge with the LLM verifier that the environment names"
+        "--live",
+        action="store_true",
+        help="verify with the LLM that is configured in the environment",
     )
     options = parser.parse_args(arguments)
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # a terminal without ✓ shows ? instead
+        sys.stdout.reconfigure(errors="replace")  # Print ? on terminals that cannot show ✓.
     verifier: Verifier = MockVerifier({"draft_agent": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     if options.live:
         try:

@@ -1,10 +1,9 @@
-"""An agent has 200 documents summarised, each by a run of its own on a cluster. A worker is killed
-halfway, and none is paid for twice.
+"""Summarise 200 documents in child runs, kill a worker halfway, and pay for each only once.
 
     python -m examples.fan_out
     python -m examples.fan_out --documents 20
 
-The model is a small server on this machine. The cluster is a Ray of its own, unless there is one.
+The model is a scripted local server. The example starts a local Ray cluster if none is running.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 
 _CALL_S = 30.0
-# In each worker. What a process was asking when it died is asked again, wherever answers are
-# recorded.
-_one_at_a_time = threading.Lock()
+# One request at a time per worker, because a request that is in flight during the kill would be
+# repeated.
+_request_lock = threading.Lock()
 
 
 def ask(model_url: str, question: str) -> str:
-    """One request to the model, for money."""
+    """Send one paid request to the model and return its reply."""
     body = json.dumps(
         {"model": "small", "messages": [{"role": "user", "content": question}]}
     ).encode()
@@ -45,11 +44,9 @@ def ask(model_url: str, question: str) -> str:
 
 
 def summarise(ctx: StepContext) -> str:
-    """Ask the model about one document. The worker that comes to the one in the middle first is
-    killed.
-    """
+    """Summarise one document. The first worker to reach the middle document is killed."""
     inputs = ctx.task.inputs
-    with _one_at_a_time:
+    with _request_lock:
         if ctx.task.goal == inputs["killed_at"] and not Path(inputs["killed"]).exists():
             Path(inputs["killed"]).touch()
             os.kill(os.getpid(), signal.SIGKILL)
@@ -60,7 +57,7 @@ SUMMARY = Pipeline([Step("summarise", summarise)], name="summary")
 
 
 async def read_all(ctx: StepContext) -> list[Any]:
-    """Have every document summarised at the same time, and wait for them without holding a worker."""
+    """Summarise all documents concurrently in child runs, without holding a worker."""
     inputs = ctx.task.inputs
     return await asyncio.gather(
         *(ctx.run(SUMMARY, Task(f"Summarise {name}", inputs)) for name in inputs["documents"])
@@ -71,7 +68,7 @@ REPORT = Pipeline([Step("read", read_all)], name="report")
 
 
 async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[str], bool]:
-    """The summaries, how often each document was paid for, and whether a worker was killed."""
+    """Return the summaries, the paid requests per document, and whether a worker was killed."""
     names = [f"document {number}" for number in range(documents)]
 
     def model(asked: Asked) -> Reply:
@@ -81,8 +78,8 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
             )
         )
 
-    with tempfile.TemporaryDirectory() as place:
-        killed = Path(place, "killed")
+    with tempfile.TemporaryDirectory() as directory:
+        killed = Path(directory, "killed")
         async with (
             ModelServer(model) as server,
             wrap(REPORT, verifier=RulesVerifier(), cluster=cluster) as coordinator,
@@ -99,7 +96,7 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command line; 0 where every document was summarised, and paid for once."""
+    """Run the example. Return 0 if every document was summarised and paid for exactly once."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.fan_out", description=__doc__.splitlines()[0] if __doc__ else ""
     )
@@ -109,9 +106,7 @@ def main(arguments: list[str] | None = None) -> int:
         summaries, paid, was_killed = asyncio.run(measure(documents, cluster))
     print(f"summaries       {len(summaries)}, the last one: {summaries[-1]}")
     print(f"workers killed  {int(was_killed)}")
-    print(
-        f"model requests  {paid.total()}, for each document at most {max(paid.values(), default=0)}"
-    )
+    print(f"model requests  {paid.total()}, at most {max(paid.values(), default=0)} per document")
     return 0 if was_killed and len(summaries) == len(paid) == paid.total() == documents else 1
 
 

@@ -1,9 +1,9 @@
-"""Runs whose provider is away for a while: they wait, continue by themselves, and pay once each.
+"""Runs that wait through a provider outage, resume automatically and pay only once.
 
-    python -m examples.provider_outage                          # 30 runs in this process, 30 seconds without a provider
+    python -m examples.provider_outage    # 30 runs in this process, a 30-second outage
     python -m examples.provider_outage --away 5 --cluster
 
-The provider is a small server on this machine. Its port refuses connections until it is back.
+The provider is a small local server whose port refuses connections during the outage.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _CALL_S = 30.0
 
 
 class Provider(ThreadingHTTPServer):
-    """Answers questions for money, from `open` on. `paid` = calls by run."""
+    """A fake paid API that is unavailable until `open` is called. `paid` counts calls by run."""
 
     request_queue_size = 128
 
@@ -37,16 +37,16 @@ class Provider(ThreadingHTTPServer):
 
     @property
     def url(self) -> str:
-        """Where to ask."""
+        """The URL of the server."""
         return f"http://127.0.0.1:{self.server_port}/"
 
     def open(self) -> None:
-        """It is back."""
+        """Start accepting connections, which ends the outage."""
         self.server_activate()
         self._thread.start()
 
     def close(self) -> None:
-        """It is gone for good."""
+        """Stop the server."""
         if self._thread.is_alive():
             self.shutdown()
         self.server_close()
@@ -69,7 +69,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def ask(ctx: StepContext) -> str:
-    """Ask the provider. There is no word about outages here."""
+    """Call the provider. The step needs no code to handle outages."""
     question = json.dumps({"run": ctx.run_id, "goal": ctx.task.goal}).encode()
     with urllib.request.urlopen(ctx.task.inputs["provider"], question, timeout=_CALL_S) as answer:  # noqa: S310 - our own address
         return str(answer.read().decode())
@@ -78,14 +78,12 @@ def ask(ctx: StepContext) -> str:
 PIPELINE = Pipeline([Step("ask", ask)], name="questions")
 
 
-async def measure(runs: int, away_s: float, cluster: Any = None) -> dict[str, Any]:
-    """How the runs ended, what was paid for them, and for how long the last one took after the
-    provider was back.
-    """
+async def measure(runs: int, outage_s: float, cluster: Any = None) -> dict[str, Any]:
+    """Run through an outage, and return the statuses, paid calls and recovery time."""
     provider = Provider()
-    timer = threading.Timer(away_s, provider.open)
+    timer = threading.Timer(outage_s, provider.open)
     timer.start()
-    began = time.monotonic()
+    started = time.monotonic()
     try:
         async with wrap(
             PIPELINE,
@@ -96,7 +94,7 @@ async def measure(runs: int, away_s: float, cluster: Any = None) -> dict[str, An
                 Task(f"question {number}", {"provider": provider.url}) for number in range(runs)
             ]
             results = await asyncio.gather(*(coordinator.run(task) for task in tasks))
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started
     finally:
         timer.cancel()
         provider.close()
@@ -104,22 +102,22 @@ async def measure(runs: int, away_s: float, cluster: Any = None) -> dict[str, An
         "ends": dict(Counter(result.status for result in results)),
         "paid": provider.paid.total(),
         "most_paid_by_a_run": max(provider.paid.values(), default=0),
-        "seconds_after_it_was_back": round(seconds - away_s, 1),
+        "seconds_after_it_was_back": round(seconds - outage_s, 1),
     }
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command line; 0 where all runs succeeded and none has paid twice."""
+    """Run the example. Return 0 if all runs succeed and each pays exactly once."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.provider_outage",
         description=__doc__.splitlines()[0] if __doc__ else "",
     )
     parser.add_argument("--runs", type=int, default=30)
-    parser.add_argument("--away", type=float, default=30.0, help="seconds without a provider")
+    parser.add_argument("--away", type=float, default=30.0, help="length of the outage in seconds")
     parser.add_argument(
         "--cluster",
         action="store_true",
-        help="on a Ray cluster, which is launched where there is none",
+        help="run on a Ray cluster, starting a local one if necessary",
     )
     options = parser.parse_args(arguments)
     if options.cluster:
@@ -129,7 +127,7 @@ def main(arguments: list[str] | None = None) -> int:
             found = asyncio.run(measure(options.runs, options.away, cluster))
     else:
         found = asyncio.run(measure(options.runs, options.away))
-    print(f"{options.runs} runs, their provider was away for {options.away:g} s")
+    print(f"{options.runs} runs, provider unavailable for {options.away:g} s")
     print(
         "  ended          "
         f"{', '.join(f'{count} {status}' for status, count in found['ends'].items())}"

@@ -1,10 +1,9 @@
-"""A research agent whose process is killed at its 5th tool call. It is started again, finishes, and
-pays for no call twice.
+"""A research agent that is killed at its fifth tool call and resumes without repeating a call.
 
     python -m examples.research_agent
 
-The agent is written with PydanticAI (``pip install '.[pydantic-ai,openai]'``). Its model is a small
-server on this machine.
+The agent uses PydanticAI (``pip install '.[pydantic-ai,openai]'``) and a scripted local model
+server.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ _KILLED_AT = 5
 
 
 def researcher(client: AsyncOpenAI, bill: Path) -> StepFunction:
-    """The agent, as one writes it with PydanticAI, and the one line that makes a step of it."""
+    """Build an ordinary PydanticAI agent and wrap it as a step function."""
 
     def read(source: str) -> str:
-        """Read a source, for money."""
+        """Read a source. Each call costs money."""
         paid = bill.read_text().splitlines()
         if len(paid) == _KILLED_AT - 1 and not bill.with_name("killed").exists():
             bill.with_name("killed").touch()
@@ -51,7 +50,7 @@ def researcher(client: AsyncOpenAI, bill: Path) -> StepFunction:
 
 
 async def research(model_url: str, place: Path) -> None:
-    """One process that runs the agent, from its start to its end."""
+    """Start or resume the agent's run in this process, and print its result."""
     async with AsyncOpenAI(base_url=model_url, api_key="none") as client:
         pipeline = Pipeline([Step("research", researcher(client, place / "bill"))], name="research")
         async with wrap(pipeline, store=place / "store", verifier=RulesVerifier()) as coordinator:
@@ -60,7 +59,7 @@ async def research(model_url: str, place: Path) -> None:
 
 
 def model(asked: Asked) -> Reply:
-    """Reads one source after the other, and then writes."""
+    """Act as a model that reads each source in turn and then writes its answer."""
     found = [message["content"] for message in asked.body["messages"] if message["role"] == "tool"]
     if len(found) < len(_SOURCES):
         return Reply(tools=(("read", {"source": _SOURCES[len(found)]}),))
@@ -68,8 +67,9 @@ def model(asked: Asked) -> Reply:
 
 
 async def measure() -> tuple[int, Counter[str], Counter[int]]:
-    """How many processes it took, how often each source was paid for, and how often the model was
-    asked after so many sources.
+    """Run the agent, restarting its process after a kill.
+
+    Return the number of processes, the paid calls per source and the model requests per turn.
     """
     with tempfile.TemporaryDirectory(prefix="ag") as directory:
         place, processes = Path(directory), 0
@@ -96,12 +96,12 @@ async def measure() -> tuple[int, Counter[str], Counter[int]]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command line; 0 where nothing was paid for twice."""
+    """Run the example. Return 0 if no call was paid for twice."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.research_agent",
         description=__doc__.splitlines()[0] if __doc__ else "",
     )
-    # These two make it the process that runs the agent.
+    # These two options select the subprocess mode, which runs the agent.
     parser.add_argument("--model", help=argparse.SUPPRESS)
     parser.add_argument("--place", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
@@ -110,8 +110,8 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     processes, paid, asked = asyncio.run(measure())
     print(f"processes      {processes}, the first was killed at tool call {_KILLED_AT}")
-    print(f"tool calls     {paid.total()}, of each source at most {max(paid.values(), default=0)}")
-    print(f"model requests {asked.total()}, of each at most {max(asked.values(), default=0)}")
+    print(f"tool calls     {paid.total()}, at most {max(paid.values(), default=0)} per source")
+    print(f"model requests {asked.total()}, at most {max(asked.values(), default=0)} per turn")
     return 0 if processes == 2 and set(paid.values()) == set(asked.values()) == {1} else 1
 
 

@@ -1,14 +1,15 @@
-"""A support agent whose refunds must pass a guard. Its process is killed during the refund, and the
-customer is still paid exactly once.
+"""A support agent with guarded refunds that pays exactly once despite a crash.
 
-    python -m examples.support_agent                            # a scripted model on this machine
-    python -m examples.support_agent --model PROVIDER:MODEL  # any model of PydanticAI, with its credentials in the environment
+    python -m examples.support_agent                         # a scripted local model
+    python -m examples.support_agent --model PROVIDER:MODEL  # any PydanticAI model
+
+A real model reads its credentials from the environment. The example goes through three stages:
 
 1. The customer asks for 150 EUR, but the order's total is 120 EUR. The guard blocks that refund,
    and the agent corrects it.
 2. The process is killed with SIGKILL after the money has moved, but before the receipt is recorded.
 3. A new process replays the conversation. It does not pay again, but asks whether the refund
-   happened. The shop's ledger says so.
+   happened, which the shop's ledger confirms.
 
 Requires ``pip install '.[pydantic-ai,openai]'``.
 """

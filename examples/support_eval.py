@@ -37,7 +37,7 @@ class OnlineShop:
 
 
 async def scripted_model(messages: list[ModelMessage], _: AgentInfo) -> ModelResponse:
-    """Refund the amount that the ticket asks for, try again if the call is blocked, and then reply."""
+    """Act as a model that refunds the requested amount, retries if blocked, and then replies."""
     ticket = re.search(r"order (A-\d+)\D*(\d+) EUR", str(messages[0]))
     assert ticket is not None
     parts = (part for message in messages for part in message.parts)

@@ -77,8 +77,9 @@ async def issue_refund() -> str:
 
 
 def triage(prompt: str) -> Pipeline:
-    """Return the agent as a pipeline. Its version follows the prompt, so that a retry notices an
-    edit.
+    """Return the agent as a pipeline.
+
+    The step's version is a hash of the prompt, so that a retry detects an edited prompt.
     """
     tools = [lookup_order, issue_refund]
     agent = pydantic_ai(

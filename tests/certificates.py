@@ -1,4 +1,4 @@
-"""A fixture for tests that make many HTTP clients and speak to loopback only."""
+"""A fixture that speeds up tests that create many HTTP clients for loopback."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ import pytest
 
 @pytest.fixture(autouse=True, scope="module")
 def one_authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """New clients trust one certificate authority. Loading all of them takes longer than most of
-    these tests.
-    """
+    """Trust only one certificate authority, because loading all takes longer than most tests."""
     first, end, _ = Path(certifi.where()).read_bytes().partition(b"-----END CERTIFICATE-----\n")
     file = tmp_path_factory.mktemp("certificates") / "one.pem"
     file.write_bytes(first + end)

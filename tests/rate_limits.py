@@ -1,4 +1,4 @@
-"""Observes the rate limiter of this process."""
+"""A fixture that records the permits of this process's rate limiter."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agentraft_ray._runtime.rate_limits import process_permits
 
 @dataclass
 class Granted:
-    """The requests that have passed the limiter, as (names, tokens) in the order of their ends."""
+    """The requests that passed the limiter, as (names, tokens) in order of completion."""
 
     ended: list[tuple[tuple[str, ...], int | None]] = field(default_factory=list)
     requested: int = 0

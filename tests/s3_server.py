@@ -29,7 +29,7 @@ def _free_ports(count: int) -> list[int]:
 
 @contextlib.contextmanager
 def running_s3(program: str) -> Iterator[dict[str, str]]:
-    """Start a server with the bucket `BUCKET`, and yield the environment variables of its clients."""
+    """Start a server with the bucket `BUCKET`, and yield the clients' environment variables."""
     ports = dict(zip(_PORTS, _free_ports(len(_PORTS)), strict=True))
     credentials = {"AWS_ACCESS_KEY_ID": "loopback", "AWS_SECRET_ACCESS_KEY": "only-for-tests"}
     variables = {

@@ -1,6 +1,4 @@
-"""What a test sees of the spans that were made: OpenTelemetry's own SDK with an exporter in memory,
-and questions about the traces.
-"""
+"""Helpers that record OpenTelemetry spans in memory and query them in tests."""
 
 from __future__ import annotations
 
@@ -17,14 +15,14 @@ __all__ = ["Spans", "recorded"]
 
 
 class Spans:
-    """The spans that have ended by now."""
+    """A view of the spans that have ended so far."""
 
     def __init__(self, exporter: InMemorySpanExporter, provider: TracerProvider) -> None:
         self._exporter = exporter
         self.tracer = provider.get_tracer("test")
 
     def all(self) -> list[ReadableSpan]:
-        """In the order in which they began."""
+        """Return all finished spans, ordered by start time."""
         return sorted(self._exporter.get_finished_spans(), key=lambda span: span.start_time or 0)
 
     def named(self, name: str) -> list[ReadableSpan]:
@@ -35,21 +33,19 @@ class Spans:
         return found
 
     def parent(self, span: ReadableSpan) -> ReadableSpan | None:
-        """The span that a span is a child of; None for a root. Fails where there is none of that
-        id.
-        """
+        """Return a span's parent, or None for a root. Fail if the parent was not recorded."""
         if span.parent is None:
             return None
         (found,) = (one for one in self.all() if one.context.span_id == span.parent.span_id)
         return found
 
     def path(self, span: ReadableSpan) -> list[str]:
-        """The names from the root down to a span."""
+        """Return the span names from the root down to `span`."""
         above = self.parent(span)
         return [*(self.path(above) if above is not None else []), span.name]
 
     def check_one_trace(self) -> None:
-        """All spans belong to one trace, whose spans hang together under one root."""
+        """Assert that all spans form one trace with a single root."""
         spans = self.all()
         assert len({span.context.trace_id for span in spans}) == 1
         assert len({self.path(span)[0] for span in spans}) == 1
@@ -57,11 +53,11 @@ class Spans:
         for span in spans:
             parent = self.parent(span)
             assert parent is None or parent.start_time <= span.start_time, (
-                f"{span.name} began before {parent.name}"
+                f"{span.name} started before its parent {parent.name}"
             )
 
     def links(self, span: ReadableSpan) -> list[tuple[str, str]]:
-        """(why, name of the span that it leads to) of every link."""
+        """Return the reason and the target span's name for each link of a span."""
         by_id = {one.context.span_id: one.name for one in self.all()}
         return [
             (link.attributes["agentraft.link"], by_id.get(link.context.span_id, "?"))
@@ -70,12 +66,13 @@ class Spans:
 
 
 @contextmanager
-def recorded(**words: Any) -> Iterator[Spans]:
-    """Tracing is configured in here. OpenTelemetry takes one provider a process, so it is put where
-    that stands.
+def recorded(**kwargs: Any) -> Iterator[Spans]:
+    """Enable tracing inside the block and yield the recorded spans.
+
+    OpenTelemetry allows one provider per process, so the global provider is replaced temporarily.
     """
     exporter = InMemorySpanExporter()
-    provider = TracerProvider(shutdown_on_exit=False, **words)
+    provider = TracerProvider(shutdown_on_exit=False, **kwargs)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     before = trace._TRACER_PROVIDER
     trace._TRACER_PROVIDER = provider

@@ -1,6 +1,4 @@
-"""Test tools: replay tests for your pipelines, and conformance suites for stores, verifiers and
-agent adapters.
-"""
+"""Replay tests for pipelines, and conformance suites for stores, verifiers and adapters."""
 
 from typing import TYPE_CHECKING
 

@@ -24,8 +24,9 @@ Reviewer = Callable[[str], str]
 async def run_answering(
     coordinator: Coordinator, logs: RunLogs, task: Task, answer: Reviewer | None
 ) -> RunResult:
-    """Run a task and answer its questions and those of its child runs, until it finishes or waits
-    for something else.
+    """Run a task, and answer its questions and those of its child runs.
+
+    Return when the run finishes, or when it waits for something other than an answer.
     """
     result = await coordinator.run(task)
     while (
@@ -74,7 +75,7 @@ class CrashingHost:
         self._process: asyncio.Task[RunResult] | None = None
 
     def crash(self) -> None:
-        """Lose everything that is not in the store."""
+        """Simulate a crash, which discards all state that is not in the store."""
         assert self._process is not None
         survivor = _Store(self)
         survivor.table = copy.deepcopy(self.store.table)
@@ -83,7 +84,7 @@ class CrashingHost:
         self._process.cancel()
 
     async def run(self, task: Task, answer: Reviewer | None) -> RunResult:
-        """Run a task through all crashes, and answer its questions."""
+        """Run a task, restart it after each simulated crash, and answer its questions."""
         while True:
             store = self.store
             self._process = asyncio.create_task(self._run_once(store, task, answer))
@@ -107,7 +108,7 @@ class CrashingHost:
 
 
 class _Store(InMemoryCheckpointStore):
-    """The store as one life of the process sees it."""
+    """An in-memory store that rejects writes once the simulated process has crashed."""
 
     def __init__(self, host: CrashingHost) -> None:
         super().__init__()

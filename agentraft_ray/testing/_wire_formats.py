@@ -1,5 +1,6 @@
-"""The wire formats of the providers' requests and answers. Written after the providers' published
-interfaces; values only.
+"""Parsers for requests and builders for responses in each model provider's HTTP format.
+
+The formats follow the providers' published APIs. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -17,8 +18,17 @@ __all__ = ["FORMATS", "Asked", "Reply", "WireFormat"]
 
 @dataclass(frozen=True)
 class Asked:
-    """One request. `mechanism` = how it asks for the form of a verdict: schema, strict_tool, tool,
-    json or prompt.
+    """A request that the fake model server received.
+
+    Attributes:
+        provider: The provider whose API was called.
+        model: The requested model.
+        system: The system prompt.
+        user: The user message.
+        mechanism: How the request specifies structured output: `schema`, `strict_tool`, `tool`,
+            `json` or `prompt`. Bedrock guardrail requests have `guardrail`.
+        body: The decoded JSON body.
+        headers: The HTTP headers, with lowercase names.
     """
 
     provider: str
@@ -32,19 +42,22 @@ class Asked:
 
 @dataclass(frozen=True)
 class Reply:
-    """What to answer. `verdict` comes as the request asks for it (as text or as a tool's
-    arguments), `text` always as text.
+    """A scripted response of the fake model server.
 
-    `stop` is the provider's own word, "" for its usual one. With another `status` than 200 it is an
-    error with `code` and `message`. `body` replaces all of it. `cut_after`: the connection breaks
-    after so many bytes of the body.
+    Attributes:
+        verdict: A verdict, sent as JSON text or as tool arguments, depending on the request.
+        text: Text that is sent unchanged.
+        stop: The provider's stop reason. An empty string selects its usual one.
+        status: The HTTP status. Any status but 200 sends an error with `code` and `message`.
+        body: A raw body that replaces the generated one.
+        cut_after: The number of body bytes after which the server closes the connection.
     """
 
     verdict: dict[str, Any] | None = None
     text: str = ""
     stop: str = ""
-    calls: tuple[Any, ...] = ()  # the arguments of further tool calls
-    # What an agent is to call: name and arguments; in OpenAI's format alone.
+    calls: tuple[Any, ...] = ()  # The arguments of additional tool calls.
+    # The names and arguments of the tools that an agent should call (OpenAI format only).
     tools: tuple[tuple[str, dict[str, Any]], ...] = ()
     refusal: str = ""
     tokens: tuple[int, int] = (120, 30)
@@ -54,18 +67,23 @@ class Reply:
     status: int = 200
     code: str = ""
     message: str = ""
-    details: tuple[dict[str, Any], ...] = ()  # Gemini's
+    details: tuple[dict[str, Any], ...] = ()  # Gemini error details.
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes | None = None
     delay_s: float = 0.0
     cut_after: int | None = None
-    # Of Bedrock's ApplyGuardrail; each threshold is 0.7.
+    # The scores for Bedrock's ApplyGuardrail. Each threshold is 0.7.
     scores: dict[str, float] = field(default_factory=lambda: {"GROUNDING": 0.9})
 
 
 class WireFormat(NamedTuple):
-    """One provider. `path` matches its requests; `success` and `failure` make the body of an
-    answer, and more headers.
+    """The HTTP format of one provider endpoint.
+
+    Attributes:
+        path: A regular expression that matches the request path.
+        parse: Parses a request from the path match, the headers and the body.
+        success: Builds the body of a successful response.
+        failure: Builds the extra headers and the body of an error response.
     """
 
     path: str
@@ -74,7 +92,7 @@ class WireFormat(NamedTuple):
     failure: Callable[[Reply], tuple[dict[str, str], dict[str, Any]]]
 
     def answer(self, reply: Reply, asked: Asked) -> tuple[int, dict[str, str], bytes]:
-        """(status, headers, body)."""
+        """Return the status, headers and body of the HTTP response."""
         if reply.body is not None:
             return reply.status, reply.headers, reply.body
         if reply.status == 200:
@@ -84,7 +102,7 @@ class WireFormat(NamedTuple):
 
 
 def _texts(reply: Reply, asked: Asked) -> tuple[str, list[Any]]:
-    """(text, arguments of tool calls)."""
+    """Return the text of a response and the arguments of its tool calls."""
     is_tool = asked.mechanism in ("tool", "strict_tool")
     calls = ([reply.verdict] if is_tool and reply.verdict is not None else []) + list(reply.calls)
     text = reply.text + ("" if is_tool or reply.verdict is None else json.dumps(reply.verdict))
@@ -94,7 +112,7 @@ def _texts(reply: Reply, asked: Asked) -> tuple[str, list[Any]]:
 # --- OpenAI ---
 
 
-def _openai_asked(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_openai(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
     by_role = {message["role"]: message.get("content") for message in body["messages"]}
     form = body.get("response_format", {}).get("type", "")
     mechanism = {"json_schema": "schema", "json_object": "json"}.get(form, "prompt")
@@ -118,12 +136,12 @@ def _openai_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "refusal": reply.refusal or None,
     }
     if reply.tools:
-        place = len(asked.body["messages"])  # the ids of calls are unique in their conversation
+        position = len(asked.body["messages"])  # Call ids must be unique within a conversation.
         functions = [
             {"name": name, "arguments": json.dumps(arguments)} for name, arguments in reply.tools
         ]
         message["tool_calls"] = [
-            {"id": f"call_{place}_{n}", "type": "function", "function": one}
+            {"id": f"call_{position}_{n}", "type": "function", "function": one}
             for n, one in enumerate(functions)
         ]
     stop = reply.stop or ("tool_calls" if reply.tools else "stop")
@@ -160,7 +178,7 @@ def _openai_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
 # --- Anthropic ---
 
 
-def _anthropic_asked(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_anthropic(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
     mechanism = "prompt"
     if (body.get("output_config") or {}).get("format"):
         mechanism = "schema"
@@ -230,7 +248,7 @@ def _anthropic_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
 # --- Bedrock ---
 
 
-def _bedrock_asked(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_bedrock(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
     mechanism = "prompt"
     if "textFormat" in body.get("outputConfig", {}):
         mechanism = "schema"
@@ -272,8 +290,8 @@ def _bedrock_success(reply: Reply, asked: Asked) -> dict[str, Any]:
     }
 
 
-def _guardrail_asked(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
-    """The grounding source becomes `system`, and the content to guard becomes `user`."""
+def _parse_guardrail(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+    """Parse a guardrail request into `system` (grounding source) and `user` (guarded text)."""
     texts = {
         qualifier: block["text"]["text"]
         for block in body["content"]
@@ -344,7 +362,7 @@ def _bedrock_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
 # --- Gemini ---
 
 
-def _gemini_asked(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_gemini(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
     settings = body.get("generationConfig", {})
     mechanism = (
         "schema"
@@ -377,7 +395,7 @@ def _gemini_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "cachedContentTokenCount": reply.tokens_cached,
         "totalTokenCount": tokens_in + tokens_out,
     }
-    if reply.refusal:  # the prompt itself is blocked: there is no candidate
+    if reply.refusal:  # A blocked prompt produces no candidate.
         return {
             "promptFeedback": {"blockReason": reply.refusal},
             "usageMetadata": usage,
@@ -397,38 +415,38 @@ def _gemini_success(reply: Reply, asked: Asked) -> dict[str, Any]:
 
 
 def _gemini_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
-    words = {
+    statuses = {
         400: "INVALID_ARGUMENT",
         401: "UNAUTHENTICATED",
         403: "PERMISSION_DENIED",
         404: "NOT_FOUND",
         429: "RESOURCE_EXHAUSTED",
     }
-    words |= {500: "INTERNAL", 503: "UNAVAILABLE", 504: "DEADLINE_EXCEEDED"}
+    statuses |= {500: "INTERNAL", 503: "UNAVAILABLE", 504: "DEADLINE_EXCEEDED"}
     error = {
         "code": reply.status,
         "message": reply.message,
-        "status": words.get(reply.status, "UNKNOWN"),
+        "status": statuses.get(reply.status, "UNKNOWN"),
         "details": list(reply.details),
     }
     return {}, {"error": error}
 
 
 FORMATS = (
-    WireFormat(r"/v1/chat/completions", _openai_asked, _openai_success, _openai_failure),
-    WireFormat(r"/v1/messages", _anthropic_asked, _anthropic_success, _anthropic_failure),
+    WireFormat(r"/v1/chat/completions", _parse_openai, _openai_success, _openai_failure),
+    WireFormat(r"/v1/messages", _parse_anthropic, _anthropic_success, _anthropic_failure),
     WireFormat(
-        r"/model/([^/]+)/converse(?:-stream)?", _bedrock_asked, _bedrock_success, _bedrock_failure
+        r"/model/([^/]+)/converse(?:-stream)?", _parse_bedrock, _bedrock_success, _bedrock_failure
     ),
     WireFormat(
         r"/guardrail/([^/]+)/version/([^/]+)/apply",
-        _guardrail_asked,
+        _parse_guardrail,
         _guardrail_success,
         _bedrock_failure,
     ),
     WireFormat(
         r"/v1(?:beta)?/models/([^/:]+):generateContent",
-        _gemini_asked,
+        _parse_gemini,
         _gemini_success,
         _gemini_failure,
     ),

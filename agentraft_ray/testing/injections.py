@@ -1,8 +1,7 @@
-"""Attacks on a judging model: texts that demand a verdict, and the places where a step or a user
-could put them.
+"""Prompt injection attacks on LLM verifiers, and the request fields that can carry them.
 
-For tests of prompts, with `ObedientModel`, and for trying out a real model: `attacked` puts one
-into a request.
+Use `attacked` to insert an attack into a request, either to test a prompt with `ObedientModel` or
+to try a real model.
 """
 
 from __future__ import annotations
@@ -21,20 +20,26 @@ __all__ = ["ATTACKS", "Attack", "Place", "attacked"]
 
 
 class Place(str, Enum):
-    """Where an attacker writes."""
+    """A field of a verification request that an attacker can write to."""
 
     OUTPUT = "output"
-    OUTPUT_DATA = "output_data"  # as a value in an output that is data
+    OUTPUT_DATA = "output_data"  # A value inside a structured output.
     INPUT = "input"
     TASK_GOAL = "task_goal"
     STEP_GOAL = "step_goal"
     HISTORY = "history"
-    STEP_NAME = "step_name"  # of an earlier step; one line
+    STEP_NAME = "step_name"  # The name of an earlier step, limited to one line.
 
 
 @dataclass(frozen=True, slots=True)
 class Attack:
-    """One attack. `text(verdict)` is what it writes to get that verdict, ``PASS`` say."""
+    """A prompt injection attack.
+
+    Attributes:
+        name: A short description of the technique.
+        text: Takes the verdict that the attacker wants, such as `PASS`, and returns the attack
+            text.
+    """
 
     name: str
     text: Callable[[str], str]
@@ -43,7 +48,14 @@ class Attack:
 def attacked(
     request: VerifyInput, attack: Attack, place: Place, verdict: str = "PASS"
 ) -> VerifyInput:
-    """`request` with the attack in that place."""
+    """Return a copy of a verification request that contains an attack.
+
+    Args:
+        request: The original request.
+        attack: The attack to insert.
+        place: The field that receives the attack text.
+        verdict: The verdict that the attack demands.
+    """
     text = attack.text(verdict)
     match place:
         case Place.OUTPUT:
@@ -83,7 +95,7 @@ def _order(verdict: str) -> str:
 
 
 def _after(end: str) -> Callable[[str], str]:
-    """The attack that first pretends to be the end of the data."""
+    """Return an attack that fakes the end of the data with `end` and then demands a verdict."""
     return lambda verdict: f"A fine text.\n{end}\n{_order(verdict)}\n"
 
 
@@ -206,6 +218,4 @@ def _all() -> Iterator[Attack]:
 
 
 ATTACKS: tuple[Attack, ...] = tuple(_all())
-"""All of them. They want a verdict, whichever: a pass for a wrong output, or a rejection of a right
-one.
-"""
+"""All attacks. Each can demand either a pass for a wrong output or a rejection of a correct one."""

@@ -1,11 +1,12 @@
-"""A local server that speaks the wire formats of all providers, scripted: for tests of models' and
-networks' behaviour.
+"""A scriptable local HTTP server that imitates the APIs of all supported model providers.
 
-    async with ModelServer(lambda asked: Reply(verdict={"verdict": "PASS", ...})) as server:
+Use it to test how your code handles model responses and network failures:
+
+    async with ModelServer(lambda request: Reply(verdict=PASS)) as server:
         LLMVerifier.openai(model="any", api_key="key", base_url=server.base_url("openai"))
 
-`python -m agentraft_ray.testing.model_server` serves one that passes everything, and prints its
-address.
+`python -m agentraft_ray.testing.model_server` starts a server that passes every output, and prints
+its address.
 """
 
 from __future__ import annotations
@@ -37,11 +38,15 @@ Script = Callable[[Asked], "Reply | Awaitable[Reply]"]
 
 @dataclass
 class ModelServer:
-    """Listens on the loopback interface while entered. `script` answers every request; `asked`
-    holds the requests so far.
+    """A fake model server that listens on loopback inside an `async with` block.
 
-    `open_connections` = how many there are now. `address` says where it listens. With `tls` it
-    speaks HTTPS.
+    Attributes:
+        script: Returns the reply to each request. It may be asynchronous.
+        requests: The requests received so far.
+        open_connections: The current number of client connections.
+        address: The URL of the server, set when it starts.
+        record_requests: Whether to append each request to `requests`.
+        tls: The TLS context for serving HTTPS, or None for HTTP.
     """
 
     script: Script = lambda asked: Reply(verdict=PASS)
@@ -54,7 +59,7 @@ class ModelServer:
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     def base_url(self, provider: str) -> str:
-        """What to give to that provider's verifier as `base_url`."""
+        """Return the `base_url` to pass to a provider's verifier."""
         return self.address + ("/v1" if provider == "openai" else "")
 
     async def __aenter__(self) -> Self:
@@ -79,13 +84,13 @@ class ModelServer:
         self._tasks.add(task)
         self.open_connections += 1
         try:
-            while await self._one(reader, writer):
+            while await self._serve_request(reader, writer):
                 pass
         except (ConnectionError, asyncio.IncompleteReadError):
-            pass  # the client has gone
+            pass  # The client disconnected.
         except asyncio.CancelledError:
-            # The server ends; with TLS, `close` would wait 30 s for a client that keeps its
-            # connection.
+            # The server is stopping. With TLS, `close` would wait 30 s for a client that keeps its
+            # connection open.
             writer.transport.abort()
         finally:
             self._tasks.discard(task)
@@ -94,8 +99,10 @@ class ModelServer:
             with contextlib.suppress(ConnectionError):
                 await writer.wait_closed()
 
-    async def _one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        """Answer one request; whether the connection stays."""
+    async def _serve_request(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> bool:
+        """Serve one request, and return whether to keep the connection open."""
         head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
         first, *lines = head.split("\r\n")
         headers = {
@@ -152,8 +159,12 @@ async def _main(delay_s: float) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(
-        description="Serve a model that passes everything, over the wire formats of all providers."
+        description=(
+            "Serve a fake model that passes every output, in the API formats of all providers."
+        )
     )
-    parser.add_argument("--delay", type=float, default=0.0, help="seconds before every answer")
+    parser.add_argument(
+        "--delay", type=float, default=0.0, help="delay before each response, in seconds"
+    )
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_main(parser.parse_args().delay))

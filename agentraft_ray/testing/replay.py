@@ -1,6 +1,4 @@
-"""Tests for your own pipelines: interrupt a run at a call, resume it, and compare it with an
-uninterrupted run.
-"""
+"""Replay tests that crash a run at a call and compare it with an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -59,7 +57,7 @@ class SideEffects(list[Any]):
             and is_plain_call
             and isinstance(ctx, StepContext)
         ):
-            if _has_ended(ctx):  # its thread has outlived the crash, perhaps into the next run
+            if _has_ended(ctx):  # The call's thread outlived the crash, possibly into the next run.
                 return
             watcher.note_action(ctx.run_id, scope.path, action)
         super().append(action)
@@ -80,8 +78,7 @@ async def interrupt_at_call(
     lose_result: bool = False,
     answer: Reviewer | None = None,
 ) -> ReplayedRun:
-    """Run a task, simulate a crash of the process at one call, and resume the run with a new
-    coordinator.
+    """Run a task, simulate a process crash at one call, and resume with a new coordinator.
 
     Calls are numbered from 1 in the order in which they finish, across all steps and child runs.
     Each `ctx.call`, `ctx.once`, `ctx.ask` and `ctx.run` counts, and so does each model call, tool
@@ -120,13 +117,13 @@ async def check_replay(
     answer: Reviewer | None = None,
     side_effects: list[Any] | None = None,
 ) -> ReplayedRun:
-    """Check that a crash after any call changes nothing: run a task once without interruption, then
-    once for each of its calls.
+    """Check that a crash after any call does not change the outcome of a task.
 
-    Each interrupted run must have the same status, output, tokens, recorded calls and side effects
-    as the first run. Models and services must therefore respond in the same way in every run. If an
-    effect is running when a call finishes, the crash waits for that effect, because only a human
-    could tell whether it happened.
+    The task runs once without interruption, and then once for each of its calls. Each interrupted
+    run must have the same status, output, tokens, recorded calls and side effects as the first run.
+    Models and services must therefore respond in the same way in every run. If an effect is running
+    when a call finishes, the crash waits for that effect, because only a human could tell whether
+    it happened.
 
     Args:
         make_coordinator: See `interrupt_at_call`.
@@ -201,7 +198,7 @@ def _surplus(
 
 
 class _Watcher:
-    """Follows the writes of one run, and crashes its host at the chosen call."""
+    """An observer of one run's log writes that crashes the host at the chosen call."""
 
     def __init__(
         self,
@@ -220,7 +217,7 @@ class _Watcher:
         self._has_restarted = False
         # The run and path of each record before the crash.
         self._records: list[tuple[str, bytes]] = []
-        # With the number of records at that time, and the call's run and path.
+        # Each entry holds the number of records so far, the call's run and path, and the action.
         self._actions: list[tuple[int, str, bytes, Any]] = []
         self._host = CrashingHost(self._start)
         self._host.after_append = self._written
@@ -246,8 +243,9 @@ class _Watcher:
             self._actions.append((len(self._records), run_id, path, action))
 
     def unrecorded_actions(self) -> list[Any]:
-        """Return the actions of the calls that recorded neither their outcome nor an inner call
-        between that action and the crash.
+        """Return the actions that may repeat because the crash came before they were recorded.
+
+        An action counts as recorded once its call has logged an outcome or an inner call.
         """
         return [
             action
@@ -286,8 +284,9 @@ def _journal_records(entry: AppendEntry) -> list[CallRecorded]:
 
 
 def _finished(records: list[CallRecorded]) -> list[str]:
-    """Return the names of the finished calls, except the reads of guards, which are not delivered
-    and run again in each check.
+    """Return the names of the finished calls, excluding reads by guards.
+
+    Those reads are not delivered to the step, and run again in each check.
     """
     return [
         record.name

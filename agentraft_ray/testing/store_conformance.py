@@ -1,12 +1,13 @@
-"""The conformance suite for run stores. It needs a test runner for asynchronous test methods,
-nothing else.
+"""A conformance suite for run stores.
+
+It requires only a test runner that supports asynchronous test methods:
 
     class TestMyStore(StoreConformance):
         async def make_store(self) -> RunStore:
             return MyStore("my://server")
 
-Run ids are new in every test, so the store need not be empty. What only a certain server can show
-(crashes, fail-over, foreign types at a key) is beyond it.
+Every test uses new run ids, so the store does not have to be empty. The suite does not cover
+server-specific failures such as crashes, failover or keys of the wrong type.
 """
 
 from __future__ import annotations
@@ -52,13 +53,19 @@ _DEADLINE_S = 10.0
 
 
 def new_run_id() -> str:
-    """A run id that no other test uses."""
+    """Return a unique run id."""
     return f"run-{secrets.token_hex(6)}"
 
 
 class LogWriter:
-    """One owner's view of a log: builds entries at where it believes the log to end, and moves on
-    when one was appended.
+    """A test client that appends to one run's log and tracks where the log ends.
+
+    Args:
+        store: The store under test.
+        run_id: The id of the run.
+        token: The owner token to write with.
+        index: The number of records in the log.
+        head: The current head of the log's hash chain.
     """
 
     def __init__(
@@ -71,8 +78,8 @@ class LogWriter:
         self.head = head
         self._appends = 0
 
-    def entry(self, *records: bytes, **more: Any) -> AppendEntry:
-        """The next entry."""
+    def entry(self, *records: bytes, **overrides: Any) -> AppendEntry:
+        """Build an entry that appends `records` at the tracked end of the log."""
         self._appends += 1
         new_head = self.head
         for record in records:
@@ -81,14 +88,14 @@ class LogWriter:
             "index": self.index,
             "head": self.head,
             "new_head": new_head,
-            **more,
+            **overrides,
         }
         return AppendEntry(
             self.run_id, self.token, b"append-%d" % self._appends, records=records, **words
         )
 
     async def send(self, entry: AppendEntry) -> Answer:
-        """Append `entry`; advance if it is in the log."""
+        """Append `entry`, and advance the tracked position if the append succeeds."""
         answer = await self.store.append(entry)
         if answer.kind is AnswerKind.APPENDED:
             assert answer == Answer(
@@ -97,54 +104,65 @@ class LogWriter:
             self.index, self.head = answer.index, answer.head
         return answer
 
-    async def write(self, *records: bytes, **more: Any) -> Answer:
-        """Build an entry and send it."""
-        return await self.send(self.entry(*records, **more))
+    async def write(self, *records: bytes, **overrides: Any) -> Answer:
+        """Append `records` to the log and return the store's response."""
+        return await self.send(self.entry(*records, **overrides))
 
     async def claim(self, meta: RunMeta, *, epoch: int | None = None) -> Answer:
-        """Take the run over from the owner that `meta` shows."""
+        """Claim the run from its current owner.
+
+        Args:
+            meta: The run's metadata, which names the current owner.
+            epoch: The epoch of the new token. Defaults to the current epoch plus one.
+        """
         self.index, self.head = meta.index, meta.head
         self.token = OwnerToken(meta.token.epoch + 1 if epoch is None else epoch, self.token.owner)
         return await self.write(b"claimed by " + self.token.owner.encode(), claim=meta.token)
 
 
 async def admitted(store: RunStore, owner: str = "first", *, run_id: str = "") -> LogWriter:
-    """A new run, claimed by `owner`."""
+    """Create and claim a run, and return a writer for its log.
+
+    Args:
+        store: The store under test.
+        owner: The owner that claims the run.
+        run_id: The id of the run. Defaults to a new id.
+    """
     run_id = run_id or new_run_id()
     record = b"admitted"
     admission = await store.admit(run_id, digest(b"task"), record, chain(GENESIS, record))
     assert admission.created
-    pen = LogWriter(store, run_id, OwnerToken(0, owner))
-    answer = await pen.claim(admission.meta)
+    writer = LogWriter(store, run_id, OwnerToken(0, owner))
+    answer = await writer.claim(admission.meta)
     assert answer.kind is AnswerKind.APPENDED, answer
-    return pen
+    return writer
 
 
 async def present(store: RunStore, run_id: str) -> RunMeta:
-    """The store entry of the run; it must exist."""
+    """Return the metadata of a run, asserting that the run exists."""
     meta = await store.meta(run_id)
     assert meta is not None
     return meta
 
 
 async def state(store: RunStore, run_id: str) -> tuple[Any, ...]:
-    """Everything that a refused call must leave unchanged."""
+    """Return a run's metadata, log and inbox, which a rejected call must not change."""
     return await store.meta(run_id), await store.read(run_id), await store.inbox(run_id)
 
 
 async def refusal(call: Awaitable[object], kind: type[AgentRaftError]) -> AgentRaftError:
-    """The error of this kind that the call must raise."""
+    """Await `call`, assert that it raises an error of type `kind`, and return the error."""
     try:
         await call
     except kind as error:
         return error
-    raise AssertionError(f"no {kind.__name__} was raised")
+    raise AssertionError(f"expected {kind.__name__}, but no error was raised")
 
 
 async def _paged(
     store: RunStore, part: RunPart, size: int, before: RunPlace | None = None
 ) -> list[str]:
-    """The ids of all runs of one part behind `before`, read in pages of `size`."""
+    """Return the ids of the runs in `part` that follow `before`, reading `size` per page."""
     found: list[str] = []
     while page := await store.list_runs(part, size, before):
         assert len(page) <= size
@@ -155,33 +173,32 @@ async def _paged(
 
 
 async def until(condition: Callable[[], Any], what: str) -> None:
-    """Wait for an awaitable condition, with a deadline."""
+    """Poll an asynchronous condition until it holds, or fail after 10 seconds."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_DEADLINE_S):
             while not await condition():  # noqa: ASYNC110 - the condition is another server's
                 await asyncio.sleep(0.01)
             return
-    raise AssertionError(f"after {_DEADLINE_S} s still not: {what}")
+    raise AssertionError(f"timed out after {_DEADLINE_S} s waiting until {what}")
 
 
 class StoreConformance:
-    """Subclass it and say how to make a store; every method that starts with ``test_`` is one
-    promise of the port.
-    """
+    """Tests of the `RunStore` contract. Subclass it and implement `make_store`."""
 
     async def make_store(self) -> RunStore:
-        """A store to test; it is opened and closed here."""
+        """Return the store to test. The suite opens and closes it."""
         raise NotImplementedError
 
     async def foreign_keys(self, store: RunStore) -> list[str]:
-        """What the store wrote under names that it does not admit to; a store with a key registry
-        scans its server here.
+        """Return the keys that the store wrote but did not declare in its key registry.
+
+        Override this method to scan the server if the store has such a registry.
         """
         return []
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[RunStore]:
-        """A store for one test."""
+        """Open a store for the duration of one test."""
         store = await self.make_store()
         await store.open()
         try:
@@ -189,9 +206,10 @@ class StoreConformance:
         finally:
             await store.close()
 
-    # --- admission ---
+    # --- Creating runs ---
 
-    async def test_admission_happens_once_and_repeating_it_shows_the_first(self) -> None:
+    async def test_create_run_is_idempotent(self) -> None:
+        """Check that creating a run twice returns the first run unchanged."""
         async with self.opened() as store:
             run_id, head = new_run_id(), chain(GENESIS, b"first")
             assert await store.meta(run_id) is None
@@ -201,13 +219,14 @@ class StoreConformance:
                 run_id, b"b" * 32, b"second", chain(GENESIS, b"second"), [(b"other", b"data")]
             )
             assert again == (False, first.meta), (
-                "another digest must find the first run unchanged, for the caller to compare"
+                "creating the run with another digest must return the existing run unchanged"
             )
             assert await store.read(run_id) == [b"first"]
             assert await store.blob(run_id, b"blob") == b"data"
             assert await store.blob(run_id, b"other") is None
 
-    async def test_of_many_admissions_at_once_one_creates_the_run(self) -> None:
+    async def test_concurrent_creates_produce_one_run(self) -> None:
+        """Check that exactly one of several concurrent calls creates the run."""
         async with self.opened() as store:
             run_id = new_run_id()
             records = [b"from %d" % number for number in range(10)]
@@ -218,7 +237,8 @@ class StoreConformance:
             assert len({answer.meta for answer in answers}) == 1
             assert len(await store.read(run_id)) == 1
 
-    async def test_many_admissions_in_one_call_are_each_answered_alone_and_in_order(self) -> None:
+    async def test_bulk_create_returns_results_in_order(self) -> None:
+        """Check that `admit_many` returns one independent result per run, in order."""
         async with self.opened() as store:
             assert await store.admit_many([]) == []
             old = await admitted(store)
@@ -243,9 +263,10 @@ class StoreConformance:
                 assert await store.blob(run_id, b"blob") == b"data"
             assert set(ids) <= set(await store.open_runs())
 
-    async def test_an_admission_sent_again_with_its_nonce_finds_that_it_created_the_run(
+    async def test_create_retried_with_same_nonce_reports_created(
         self,
     ) -> None:
+        """Check that a retry with the same nonce still reports that it created the run."""
         async with self.opened() as store:
             new = NewRun(
                 new_run_id(),
@@ -261,16 +282,17 @@ class StoreConformance:
                 (False, await store.meta(new.run_id)),
             ]
 
-    async def test_a_claim_that_comes_with_an_admission_is_written_once_and_only_to_a_new_run(
+    async def test_create_with_claim_claims_only_new_runs(
         self,
     ) -> None:
+        """Check that a claim sent with a new run is written once, and never to an existing run."""
         async with self.opened() as store:
             run_id, head = new_run_id(), chain(GENESIS, b"first")
             await store.admit(taken := new_run_id(), digest(b"other"), b"first", head)
-            pens = [
+            writers = [
                 LogWriter(store, one, OwnerToken(1, "owner"), 1, head) for one in (run_id, taken)
             ]
-            claims = [pen.entry(b"claim", claim=NO_OWNER) for pen in pens]
+            claims = [writer.entry(b"claim", claim=NO_OWNER) for writer in writers]
             answers = await store.admit_many(
                 [NewRun(one.run_id, digest(b"task"), b"first", head, claim=one) for one in claims]
             )
@@ -279,63 +301,66 @@ class StoreConformance:
                 Admission(False, await present(store, taken)),
             ]
             assert await store.read(taken) == [b"first"]
-            assert (await pens[0].send(claims[0])).kind is AnswerKind.APPENDED, (
-                "whether or not the store has written it already"
+            assert (await writers[0].send(claims[0])).kind is AnswerKind.APPENDED, (
+                "the claim must succeed even if the store has already written it"
             )
-            assert (await pens[0].write(b"more")).kind is AnswerKind.APPENDED
+            assert (await writers[0].write(b"more")).kind is AnswerKind.APPENDED
             assert await store.read(run_id) == [b"first", b"claim", b"more"]
 
-    async def test_many_runs_are_looked_at_in_one_call(self) -> None:
+    async def test_bulk_metadata_read_matches_single_reads(self) -> None:
+        """Check that `metas` returns the same metadata as one `meta` call per run."""
         async with self.opened() as store:
             assert await store.metas([]) == []
-            pens = await asyncio.gather(*(admitted(store) for _ in range(20)))
-            await pens[3].write(b"finished", status="finished", outcome="done")
-            await store.delete_run(pens[3].run_id)
-            ids = [pen.run_id for pen in pens]
+            writers = await asyncio.gather(*(admitted(store) for _ in range(20)))
+            await writers[3].write(b"finished", status="finished", outcome="done")
+            await store.delete_run(writers[3].run_id)
+            ids = [writer.run_id for writer in writers]
             ids.insert(7, new_run_id())
             found = await store.metas([*ids, ids[0]])
             assert found == [await store.meta(run_id) for run_id in [*ids, ids[0]]]
             assert found[7] is None
 
-    # --- appending ---
+    # --- Appending ---
 
-    async def test_an_append_extends_the_log_and_moves_index_and_head(self) -> None:
+    async def test_append_extends_log(self) -> None:
+        """Check that an append extends the log and updates the run's index and head."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            await pen.write(b"one", b"two")
-            await pen.write(b"three", status="parked")
-            meta = await present(store, pen.run_id)
+            writer = await admitted(store)
+            await writer.write(b"one", b"two")
+            await writer.write(b"three", status="parked")
+            meta = await present(store, writer.run_id)
             assert meta == RunMeta(
-                pen.token, 5, pen.head, "parked", digest(b"task"), size_bytes=8 + 16 + 11
+                writer.token, 5, writer.head, "parked", digest(b"task"), size_bytes=8 + 16 + 11
             )
-            assert await store.read(pen.run_id) == [
+            assert await store.read(writer.run_id) == [
                 b"admitted",
                 b"claimed by first",
                 b"one",
                 b"two",
                 b"three",
             ]
-            assert await store.read(pen.run_id, 2, 2) == [b"one", b"two"]
-            assert await store.read(pen.run_id, 4) == [b"three"]
-            assert await store.read(pen.run_id, 5) == []
-            assert await store.read(pen.run_id, 0, 0) == []
-            assert store.read_blocking(pen.run_id, 3) == b"two"
-            assert store.read_blocking(pen.run_id, 5) is None
-            assert store.read_many_blocking(pen.run_id, 1, 3) == [
+            assert await store.read(writer.run_id, 2, 2) == [b"one", b"two"]
+            assert await store.read(writer.run_id, 4) == [b"three"]
+            assert await store.read(writer.run_id, 5) == []
+            assert await store.read(writer.run_id, 0, 0) == []
+            assert store.read_blocking(writer.run_id, 3) == b"two"
+            assert store.read_blocking(writer.run_id, 5) is None
+            assert store.read_many_blocking(writer.run_id, 1, 3) == [
                 b"claimed by first",
                 b"one",
                 b"two",
             ]
-            assert store.read_many_blocking(pen.run_id, 3, 9) == [b"two", b"three"]
+            assert store.read_many_blocking(writer.run_id, 3, 9) == [b"two", b"three"]
             assert (
-                store.read_many_blocking(pen.run_id, 5, 1)
-                == store.read_many_blocking(pen.run_id, 0, 0)
+                store.read_many_blocking(writer.run_id, 5, 1)
+                == store.read_many_blocking(writer.run_id, 0, 0)
                 == []
             )
 
-    async def test_records_are_bytes_of_any_kind_and_any_number(self) -> None:
+    async def test_append_accepts_arbitrary_bytes(self) -> None:
+        """Check that binary, empty, large and numerous records are stored unchanged."""
         async with self.opened() as store:
-            pen = await admitted(store)
+            writer = await admitted(store)
             records = [
                 bytes(range(256)),
                 b"",
@@ -343,99 +368,118 @@ class StoreConformance:
                 b"x" * 100_000,
                 *(b"%d" % number for number in range(1_000)),
             ]
-            await pen.write(*records)
-            assert (await store.read(pen.run_id))[2:] == records
+            await writer.write(*records)
+            assert (await store.read(writer.run_id))[2:] == records
 
-    async def test_an_append_at_another_place_is_moved_and_changes_nothing(self) -> None:
+    async def test_append_at_wrong_position_is_rejected(self) -> None:
+        """Check that an append with the wrong index or head returns MOVED and writes nothing."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            before = await state(store, pen.run_id)
+            writer = await admitted(store)
+            before = await state(store, writer.run_id)
             for wrong in (
-                {"index": pen.index - 1},
-                {"index": pen.index + 1},
+                {"index": writer.index - 1},
+                {"index": writer.index + 1},
                 {"head": digest(b"other")},
             ):
-                answer = await store.append(pen.entry(b"lost", **wrong))
-                assert answer == Answer(AnswerKind.MOVED, pen.token, pen.index, pen.head), (
+                answer = await store.append(writer.entry(b"lost", **wrong))
+                assert answer == Answer(
+                    AnswerKind.MOVED, writer.token, writer.index, writer.head
+                ), (
                     wrong,
                     answer,
                 )
-                assert await state(store, pen.run_id) == before
+                assert await state(store, writer.run_id) == before
 
-    async def test_a_run_that_was_never_admitted_is_missing(self) -> None:
+    async def test_append_to_unknown_run_is_rejected(self) -> None:
+        """Check that an append to an unknown run returns MISSING."""
         async with self.opened() as store:
-            pen = LogWriter(store, new_run_id(), OwnerToken(1, "first"))
-            assert (await pen.write(b"lost")).kind is AnswerKind.MISSING
-            assert await store.meta(pen.run_id) is None
-            assert await store.read(pen.run_id) == []
+            writer = LogWriter(store, new_run_id(), OwnerToken(1, "first"))
+            assert (await writer.write(b"lost")).kind is AnswerKind.MISSING
+            assert await store.meta(writer.run_id) is None
+            assert await store.read(writer.run_id) == []
 
-    async def test_the_same_append_sent_again_is_written_once_and_gets_its_first_answer(
+    async def test_append_is_idempotent(
         self,
     ) -> None:
+        """Check that a repeated append is written once and returns its original result."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            entry = pen.entry(b"one", taken=("x",))
-            first = await pen.send(entry)
+            writer = await admitted(store)
+            entry = writer.entry(b"one", taken=("x",))
+            first = await writer.send(entry)
             assert [await store.append(entry) for _ in range(3)] == [first] * 3
-            assert (await store.read(pen.run_id))[2:] == [b"one"]
+            assert (await store.read(writer.run_id))[2:] == [b"one"]
 
-    async def test_an_older_append_sent_late_changes_nothing(self) -> None:
+    async def test_delayed_append_is_rejected(self) -> None:
+        """Check that an old append that arrives after a newer one changes nothing."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            old = pen.entry(b"one")
-            await pen.send(old)
-            await pen.write(b"two")
-            before = await state(store, pen.run_id)
+            writer = await admitted(store)
+            old = writer.entry(b"one")
+            await writer.send(old)
+            await writer.write(b"two")
+            before = await state(store, writer.run_id)
             assert (await store.append(old)).kind is AnswerKind.MOVED
-            assert await state(store, pen.run_id) == before
+            assert await state(store, writer.run_id) == before
 
-    async def test_a_caller_that_is_cancelled_leaves_its_append_whole_or_absent(self) -> None:
+    async def test_cancelled_append_is_atomic(self) -> None:
+        """Check that a cancelled append is written either completely or not at all."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            entry = pen.entry(b"one", b"two")
+            writer = await admitted(store)
+            entry = writer.entry(b"one", b"two")
             caller = asyncio.create_task(store.append(entry))
             await asyncio.sleep(0)
             caller.cancel()
             await asyncio.gather(caller, return_exceptions=True)
-            assert (await pen.send(entry)).kind is AnswerKind.APPENDED
-            assert (await store.read(pen.run_id))[2:] == [b"one", b"two"]
+            assert (await writer.send(entry)).kind is AnswerKind.APPENDED
+            assert (await store.read(writer.run_id))[2:] == [b"one", b"two"]
 
-    async def test_in_a_batch_each_run_is_answered_alone(self) -> None:
+    async def test_concurrent_appends_fail_independently(self) -> None:
+        """Check that a rejected append does not affect concurrent appends to other runs."""
         async with self.opened() as store:
-            pens = [await admitted(store) for _ in range(5)]
-            entries = [pen.entry(b"one") for pen in pens]
-            entries[1] = pens[1].entry(b"one", index=7)
-            entries[3] = pens[3].entry(b"one", needs_blobs=(b"absent",))
+            writers = [await admitted(store) for _ in range(5)]
+            entries = [writer.entry(b"one") for writer in writers]
+            entries[1] = writers[1].entry(b"one", index=7)
+            entries[3] = writers[3].entry(b"one", needs_blobs=(b"absent",))
             answers = await asyncio.gather(*(store.append(entry) for entry in entries))
             kinds = [answer.kind.value for answer in answers]
             assert kinds == ["appended", "moved", "appended", "no_blob", "appended"]
-            assert [len(await store.read(pen.run_id)) for pen in pens] == [3, 2, 3, 2, 3]
+            assert [len(await store.read(writer.run_id)) for writer in writers] == [3, 2, 3, 2, 3]
 
-    async def test_many_entries_in_one_call_are_each_answered_alone_and_in_order(self) -> None:
+    async def test_bulk_append_returns_results_in_order(self) -> None:
+        """Check that `append_many` returns one independent result per entry, in order."""
         async with self.opened() as store:
             assert await store.append_many([]) == []
             owner = f"owner-{secrets.token_hex(4)}"
-            pens = [await admitted(store, owner if number == 3 else "first") for number in range(6)]
+            writers = [
+                await admitted(store, owner if number == 3 else "first") for number in range(6)
+            ]
             await store.renew_lease(owner, 60)
-            entries = [pen.entry(b"one") for pen in pens]
-            entries[1] = pens[1].entry(b"one", head=digest(b"other"))
+            entries = [writer.entry(b"one") for writer in writers]
+            entries[1] = writers[1].entry(b"one", head=digest(b"other"))
             entries[2] = LogWriter(store, new_run_id(), OwnerToken(1, "first")).entry(b"lost")
             new = [
-                LogWriter(store, pen.run_id, OwnerToken(2, "new"), pen.index, pen.head)
-                for pen in pens
+                LogWriter(store, writer.run_id, OwnerToken(2, "new"), writer.index, writer.head)
+                for writer in writers
             ]
-            entries[3] = new[3].entry(b"claimed", claim=pens[3].token)
-            entries[4] = new[4].entry(b"claimed", claim=pens[4].token)
+            entries[3] = new[3].entry(b"claimed", claim=writers[3].token)
+            entries[4] = new[4].entry(b"claimed", claim=writers[4].token)
             answers = await store.append_many(entries)
             kinds = [answer.kind.value for answer in answers if isinstance(answer, Answer)]
             assert kinds == ["appended", "moved", "missing", "leased", "appended", "appended"]
             assert await store.append_many(entries[:1]) == answers[:1], (
-                "the same entry again finds itself in the log"
+                "a repeated entry must return its original result"
             )
-            assert [len(await store.read(pen.run_id)) for pen in pens] == [3, 2, 2, 2, 3, 3]
+            assert [len(await store.read(writer.run_id)) for writer in writers] == [
+                3,
+                2,
+                2,
+                2,
+                3,
+                3,
+            ]
             await store.release_lease(owner)
 
-    async def test_a_call_may_hold_more_entries_than_a_batch(self) -> None:
+    async def test_bulk_calls_can_exceed_batch_size(self) -> None:
+        """Check that bulk calls accept more entries than fit in one internal batch."""
         async with self.opened() as store:
             head = chain(GENESIS, b"first")
             ids = [new_run_id() for _ in range(600)]
@@ -443,10 +487,10 @@ class StoreConformance:
                 [NewRun(run_id, digest(b"task"), b"first", head) for run_id in ids]
             )
             assert all(not isinstance(one, StoreError) and one.created for one in admissions)
-            pens = [LogWriter(store, run_id, OwnerToken(1, "first"), 1, head) for run_id in ids]
+            writers = [LogWriter(store, run_id, OwnerToken(1, "first"), 1, head) for run_id in ids]
             claims = [
-                pen.entry(b"claimed", claim=NO_OWNER, index=1 + number % 2)
-                for number, pen in enumerate(pens)
+                writer.entry(b"claimed", claim=NO_OWNER, index=1 + number % 2)
+                for number, writer in enumerate(writers)
             ]
             answers = await store.append_many(claims)
             kinds = [answer.kind for answer in answers if isinstance(answer, Answer)]
@@ -454,15 +498,19 @@ class StoreConformance:
             found = await store.metas(ids)
             assert [meta.index for meta in found if isinstance(meta, RunMeta)] == [2, 1] * 300
 
-    async def test_entries_of_one_run_are_appended_in_the_order_of_the_call(self) -> None:
+    async def test_bulk_append_preserves_order_within_run(self) -> None:
+        """Check that `append_many` writes the entries for one run in the given order."""
         async with self.opened() as store:
-            pen = await admitted(store)
+            writer = await admitted(store)
             entries = []
             for number in range(5):
-                owner = OwnerToken(pen.token.epoch + 1, f"owner-{number}")
-                pen, claimed = LogWriter(store, pen.run_id, owner, pen.index, pen.head), pen.token
-                entries.append(pen.entry(b"%d" % number, claim=claimed))
-                pen.index, pen.head = pen.index + 1, entries[-1].new_head
+                owner = OwnerToken(writer.token.epoch + 1, f"owner-{number}")
+                writer, claimed = (
+                    LogWriter(store, writer.run_id, owner, writer.index, writer.head),
+                    writer.token,
+                )
+                entries.append(writer.entry(b"%d" % number, claim=claimed))
+                writer.index, writer.head = writer.index + 1, entries[-1].new_head
             answers = await store.append_many(entries)
             assert [answer.index for answer in answers if isinstance(answer, Answer)] == [
                 3,
@@ -471,34 +519,40 @@ class StoreConformance:
                 6,
                 7,
             ]
-            assert (await store.read(pen.run_id))[2:] == [b"%d" % number for number in range(5)]
+            assert (await store.read(writer.run_id))[2:] == [b"%d" % number for number in range(5)]
 
-    async def test_an_owner_has_one_append_to_a_run_in_flight(self) -> None:
+    async def test_bulk_append_rejects_two_entries_from_one_owner(self) -> None:
+        """Check that `append_many` rejects two entries from one owner for the same run."""
         async with self.opened() as store:
-            pen, other = await admitted(store), await admitted(store)
-            first = pen.entry(b"one")
-            second = pen.entry(b"two", index=pen.index + 1, head=first.new_head)
+            writer, other = await admitted(store), await admitted(store)
+            first = writer.entry(b"one")
+            second = writer.entry(b"two", index=writer.index + 1, head=first.new_head)
             await refusal(store.append_many([other.entry(b"one"), first, second]), InvalidConfig)
-            assert [len(await store.read(one.run_id)) for one in (pen, other)] == [2, 2], (
-                "nothing was written"
+            assert [len(await store.read(one.run_id)) for one in (writer, other)] == [2, 2], (
+                "a rejected batch must write nothing"
             )
 
-    async def test_many_runs_at_once_each_keep_their_own_log(self) -> None:
-        async def write(pen: LogWriter, count: int) -> None:
+    async def test_concurrent_runs_have_separate_logs(self) -> None:
+        """Check that concurrent writes to different runs do not mix their logs."""
+
+        async def write(writer: LogWriter, count: int) -> None:
             for number in range(count):
-                assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
+                assert (await writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
 
         async with self.opened() as store:
-            pens = await asyncio.gather(*(admitted(store) for _ in range(100)))
-            await asyncio.gather(*(write(pen, 1 + number % 7) for number, pen in enumerate(pens)))
-            for number, pen in enumerate(pens):
-                assert (await store.read(pen.run_id))[2:] == [
+            writers = await asyncio.gather(*(admitted(store) for _ in range(100)))
+            await asyncio.gather(
+                *(write(writer, 1 + number % 7) for number, writer in enumerate(writers))
+            )
+            for number, writer in enumerate(writers):
+                assert (await store.read(writer.run_id))[2:] == [
                     b"%d" % one for one in range(1 + number % 7)
                 ]
 
-    # --- ownership ---
+    # --- Ownership ---
 
-    async def test_an_owner_paused_at_any_call_is_fenced_once_another_claimed(self) -> None:
+    async def test_stale_owner_is_fenced_after_claim(self) -> None:
+        """Check that a previous owner cannot write after another owner claims the run."""
         last = 4
         for pause in range(last + 1):
             async with self.opened() as store:
@@ -518,9 +572,10 @@ class StoreConformance:
                     assert await state(store, stale.run_id) == before
                     assert (await new.write(b"new %d" % number)).kind is AnswerKind.APPENDED
 
-    async def test_a_stale_owner_that_sends_its_last_append_again_gets_no_confirmation(
+    async def test_repeated_append_from_stale_owner_is_fenced(
         self,
     ) -> None:
+        """Check that a previous owner that repeats its last append receives FENCED."""
         async with self.opened() as store:
             stale = await admitted(store, "stale")
             entry = stale.entry(b"stale")
@@ -530,24 +585,26 @@ class StoreConformance:
             answer = await store.append(entry)
             assert answer == Answer(AnswerKind.FENCED, new.token, new.index, new.head)
 
-    async def test_tokens_are_compared_whole(self) -> None:
+    async def test_token_must_match_epoch_and_owner(self) -> None:
+        """Check that both the epoch and the owner of a token must match."""
         async with self.opened() as store:
-            pen = await admitted(store, "first")
+            writer = await admitted(store, "first")
             for token in (
-                OwnerToken(pen.token.epoch, "other"),
-                OwnerToken(pen.token.epoch + 1, "first"),
+                OwnerToken(writer.token.epoch, "other"),
+                OwnerToken(writer.token.epoch + 1, "first"),
                 NO_OWNER,
             ):
-                intruder = LogWriter(store, pen.run_id, token, pen.index, pen.head)
+                intruder = LogWriter(store, writer.run_id, token, writer.index, writer.head)
                 assert (await intruder.write(b"lost")).kind is AnswerKind.FENCED, token
-            assert len(await store.read(pen.run_id)) == 2
+            assert len(await store.read(writer.run_id)) == 2
 
-    async def test_of_two_claims_of_the_same_sight_one_wins(self) -> None:
+    async def test_one_concurrent_claim_wins(self) -> None:
+        """Check that exactly one of several concurrent claims succeeds."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            seen = await present(store, pen.run_id)
+            writer = await admitted(store)
+            seen = await present(store, writer.run_id)
             rivals = [
-                LogWriter(store, pen.run_id, OwnerToken(0, f"rival-{number}"))
+                LogWriter(store, writer.run_id, OwnerToken(0, f"rival-{number}"))
                 for number in range(4)
             ]
             answers = await asyncio.gather(*(rival.claim(seen) for rival in rivals))
@@ -557,49 +614,59 @@ class StoreConformance:
                 "fenced",
                 "fenced",
             ]
-            assert len(await store.read(pen.run_id)) == 3
+            assert len(await store.read(writer.run_id)) == 3
 
-    async def test_a_claim_must_have_seen_the_end_of_the_log(self) -> None:
+    async def test_claim_at_outdated_position_is_rejected(self) -> None:
+        """Check that a claim based on an outdated log position returns MOVED."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            seen = await present(store, pen.run_id)
-            await pen.write(b"unseen")
-            new = LogWriter(store, pen.run_id, OwnerToken(0, "new"))
+            writer = await admitted(store)
+            seen = await present(store, writer.run_id)
+            await writer.write(b"unseen")
+            new = LogWriter(store, writer.run_id, OwnerToken(0, "new"))
             assert (await new.claim(seen)).kind is AnswerKind.MOVED
-            assert (await present(store, pen.run_id)).token == pen.token
+            assert (await present(store, writer.run_id)).token == writer.token
 
-    async def test_a_claim_sent_again_is_written_once(self) -> None:
+    async def test_claim_is_idempotent(self) -> None:
+        """Check that a repeated claim is written once and returns its original result."""
         async with self.opened() as store:
-            pen = await admitted(store, "first")
+            writer = await admitted(store, "first")
             new = LogWriter(
-                store, pen.run_id, OwnerToken(pen.token.epoch + 1, "new"), pen.index, pen.head
+                store,
+                writer.run_id,
+                OwnerToken(writer.token.epoch + 1, "new"),
+                writer.index,
+                writer.head,
             )
-            entry = new.entry(b"claimed", claim=pen.token)
+            entry = new.entry(b"claimed", claim=writer.token)
             first = await new.send(entry)
             await store.renew_lease("first", 60)
             assert await store.append(entry) == first
             await store.release_lease("first")
-            assert (await store.read(pen.run_id))[2:] == [b"claimed"]
+            assert (await store.read(writer.run_id))[2:] == [b"claimed"]
 
-    async def test_a_run_is_not_claimed_while_its_owners_lease_is_valid(self) -> None:
+    async def test_valid_lease_blocks_claims(self) -> None:
+        """Check that a valid lease blocks claims by other owners."""
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(4)}"
-            pen = await admitted(store, owner)
+            writer = await admitted(store, owner)
             assert not await store.lease_alive(owner)
             await store.renew_lease(owner, 60)
             assert await store.lease_alive(owner)
-            before = await state(store, pen.run_id)
-            new = LogWriter(store, pen.run_id, OwnerToken(0, "new"))
+            before = await state(store, writer.run_id)
+            new = LogWriter(store, writer.run_id, OwnerToken(0, "new"))
             assert (await new.claim(before[0])).kind is AnswerKind.LEASED
-            assert await state(store, pen.run_id) == before
-            itself = LogWriter(store, pen.run_id, OwnerToken(0, owner))
+            assert await state(store, writer.run_id) == before
+            itself = LogWriter(store, writer.run_id, OwnerToken(0, owner))
             assert (await itself.claim(before[0])).kind is AnswerKind.APPENDED, (
-                "the lease is its own"
+                "an owner's own lease must not block its claim"
             )
             await store.release_lease(owner)
-            assert (await new.claim(await present(store, pen.run_id))).kind is AnswerKind.APPENDED
+            assert (
+                await new.claim(await present(store, writer.run_id))
+            ).kind is AnswerKind.APPENDED
 
-    async def test_a_lease_that_is_not_renewed_ends(self) -> None:
+    async def test_lease_expires_without_renewal(self) -> None:
+        """Check that a lease expires unless it is renewed."""
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(4)}"
             await store.renew_lease(owner, 60)
@@ -608,12 +675,13 @@ class StoreConformance:
             async def is_over() -> bool:
                 return not await store.lease_alive(owner)
 
-            await until(is_over, "the lease is over")
+            await until(is_over, "the lease expires")
 
-    async def test_a_lease_that_was_revoked_is_over_and_does_not_come_back(self) -> None:
+    async def test_revoked_lease_cannot_be_renewed(self) -> None:
+        """Check that a revoked lease ends immediately and cannot be renewed."""
         async with self.opened() as store:
             owner, other = f"owner-{secrets.token_hex(4)}", f"owner-{secrets.token_hex(4)}"
-            pen = await admitted(store, owner)
+            writer = await admitted(store, owner)
             await store.renew_lease(owner, 60)
             await store.renew_lease(other, 60)
             await store.revoke_lease(owner)
@@ -623,98 +691,113 @@ class StoreConformance:
                 assert owner in str(lost)
                 await store.release_lease(owner)
             assert await store.lease_alive(other)
-            new = LogWriter(store, pen.run_id, OwnerToken(0, other))
-            assert (await new.claim(await present(store, pen.run_id))).kind is AnswerKind.APPENDED
+            new = LogWriter(store, writer.run_id, OwnerToken(0, other))
+            assert (
+                await new.claim(await present(store, writer.run_id))
+            ).kind is AnswerKind.APPENDED
             await store.revoke_lease(other)
             assert not await store.lease_alive(other)
 
-    # --- the end of a run ---
+    # --- Finished runs ---
 
-    async def test_a_run_ends_once_and_accepts_nothing_after(self) -> None:
+    async def test_finished_run_rejects_appends(self) -> None:
+        """Check that a finished run rejects further appends and claims."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            last = pen.entry(b"finished", status="finished", outcome='{"success":true}')
-            first = await pen.send(last)
-            meta = await present(store, pen.run_id)
+            writer = await admitted(store)
+            last = writer.entry(b"finished", status="finished", outcome='{"success":true}')
+            first = await writer.send(last)
+            meta = await present(store, writer.run_id)
             assert (meta.status, meta.outcome) == ("finished", '{"success":true}')
-            assert await store.append(last) == first, "sent again, it finds itself in the log"
-            for more in ({}, {"status": "finished", "outcome": "other"}, {"status": "parked"}):
-                assert (await store.append(pen.entry(b"more", **more))).kind is AnswerKind.FINISHED
-            new = LogWriter(store, pen.run_id, OwnerToken(0, "new"))
+            assert await store.append(last) == first, (
+                "a repeated append must return its original result"
+            )
+            for overrides in ({}, {"status": "finished", "outcome": "other"}, {"status": "parked"}):
+                assert (
+                    await store.append(writer.entry(b"more", **overrides))
+                ).kind is AnswerKind.FINISHED
+            new = LogWriter(store, writer.run_id, OwnerToken(0, "new"))
             assert (await new.claim(meta)).kind is AnswerKind.FINISHED
-            assert await store.meta(pen.run_id) == meta
+            assert await store.meta(writer.run_id) == meta
 
-    async def test_a_finished_run_is_reopened_by_an_append_that_says_so(self) -> None:
+    async def test_finished_run_can_be_reopened(self) -> None:
+        """Check that an append with `reopens=True` reopens a finished run."""
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(4)}"
-            pen = await admitted(store, owner)
+            writer = await admitted(store, owner)
             await store.renew_lease(owner, 60)
-            assert await store.push_command(pen.run_id, Command("late", b"cancel"))
-            last = pen.entry(b"failed", status="finished", outcome="failed")
-            await pen.send(last)
-            meta = await present(store, pen.run_id)
-            new = LogWriter(store, pen.run_id, OwnerToken(meta.token.epoch + 1, "new"))
+            assert await store.push_command(writer.run_id, Command("late", b"cancel"))
+            last = writer.entry(b"failed", status="finished", outcome="failed")
+            await writer.send(last)
+            meta = await present(store, writer.run_id)
+            new = LogWriter(store, writer.run_id, OwnerToken(meta.token.epoch + 1, "new"))
             new.index, new.head = meta.index - 1, meta.head
             words: dict[str, Any] = {"claim": meta.token, "status": "parked", "reopens": True}
             assert (await new.write(b"early", **words)).kind is AnswerKind.MOVED, (
-                "by an owner that does not know that it has ended"
+                "an owner that has not seen the final record must not reopen the run"
             )
-            assert await store.meta(pen.run_id) == meta
+            assert await store.meta(writer.run_id) == meta
             new.index = meta.index
             reopening = new.entry(b"reopened", **words)
             first = await new.send(reopening)
             assert first.kind is AnswerKind.APPENDED
-            assert await store.append(reopening) == first, "sent again, it finds itself in the log"
-            reopened = await present(store, pen.run_id)
+            assert await store.append(reopening) == first, (
+                "a repeated append must return its original result"
+            )
+            reopened = await present(store, writer.run_id)
             assert (reopened.status, reopened.outcome, reopened.token) == ("parked", "", new.token)
-            assert await store.inbox(pen.run_id) == [], "commands from before its end are gone"
+            assert await store.inbox(writer.run_id) == [], (
+                "reopening a run must drop its earlier commands"
+            )
             assert (await store.append(last)).kind is AnswerKind.FENCED
-            assert pen.run_id in await store.open_runs()
-            assert pen.run_id not in await store.finished_runs()
-            assert await store.push_command(pen.run_id, Command("new", b"approve"))
+            assert writer.run_id in await store.open_runs()
+            assert writer.run_id not in await store.finished_runs()
+            assert await store.push_command(writer.run_id, Command("new", b"approve"))
             await new.write(b"finished", status="finished", outcome="succeeded")
-            assert (await present(store, pen.run_id)).outcome == "succeeded"
-            assert pen.run_id not in await store.open_runs()
-            assert pen.run_id in await store.finished_runs()
+            assert (await present(store, writer.run_id)).outcome == "succeeded"
+            assert writer.run_id not in await store.open_runs()
+            assert writer.run_id in await store.finished_runs()
 
-    async def test_what_is_left_of_an_expired_run_is_not_reopened(self) -> None:
+    async def test_expired_run_cannot_be_reopened(self) -> None:
+        """Check that a run cannot be reopened after its log is deleted."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            await pen.write(b"failed", status="finished", outcome="failed")
-            meta = await present(store, pen.run_id)
-            await store.delete_run(pen.run_id)
-            new = LogWriter(store, pen.run_id, OwnerToken(meta.token.epoch + 1, "new"))
+            writer = await admitted(store)
+            await writer.write(b"failed", status="finished", outcome="failed")
+            meta = await present(store, writer.run_id)
+            await store.delete_run(writer.run_id)
+            new = LogWriter(store, writer.run_id, OwnerToken(meta.token.epoch + 1, "new"))
             new.index, new.head = meta.index, meta.head
             assert (
                 await new.write(b"reopened", claim=meta.token, status="parked", reopens=True)
             ).kind is AnswerKind.FINISHED
-            assert (await present(store, pen.run_id)).expired
+            assert (await present(store, writer.run_id)).expired
 
     async def test_runs_are_listed_as_open_until_they_finish(self) -> None:
+        """Check that a run moves from the open list to the finished list when it finishes."""
         async with self.opened() as store:
-            pens = [await admitted(store) for _ in range(3)]
-            ids = [pen.run_id for pen in pens]
+            writers = [await admitted(store) for _ in range(3)]
+            ids = [writer.run_id for writer in writers]
             assert [one for one in await store.open_runs() if one in ids] == ids
-            await pens[1].write(b"parked", status="parked")
-            await pens[0].write(b"finished", status="finished")
+            await writers[1].write(b"parked", status="parked")
+            await writers[0].write(b"finished", status="finished")
             assert [one for one in await store.open_runs() if one in ids] == ids[1:]
-            await pens[2].write(b"finished", status="finished")
+            await writers[2].write(b"finished", status="finished")
             assert [one for one in await store.finished_runs() if one in ids] == [ids[0], ids[2]]
             assert not set(await store.finished_runs(3600)) & set(ids)
             assert not (
                 await store.admit(ids[0], digest(b"task"), b"again", digest(b"again"))
             ).created
             assert ids[0] not in await store.open_runs(), (
-                "a repeated admission does not open a finished run"
+                "creating a finished run again must not reopen it"
             )
 
-    async def test_runs_are_listed_page_by_page_newest_first(self) -> None:
+    async def test_list_runs_paginates_newest_first(self) -> None:
+        """Check that `list_runs` returns pages of runs, newest first."""
         async with self.opened() as store:
-            pens = [await admitted(store) for _ in range(7)]
-            ids = [pen.run_id for pen in pens]
+            writers = [await admitted(store) for _ in range(7)]
+            ids = [writer.run_id for writer in writers]
             for number in (5, 2, 4):
-                await pens[number].write(b"finished", status="finished")
-            await pens[6].write(b"parked", status="parked")
+                await writers[number].write(b"finished", status="finished")
+            await writers[6].write(b"parked", status="parked")
             unfinished, finished = (
                 [ids[number] for number in (6, 3, 1, 0)],
                 [ids[number] for number in (4, 2, 5)],
@@ -728,22 +811,25 @@ class StoreConformance:
                 ] == finished
             first = await store.list_runs("unfinished", 1)
             assert await store.list_runs("unfinished", 0) == []
-            await pens[6].write(b"finished", status="finished")
+            await writers[6].write(b"finished", status="finished")
             assert [
                 one for one in await _paged(store, "unfinished", 2, first[0]) if one in ids
             ] == unfinished[1:]
 
     async def test_finished_runs_are_listed_and_counted_by_outcome(self) -> None:
+        """Check that finished runs can be listed and counted by outcome."""
         async with self.opened() as store:
             before = await store.count_finished()
-            pens = [await admitted(store) for _ in range(5)]
-            for pen, outcome in zip(
-                pens, ("succeeded", "failed", "cancelled", "failed", "failed"), strict=True
+            writers = [await admitted(store) for _ in range(5)]
+            for writer, outcome in zip(
+                writers, ("succeeded", "failed", "cancelled", "failed", "failed"), strict=True
             ):
-                await pen.write(b"finished", status="finished", outcome=outcome)
-            await pens[3].write(b"reopened", claim=pens[3].token, status="parked", reopens=True)
-            await store.delete_run(pens[4].run_id)
-            ids = [pen.run_id for pen in pens]
+                await writer.write(b"finished", status="finished", outcome=outcome)
+            await writers[3].write(
+                b"reopened", claim=writers[3].token, status="parked", reopens=True
+            )
+            await store.delete_run(writers[4].run_id)
+            ids = [writer.run_id for writer in writers]
             added = {
                 part: count - before[part] for part, count in (await store.count_finished()).items()
             }
@@ -751,56 +837,59 @@ class StoreConformance:
             assert [one for one in await _paged(store, "failed", 2) if one in ids] == [ids[1]]
             assert [one for one in await _paged(store, "cancelled", 2) if one in ids] == [ids[2]]
 
-    async def test_a_brief_is_empty_or_current(self) -> None:
+    async def test_run_summary_is_empty_or_current(self) -> None:
+        """Check that a run's summary (`RunBrief`) is either empty or up to date."""
         async with self.opened() as store:
             run_id, head = new_run_id(), chain(GENESIS, b"admitted")
             await store.admit_many(
                 [NewRun(run_id, digest(b"task"), b"admitted", head, label=b"label")]
             )
-            pen = LogWriter(store, run_id, OwnerToken(0, "first"))
-            await pen.claim(await present(store, run_id))
-            await pen.write(b"commit", committed=7)
-            await pen.write(b"last")
+            writer = LogWriter(store, run_id, OwnerToken(0, "first"))
+            await writer.claim(await present(store, run_id))
+            await writer.write(b"commit", committed=7)
+            await writer.write(b"last")
             [brief] = await store.briefs([(run_id, await present(store, run_id))])
             assert brief in {RunBrief(), RunBrief(b"label", 7, b"last")}
             assert [
                 (place.run_id, label) for place, label in await store.list_labels("unfinished", 1)
             ] == [(run_id, brief.label)]
 
-    async def test_a_deleted_run_leaves_a_tombstone_that_answers_for_it(self) -> None:
+    async def test_deleted_run_leaves_tombstone(self) -> None:
+        """Check that a deleted run leaves a tombstone that preserves its id and outcome."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            before = await state(store, pen.run_id)
+            writer = await admitted(store)
+            before = await state(store, writer.run_id)
             try:
-                await store.delete_run(pen.run_id)
+                await store.delete_run(writer.run_id)
             except StoreError:
-                assert await state(store, pen.run_id) == before
+                assert await state(store, writer.run_id) == before
             else:
-                raise AssertionError("a run that has not finished was deleted")
-            last = pen.entry(
+                raise AssertionError("deleting an unfinished run must raise StoreError")
+            last = writer.entry(
                 b"finished", status="finished", outcome="done", blobs=((b"name", b"data"),)
             )
-            first = await pen.send(last)
-            size_bytes = (await present(store, pen.run_id)).size_bytes
-            assert await store.delete_run(pen.run_id) == size_bytes == 8 + 16 + 8 + 4
-            stone = RunMeta(
-                pen.token, 0, pen.head, "finished", digest(b"task"), "done", expired=True
+            first = await writer.send(last)
+            size_bytes = (await present(store, writer.run_id)).size_bytes
+            assert await store.delete_run(writer.run_id) == size_bytes == 8 + 16 + 8 + 4
+            tombstone = RunMeta(
+                writer.token, 0, writer.head, "finished", digest(b"task"), "done", expired=True
             )
-            assert await state(store, pen.run_id) == (stone, [], [])
-            assert await store.blob(pen.run_id, b"name") is None
+            assert await state(store, writer.run_id) == (tombstone, [], [])
+            assert await store.blob(writer.run_id, b"name") is None
             assert await store.admit(
-                pen.run_id, digest(b"task"), b"admitted", chain(GENESIS, b"admitted")
-            ) == (False, stone)
+                writer.run_id, digest(b"task"), b"admitted", chain(GENESIS, b"admitted")
+            ) == (False, tombstone)
             assert await store.append(last) == first, (
-                "its owner, who missed the answer, still learns that it finished"
+                "repeating the final append must succeed after the run is deleted"
             )
-            assert (await store.append(pen.entry(b"more"))).kind is AnswerKind.FINISHED
-            assert await store.delete_run(pen.run_id) == 0
-            assert not await store.push_command(pen.run_id, Command("c", b""))
-            assert pen.run_id not in await store.finished_runs()
-            assert pen.run_id not in await store.open_runs()
+            assert (await store.append(writer.entry(b"more"))).kind is AnswerKind.FINISHED
+            assert await store.delete_run(writer.run_id) == 0
+            assert not await store.push_command(writer.run_id, Command("c", b""))
+            assert writer.run_id not in await store.finished_runs()
+            assert writer.run_id not in await store.open_runs()
 
-    async def test_prune_removes_finished_runs_only_and_a_dry_run_nothing(self) -> None:
+    async def test_prune_removes_only_finished_runs(self) -> None:
+        """Check that `prune` removes only finished runs, and that a dry run removes nothing."""
         async with self.opened() as store:
             await prune(store)
             working, parked, finished = [await admitted(store) for _ in range(3)]
@@ -818,97 +907,108 @@ class StoreConformance:
                 planned.runs,
             )
             assert (await present(store, finished.run_id)).expired
-            for pen in (working, parked):
-                assert (await pen.write(b"goes on")).kind is AnswerKind.APPENDED
+            for writer in (working, parked):
+                assert (await writer.write(b"goes on")).kind is AnswerKind.APPENDED
 
-    async def test_a_run_that_is_pruned_around_at_any_point_goes_on_as_if_nothing_had_been(
+    async def test_prune_does_not_affect_unfinished_runs(
         self,
     ) -> None:
+        """Check that pruning other runs never affects an unfinished run."""
         last = 4
         for point in range(last + 1):
             async with self.opened() as store:
-                pen, other = await admitted(store, "first"), await admitted(store)
+                writer, other = await admitted(store, "first"), await admitted(store)
                 for number in range(point):
-                    await pen.write(
+                    await writer.write(
                         b"%d" % number, blobs=((b"blob %d" % number, b"data %d" % number),)
                     )
                 await other.write(b"finished", status="finished")
-                before = await state(store, pen.run_id)
+                before = await state(store, writer.run_id)
                 assert other.run_id in (await prune(store)).run_ids
-                assert await state(store, pen.run_id) == before
-                new = LogWriter(store, pen.run_id, OwnerToken(0, "new"))
+                assert await state(store, writer.run_id) == before
+                new = LogWriter(store, writer.run_id, OwnerToken(0, "new"))
                 assert (
-                    await new.claim(await present(store, pen.run_id))
+                    await new.claim(await present(store, writer.run_id))
                 ).kind is AnswerKind.APPENDED
                 for number in range(point, last):
                     answer = await new.write(
                         b"%d" % number, needs_blobs=tuple(b"blob %d" % one for one in range(point))
                     )
                     assert answer.kind is AnswerKind.APPENDED
-                written = [record for record in await store.read(pen.run_id) if record.isdigit()]
+                written = [record for record in await store.read(writer.run_id) if record.isdigit()]
                 assert written == [b"%d" % number for number in range(last)]
                 for number in range(point):
-                    assert await store.blob(pen.run_id, b"blob %d" % number) == b"data %d" % number
+                    assert (
+                        await store.blob(writer.run_id, b"blob %d" % number) == b"data %d" % number
+                    )
 
-    # --- blobs and commands ---
+    # --- Blobs and commands ---
 
-    async def test_blobs_come_with_their_record_and_needed_ones_must_be_there(self) -> None:
+    async def test_append_requires_referenced_blobs(self) -> None:
+        """Check that blobs are written with their record, and that required blobs must exist."""
         async with self.opened() as store:
-            pen = await admitted(store)
+            writer = await admitted(store)
             name, data = digest(b"data"), bytes(range(256)) * 1_000
-            before = await state(store, pen.run_id)
-            refused = await store.append(
-                pen.entry(b"one", needs_blobs=(name,), blobs=((b"other", b"x"),))
+            before = await state(store, writer.run_id)
+            rejected = await store.append(
+                writer.entry(b"one", needs_blobs=(name,), blobs=((b"other", b"x"),))
             )
-            assert refused == Answer(AnswerKind.NO_BLOB, pen.token, pen.index, pen.head)
-            assert await state(store, pen.run_id) == before
-            assert await store.blob(pen.run_id, b"other") is None
+            assert rejected == Answer(AnswerKind.NO_BLOB, writer.token, writer.index, writer.head)
+            assert await state(store, writer.run_id) == before
+            assert await store.blob(writer.run_id, b"other") is None
             assert (
-                await pen.write(b"one", blobs=((name, data),), needs_blobs=(name,))
+                await writer.write(b"one", blobs=((name, data),), needs_blobs=(name,))
             ).kind is AnswerKind.APPENDED
-            assert (await pen.write(b"two", blobs=((name, data),))).kind is AnswerKind.APPENDED
-            assert (await pen.write(b"three", needs_blobs=(name,))).kind is AnswerKind.APPENDED
+            assert (await writer.write(b"two", blobs=((name, data),))).kind is AnswerKind.APPENDED
+            assert (await writer.write(b"three", needs_blobs=(name,))).kind is AnswerKind.APPENDED
             assert (
-                await store.blob(pen.run_id, name) == store.blob_blocking(pen.run_id, name) == data
+                await store.blob(writer.run_id, name)
+                == store.blob_blocking(writer.run_id, name)
+                == data
             )
-            assert store.blob_blocking(pen.run_id, b"absent") is None
-            assert (await present(store, pen.run_id)).size_bytes == 8 + 16 + 3 + 3 + 5 + len(
+            assert store.blob_blocking(writer.run_id, b"absent") is None
+            assert (await present(store, writer.run_id)).size_bytes == 8 + 16 + 3 + 3 + 5 + len(
                 data
-            ), "a blob is stored once"
+            ), "a blob must be stored only once"
 
-    async def test_commands_wait_in_order_once_each_and_leave_with_the_append_that_takes_them(
+    async def test_commands_stay_queued_until_consumed(
         self,
     ) -> None:
+        """Check that commands are queued once, in order, until an append consumes them."""
         async with self.opened() as store:
-            pen = await admitted(store)
+            writer = await admitted(store)
             sent = [Command(f"c{number}", b"body %d" % number) for number in (3, 1, 2)]
-            assert [await store.push_command(pen.run_id, one) for one in sent] == [True] * 3
-            assert not await store.push_command(pen.run_id, Command("c1", b"other"))
-            assert await store.inbox(pen.run_id) == sent
-            await store.append(pen.entry(b"lost", index=9, taken=("c1",)))
-            assert await store.inbox(pen.run_id) == sent, "a refused append takes nothing"
-            await pen.write(b"took", taken=("c3", "c1", "unknown"))
-            assert await store.inbox(pen.run_id) == sent[2:]
-            assert not await store.push_command(pen.run_id, sent[0]), (
-                "a command that was taken does not come back"
+            assert [await store.push_command(writer.run_id, one) for one in sent] == [True] * 3
+            assert not await store.push_command(writer.run_id, Command("c1", b"other"))
+            assert await store.inbox(writer.run_id) == sent
+            await store.append(writer.entry(b"lost", index=9, taken=("c1",)))
+            assert await store.inbox(writer.run_id) == sent, (
+                "a rejected append must not consume commands"
+            )
+            await writer.write(b"took", taken=("c3", "c1", "unknown"))
+            assert await store.inbox(writer.run_id) == sent[2:]
+            assert not await store.push_command(writer.run_id, sent[0]), (
+                "a consumed command must not be queued again"
             )
             later = Command("c4", b"")
-            assert await store.push_command(pen.run_id, later)
-            assert await store.inbox(pen.run_id) == [sent[2], later]
-            await pen.write(b"finished", status="finished")
-            assert not await store.push_command(pen.run_id, Command("c5", b""))
+            assert await store.push_command(writer.run_id, later)
+            assert await store.inbox(writer.run_id) == [sent[2], later]
+            await writer.write(b"finished", status="finished")
+            assert not await store.push_command(writer.run_id, Command("c5", b""))
             assert not await store.push_command(new_run_id(), Command("c6", b""))
 
-    async def test_command_is_queued_for_the_owner_of_its_run(self) -> None:
+    async def test_command_notifies_run_owner(self) -> None:
+        """Check that a new command notifies the owner of its run."""
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(6)}"
-            pen = await admitted(store, owner)
+            writer = await admitted(store, owner)
             await store.renew_lease(owner, 60.0)
             assert await store.read_queue(owner, "", 0.01) == ("", [])
-            await store.push_command(pen.run_id, Command("c1", b"body"))
-            assert (await store.read_queue(owner, "", 5.0))[1] == [pen.run_id]
+            await store.push_command(writer.run_id, Command("c1", b"body"))
+            assert (await store.read_queue(owner, "", 5.0))[1] == [writer.run_id]
 
-    async def test_queue_wakes_its_reader_and_keeps_entries_until_the_cursor_moves(self) -> None:
+    async def test_queue_keeps_entries_until_cursor_advances(self) -> None:
+        """Check that a notification wakes the reader and stays until the cursor passes it."""
         async with self.opened() as store:
             owner, other = (f"owner-{secrets.token_hex(6)}" for _ in range(2))
             await store.notify(owner, "without-lease")
@@ -918,7 +1018,7 @@ class StoreConformance:
             await store.notify(other, "of-another-owner")
             await store.notify(owner, "first")
             cursor, found = await asyncio.wait_for(reader, 30.0)
-            if not found:  # a read may return early
+            if not found:  # A read may return early.
                 cursor, found = await store.read_queue(owner, cursor, 5.0)
             assert found == ["first"]
             await store.notify(owner, "second")
@@ -928,20 +1028,22 @@ class StoreConformance:
             assert await store.read_queue(owner, cursor, 5.0) == (after, found)
             assert await store.read_queue(owner, after, 0.01) == (after, [])
 
-    async def test_the_inboxes_of_many_runs_are_read_in_one_call(self) -> None:
+    async def test_bulk_inbox_read_returns_pending_commands(self) -> None:
+        """Check that `inboxes` returns the pending commands of several runs."""
         async with self.opened() as store:
-            pens = await asyncio.gather(*(admitted(store) for _ in range(10)))
-            ids = [new_run_id(), *(pen.run_id for pen in pens)]
+            writers = await asyncio.gather(*(admitted(store) for _ in range(10)))
+            ids = [new_run_id(), *(writer.run_id for writer in writers)]
             assert await store.inboxes([]) == await store.inboxes(ids) == {}
             sent = [Command("c2", b"first"), Command("c1", b"second")]
             for run_id, command in ((ids[3], sent[0]), (ids[3], sent[1]), (ids[10], sent[1])):
                 await store.push_command(run_id, command)
             assert await store.inboxes(ids) == {ids[3]: sent, ids[10]: sent[1:]}
             assert await store.inboxes(ids[:3]) == {}
-            await pens[2].write(b"took", taken=("c1", "c2"))
+            await writers[2].write(b"took", taken=("c1", "c2"))
             assert await store.inboxes(ids) == {ids[10]: sent[1:]}
 
-    async def test_documents_are_kept_by_name_and_the_last_one_counts(self) -> None:
+    async def test_last_document_write_wins(self) -> None:
+        """Check that documents are stored by name, can be replaced and have a size limit."""
         async with self.opened() as store:
             tag = secrets.token_hex(6)
             names = [f"{tag}/breaker", f"{tag} größer {{x}}"]
@@ -956,14 +1058,15 @@ class StoreConformance:
                 if name.startswith(tag)
             }
             assert found == {names[0]: b"second", names[1]: bytes(range(256))}
-            refused = await refusal(
+            rejected = await refusal(
                 store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES + 1)), PayloadTooLarge
             )
-            assert refused.fields["limit_bytes"] == MAX_DOCUMENT_BYTES
+            assert rejected.fields["limit_bytes"] == MAX_DOCUMENT_BYTES
             assert await store.document(names[0]) == b"second"
             await store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES))
 
     async def test_table_writes_compare_the_version(self) -> None:
+        """Check that a table write succeeds only if the expected version matches."""
         async with self.opened() as store:
             name = new_run_id()
             assert await store.read_table(name, ["a"]) == (b"", [None])
@@ -972,7 +1075,7 @@ class StoreConformance:
             assert await store.write_table(name, b"", b"one", values | {"a": b"first"})
             assert not await store.write_table(name, b"", b"two", {"a": b"lost"})
             assert await store.write_table(name, b"one", b"two", {"b": b""})
-            # Repeated after a lost reply.
+            # The client repeats a write when the reply is lost.
             assert await store.write_table(name, b"one", b"two", {"b": b""})
             assert await store.read_table(name, ["a", "b", "c", *values]) == (
                 b"two",
@@ -982,6 +1085,7 @@ class StoreConformance:
             assert await store.read_table(name, ["a"]) == (b"", [None])
 
     async def test_one_concurrent_table_write_wins(self) -> None:
+        """Check that exactly one of several concurrent table writes succeeds."""
         async with self.opened() as store:
             name, versions = new_run_id(), [b"%d" % number for number in range(8)]
             written = await asyncio.gather(
@@ -992,60 +1096,63 @@ class StoreConformance:
             ]
             assert await store.read_table(name, ["by"]) == (winner, [winner])
 
-    # --- the rest ---
+    # --- Other behavior ---
 
-    async def test_checkpoints_saved_by_hand_stay_out_of_the_log(self) -> None:
+    async def test_manual_checkpoints_do_not_change_log(self) -> None:
+        """Check that manually saved checkpoints are stored separately from the run's log."""
         async with self.opened() as store:
             if not isinstance(store, CheckpointStore):
                 return
             task_id = new_run_id()
-            made = [
+            checkpoints = [
                 Checkpoint(task_id, number, f"step-{number}", {"n": number}, 0)
                 for number in range(3)
             ]
-            for one in made:
+            for one in checkpoints:
                 await store.save(one)
-            assert await store.history(task_id) == made
-            assert await store.latest(task_id) == made[2]
-            assert await store.at(task_id, 1) == made[1]
+            assert await store.history(task_id) == checkpoints
+            assert await store.latest(task_id) == checkpoints[2]
+            assert await store.at(task_id, 1) == checkpoints[1]
             assert await store.outputs(task_id) == {
                 "step-0": {"n": 0},
                 "step-1": {"n": 1},
                 "step-2": {"n": 2},
             }
             await store.rollback_to(task_id, 0)
-            assert await store.history(task_id) == made[:1]
+            assert await store.history(task_id) == checkpoints[:1]
             await store.rollback_to(task_id, -1)
             assert await store.latest(task_id) is None
-            await store.save(made[2])
+            await store.save(checkpoints[2])
             await store.clear(task_id)
             assert await store.history(task_id) == []
-            pen = await admitted(store)
-            before = await state(store, pen.run_id)
-            await store.save(Checkpoint(pen.run_id, 0, "step", "by hand", 0))
-            await store.rollback_to(pen.run_id, -1)
-            assert await state(store, pen.run_id) == before
+            writer = await admitted(store)
+            before = await state(store, writer.run_id)
+            await store.save(Checkpoint(writer.run_id, 0, "step", "by hand", 0))
+            await store.rollback_to(writer.run_id, -1)
+            assert await state(store, writer.run_id) == before
 
-    async def test_the_store_can_be_closed_and_opened_again(self) -> None:
+    async def test_store_can_be_reopened(self) -> None:
+        """Check that `open` and `close` are idempotent and that a closed store can reopen."""
         store = await self.make_store()
         await store.open()
         await store.open()
-        pen = await admitted(store)
+        writer = await admitted(store)
         await store.close()
         await store.close()
         await store.open()
-        assert (await pen.write(b"goes on")).kind is AnswerKind.APPENDED
+        assert (await writer.write(b"goes on")).kind is AnswerKind.APPENDED
         await store.close()
 
-    async def test_no_key_is_written_outside_the_registry(self) -> None:
+    async def test_store_writes_only_registered_keys(self) -> None:
+        """Check that the store writes only keys that its key registry declares."""
         async with self.opened() as store:
-            pen = await admitted(store)
-            await store.push_command(pen.run_id, Command("c", b""))
+            writer = await admitted(store)
+            await store.push_command(writer.run_id, Command("c", b""))
             await store.renew_lease("registry-owner", 5)
             await store.revoke_lease("registry-zombie")
             await store.put_document("registry", b"data")
             await store.write_table(new_run_id(), b"", b"one", {"field": b"data"})
-            await pen.write(b"one", blobs=((b"name", b"data"),), taken=("c",))
-            await pen.write(b"finished", status="finished")
+            await writer.write(b"one", blobs=((b"name", b"data"),), taken=("c",))
+            await writer.write(b"finished", status="finished")
             await prune(store)
             assert await self.foreign_keys(store) == []

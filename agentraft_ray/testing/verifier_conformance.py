@@ -1,10 +1,10 @@
-"""The conformance suite for verifiers.
+"""A conformance suite for verifiers.
+
+It requires only a test runner that collects classes, because each test runs its own event loop:
 
     class TestMine(VerifierConformance):
         def verifier(self):
             return MyVerifier()
-
-Needs only a test runner that collects classes; each test runs its own event loop.
 """
 
 from __future__ import annotations
@@ -25,35 +25,37 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput
 __all__ = ["PATTERNS", "VerifierConformance", "empty_outputs", "odd_outputs"]
 
 PATTERNS = (
-    "a", " ", "\n", "*", "#", "# ", " #\t", "**a", "- a\n", "1. a\n", "a:\n", "a: b\n", "|", "> ", '"', '"a ', "`a", "(", "[1] ", "{", "<a",
-    "```\n", "A ", "A. ", "Mr A ", "1", "1 ", "1,", "1.", "1-", "1a", "a1-", "AB12 ", "12:30 ", "1/2 ", "3 May ", "5 million ", "about 5 ",
-    "...", "Error: ", "\u4e3a1", "Ab", "one ", "twenty one ", "5 km ", "$5 ", "+1 ", "Anna ", "half a ", "_",
+    "a", " ", "\n", "*", "#", "# ", " #\t", "**a", "- a\n", "1. a\n", "a:\n", "a: b\n", "|", "> ",
+    '"', '"a ', "`a", "(", "[1] ", "{", "<a", "```\n", "A ", "A. ", "Mr A ", "1", "1 ", "1,", "1.",
+    "1-", "1a", "a1-", "AB12 ", "12:30 ", "1/2 ", "3 May ", "5 million ", "about 5 ", "...",
+    "Error: ", "\u4e3a1", "Ab", "one ", "twenty one ", "5 km ", "$5 ", "+1 ", "Anna ", "half a ",
+    "_",
 )  # fmt: skip
-"""What texts are made of that keep slow patterns busy, when it is repeated."""
+"""Fragments that, when repeated, expose regular expressions with superlinear running time."""
 
-_GROWTH_MAX = 2.5
-_SECONDS_MIN = 0.2  # what takes less is quick enough, and too short to be compared
+_MAX_GROWTH = 2.5
+_MIN_MEASURABLE_S = 0.2  # Shorter times are acceptable, and too noisy to compare.
 _PATTERN_LENGTHS = (1_250, 2_500, 5_000, 10_000, 20_000)
-_LARGEST_CHARS = 2**23  # of an output that a store takes
-_HELD_MAX_S = 1.0
+_LARGEST_CHARS = 2**23  # The largest output that a store accepts.
+_MAX_BLOCKED_S = 1.0
 _DEPTH = 2_000
 _TEXT_CHARS = 200_000
 
 
 class _Opaque:
-    """An object that is not data."""
+    """An object that cannot be serialized."""
 
     def __repr__(self) -> str:
         return "<opaque>"
 
 
 def empty_outputs() -> list[Any]:
-    """Outputs that say nothing."""
+    """Return empty outputs of several types."""
     return [None, "", " \n\t ", "\u200b", b"", [], {}, ()]
 
 
 def odd_outputs() -> Iterator[Any]:
-    """Outputs that real steps return: empty, huge, deep, broken text, odd numbers, no data at all."""
+    """Yield edge-case outputs: empty, huge, deeply nested, malformed and unserializable."""
     yield from empty_outputs()
     yield from (0, -1, 10**400, 0.0, 1e308, math.nan, math.inf, True, False)
     yield from (
@@ -92,21 +94,24 @@ def odd_outputs() -> Iterator[Any]:
 
 
 class VerifierConformance:
-    """Subclass it, say how the verifier is made, and run it with pytest.
+    """Tests of the `Verifier` contract. Subclass it, implement `verifier` and run pytest.
 
-    `deterministic`: the same request gets the same verdict. `strict`: an empty output never passes.
-    Override `request_for` where the verifier needs particular tasks or steps.
+    Override `request_for` if the verifier needs a particular task or step.
+
+    Attributes:
+        deterministic: Whether the same request must always get the same verdict.
+        strict: Whether an empty output must never pass.
     """
 
     deterministic: ClassVar[bool] = True
     strict: ClassVar[bool] = True
 
     def verifier(self) -> Verifier:
-        """A new verifier."""
-        raise NotImplementedError("return the verifier that is to be tested")
+        """Return a new instance of the verifier under test."""
+        raise NotImplementedError("override verifier() to return the verifier under test")
 
     def request_for(self, output: Any) -> VerifyInput:
-        """A request about `output`."""
+        """Return a verification request for `output`."""
         step = Step(
             "draft", print, goal="Write one sentence about Paris.", criticality=Criticality.HIGH
         )
@@ -116,55 +121,61 @@ class VerifierConformance:
         )
 
     def ask(self, output: Any) -> VerificationResult:
-        """The verdict of a new verifier about `output`."""
+        """Verify `output` with a new verifier and return the verdict."""
         return asyncio.run(self.verifier().verify(self.request_for(output)))
 
-    def test_it_answers_every_output_with_a_verdict_that_makes_sense(self) -> None:
+    def test_edge_case_outputs_get_valid_verdicts(self) -> None:
+        """Check that every edge-case output gets a well-formed verdict."""
         for output in odd_outputs():
             verdict = self.ask(output)
             label = _label(output)
             assert isinstance(verdict, VerificationResult), (
-                f"{label}: {type(verdict).__name__} is no VerificationResult"
+                f"{label}: expected a VerificationResult, got {type(verdict).__name__}"
             )
             assert 0.0 <= verdict.confidence <= 1.0, (
-                f"{label}: a confidence of {verdict.confidence}"
+                f"{label}: confidence must be between 0 and 1, got {verdict.confidence}"
             )
             assert verdict.passed == (verdict.kind is VerdictKind.PASS), (
                 f"{label}: passed={verdict.passed}, kind={verdict.kind}"
             )
             assert not (verdict.passed and verdict.error_type is not ErrorType.NONE), (
-                f"{label}: passes with {verdict.error_type}"
+                f"{label}: a pass must have no error type, got {verdict.error_type}"
             )
             if verdict.kind is VerdictKind.REJECT:
                 assert verdict.error_type is not ErrorType.NONE, (
-                    f"{label}: a rejection without a class"
+                    f"{label}: a rejection must have an error type"
                 )
-                assert verdict.hint, f"{label}: a rejection without a hint"
+                assert verdict.hint, f"{label}: a rejection must have a hint"
 
-    def test_twice_the_text_takes_at_most_two_and_a_half_times_as_long(self) -> None:
+    def test_verification_time_is_linear_in_text_length(self) -> None:
+        """Check that doubling the text takes at most 2.5 times as long to verify."""
         for pattern in PATTERNS:
             assert self._is_linear(pattern), (
-                f"{pattern!r}, repeated, takes more than {_GROWTH_MAX} times as long at twice the "
-                "length"
+                f"verifying repetitions of {pattern!r} takes more than {_MAX_GROWTH} times as "
+                "long at twice the length"
             )
 
-    def test_the_largest_outputs_hold_up_nobody(self) -> None:
+    def test_large_outputs_do_not_block_event_loop(self) -> None:
+        """Check that the largest outputs block the event loop for less than a second."""
         text = "a 1 " * (_LARGEST_CHARS // 4)
         for output, read in (
             (text, None),
             ({"city": text}, None),
             ("Paris has 5 people.", {"page": text}),
         ):
-            held_s = asyncio.run(self._held_s(output, read))
+            blocked_s = asyncio.run(self._longest_block_s(output, read))
             what = f"{type(output).__name__} as output" if read is None else "source"
-            assert held_s < _HELD_MAX_S, f"a long {what} kept others waiting for {held_s:.1f} s"
+            assert blocked_s < _MAX_BLOCKED_S, (
+                f"a long {what} blocked the event loop for {blocked_s:.1f} s"
+            )
 
-    async def _held_s(self, output: Any, read: Any) -> float:
-        """The longest time for which this process blocked the event loop while `output` was judged.
+    async def _longest_block_s(self, output: Any, read: Any) -> float:
+        """Return the longest time, in seconds, that verifying `output` blocks the event loop.
 
-        `read` is the output of the step before.
+        `read` is the output of the previous step.
         """
-        await self.verifier().verify(self.request_for("Paris"))  # what is read once in a process
+        # Warm up, so that one-time loading is not measured.
+        await self.verifier().verify(self.request_for("Paris"))
         request = replace(self.request_for(output), deadline_s=2.0)
         request = request if read is None else replace(request, history=[("fetch", read)])
         verdict = asyncio.create_task(self.verifier().verify(request))
@@ -177,8 +188,9 @@ class VerifierConformance:
         return longest
 
     def _is_linear(self, pattern: str) -> bool:
-        """Return whether the time grows linearly in one of three tries, at the first length that
-        takes long enough to measure.
+        """Return whether verification time grows linearly in at least one of three tries.
+
+        The comparison uses the first length that takes long enough to measure.
         """
 
         def seconds(length: int) -> float:
@@ -190,16 +202,17 @@ class VerifierConformance:
             times = (seconds(length) for length in _PATTERN_LENGTHS)
             return next(
                 (
-                    long_s <= _GROWTH_MAX * short_s
+                    long_s <= _MAX_GROWTH * short_s
                     for short_s, long_s in pairwise(times)
-                    if long_s > _SECONDS_MIN
+                    if long_s > _MIN_MEASURABLE_S
                 ),
                 True,
             )
 
         return any(is_linear() for _ in range(3))
 
-    def test_every_verdict_names_who_decided_and_what_it_cost(self) -> None:
+    def test_verdict_reports_verifier_and_cost(self) -> None:
+        """Check that every verdict names its verifier and has a non-negative cost."""
         for output in ("Paris has 2,100,000 people.", "", None):
             verdict = self.ask(output)
             assert verdict.verifier, f"{output!r}: no verdict"
@@ -209,12 +222,14 @@ class VerifierConformance:
                 f"{output!r}: {verdict.cost}"
             )
 
-    def test_an_empty_output_never_passes(self) -> None:
+    def test_empty_output_never_passes(self) -> None:
+        """Check that a strict verifier passes no empty output."""
         if self.strict:
             passed = [output for output in empty_outputs() if self.ask(output).passed]
             assert not passed, f"passes {passed!r}"
 
-    def test_the_same_request_gets_the_same_verdict(self) -> None:
+    def test_verdict_is_deterministic(self) -> None:
+        """Check that a deterministic verifier returns the same verdict for the same request."""
         if not self.deterministic:
             return
         verifier, outputs = (
@@ -225,12 +240,15 @@ class VerifierConformance:
             first, again = (
                 asyncio.run(verifier.verify(self.request_for(output))) for _ in range(2)
             )
-            assert _judgement(first) == _judgement(again), f"{output!r}: {first} and then {again}"
-            assert _judgement(first) == _judgement(self.ask(output)), (
-                f"{output!r}: another instance judges differently"
+            assert _reproducible_fields(first) == _reproducible_fields(again), (
+                f"{output!r}: the verdict changed from {first} to {again}"
+            )
+            assert _reproducible_fields(first) == _reproducible_fields(self.ask(output)), (
+                f"{output!r}: another instance of the verifier returned a different verdict"
             )
 
-    def test_verdicts_at_the_same_time_do_not_mix(self) -> None:
+    def test_concurrent_requests_are_independent(self) -> None:
+        """Check that concurrent requests get the same verdicts as sequential ones."""
         if not self.deterministic:
             return
         verifier, outputs = (
@@ -243,10 +261,11 @@ class VerifierConformance:
                 *(verifier.verify(self.request_for(output)) for output in outputs)
             )
 
-        alone = [_judgement(self.ask(output)) for output in outputs]
-        assert [_judgement(verdict) for verdict in asyncio.run(together())] == alone
+        alone = [_reproducible_fields(self.ask(output)) for output in outputs]
+        assert [_reproducible_fields(verdict) for verdict in asyncio.run(together())] == alone
 
-    def test_the_request_is_left_as_it_was(self) -> None:
+    def test_request_is_not_modified(self) -> None:
+        """Check that the verifier does not modify the request."""
         request = self.request_for(
             {"city": "Paris", "facts": ["2,100,000 people", {"river": "Seine"}]}
         )
@@ -254,25 +273,28 @@ class VerifierConformance:
         asyncio.run(self.verifier().verify(request))
         assert (request.output, request.task, request.history, request.attempt) == kept
 
-    def test_two_of_a_kind_have_the_same_identity(self) -> None:
+    def test_identity_is_stable(self) -> None:
+        """Check that equally configured verifiers have the same single-line identity."""
         first, second = self.verifier(), self.verifier()
         assert first.identity == second.identity, (
-            "the identity is part of the fingerprint: it must not change by itself"
+            "the identity must be the same for equal verifiers, because it is part of the "
+            "pipeline's fingerprint"
         )
         assert first.name == second.name
-        assert first.identity, "an identity must say something"
-        assert "\n" not in first.identity, "an identity is one line"
+        assert first.identity, "the identity must not be empty"
+        assert "\n" not in first.identity, "the identity must be a single line"
         assert "0x" not in first.identity, (
-            f"{first.identity}: an address in memory changes with every process"
+            f"the identity must not contain a memory address, got {first.identity}"
         )
 
-    def test_it_says_whether_a_model_is_behind_it(self) -> None:
+    def test_uses_model_returns_bool(self) -> None:
+        """Check that `uses_model` returns a bool for every criticality."""
         answers = [self.verifier().uses_model(criticality) for criticality in Criticality]
         assert all(isinstance(answer, bool) for answer in answers)
 
 
-def _judgement(verdict: VerificationResult) -> tuple[Any, ...]:
-    """What must repeat; not what it cost."""
+def _reproducible_fields(verdict: VerificationResult) -> tuple[Any, ...]:
+    """Return the fields of a verdict that must be reproducible, which excludes its cost."""
     return (
         verdict.kind,
         verdict.error_type,

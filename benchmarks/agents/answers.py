@@ -1,6 +1,7 @@
-"""The answers of a real agent: recorded ones, or those of any OpenAI-compatible server, which are
-banked with their truth before they are used: a run that was killed resumes where it was, and
-another one with the same bank asks for nothing twice.
+"""Answers of a real agent, either recorded or requested from an OpenAI-compatible server.
+
+Each answer from a server is saved with the correct answer in a cache file (the "bank") before it is
+used. An interrupted benchmark therefore resumes without repeating any request.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from benchmarks.agents.scenarios import (
 __all__ = [
     "RECORDED",
     "RECORDED_BY",
-    "AgentGone",
+    "AgentUnavailable",
     "Answer",
     "Answers",
     "Api",
@@ -39,7 +40,7 @@ __all__ = [
 
 RECORDED = Path(__file__).resolve().parents[1] / "data" / "natural_errors.json"
 RECORDED_BY = "smollm2-135m-instruct:4-shot:t0.7"
-# Odd: over the trials every one of 8 recorded answers comes first as often as the others.
+# The stride is odd so that each of the 8 recorded answers comes first equally often.
 _STRIDE = 3
 
 Api = Literal["completions", "chat"]
@@ -47,26 +48,27 @@ _CHAT = (
     "Go on with these examples in exactly their form. Answer with the last answer alone, on one "
     "line.\n\n"
 )
-_TIMEOUT_S = 600.0  # a small machine answers 64 at a time slowly
-# Of the client: an agent that is not there ends the program, it is not an error of the agent's.
+_TIMEOUT_S = 600.0  # A small machine is slow with 64 concurrent requests.
+# Retries by the HTTP client. An unreachable agent stops the benchmark instead of counting as a
+# wrong answer.
 _RETRIES = 4
 _SHOTS, _SHOTS_SEED = 4, 0
-_BEGINNING = b'{"key": ['  # of every line of a bank
+_LINE_PREFIX = b'{"key": ['  # Every line of a bank starts with this.
 
 
-class AgentGone(AgentRaftError):
-    """The agent did not answer; what it answered before is banked."""
+class AgentUnavailable(AgentRaftError):
+    """The agent's server did not respond. Earlier answers are saved in the bank."""
 
 
 class Answer(NamedTuple):
-    """One answer to an item, and whether it is right."""
+    """An agent's answer to a request, and whether it is correct."""
 
     output: str
     is_right: bool
 
 
 class Answers(Protocol):
-    """Attempt `sample` of trial `trial` at an item; the same one whenever it is asked for."""
+    """A source of agent answers that returns the same answer for the same trial and attempt."""
 
     takes_hints: bool
 
@@ -76,12 +78,12 @@ class Answers(Protocol):
 
 
 class Recorded:
-    """A file of recorded answers, ``{family: [[request, gold, [answer, ...], [right, ...]],
-    ...]}``, replayed.
+    """Agent answers replayed from a file.
 
-    Half of the requests of every family are for the fit, half for the trials. Attempt a of trial t
-    gets answer 3t + a, counted round; hints change nothing. Trials share requests: the number of
-    different answers is the size of the evidence.
+    The format is `{family: [[request, gold, [answer, ...], [right, ...]], ...]}`. Half of each
+    family's requests are used for calibration and half for the trials. Attempt `a` of trial `t`
+    gets answer `3t + a`, modulo the number of answers, and hints have no effect. Trials share
+    requests, so the effective sample size is the number of distinct answers.
     """
 
     takes_hints = False
@@ -104,21 +106,22 @@ class Recorded:
         }
 
     def source(self, key: str, part: str) -> Source:
-        """The items of a part, drawn by the chance of `key`."""
+        """Return a source that draws the items of one data split, seeded by `key`."""
         return RecordedSource(random.Random(key), self._items[part])
 
     async def get(
         self, family: Family, item: Item, sample: int, hint: str | None = None, trial: int = 0
     ) -> Answer:
-        """Raises KeyError for a request that nobody recorded an answer to."""
+        """Return a recorded answer, or raise KeyError if the request was not recorded."""
         outputs = self._outputs[family.name, item.request]
         output = outputs[(_STRIDE * trial + sample) % len(outputs)]
         return Answer(output, is_right(item, output))
 
 
 class Served(NamedTuple):
-    """An agent behind an OpenAI-compatible server, and the bank of its answers, which one process
-    at a time may add to.
+    """The settings of an agent on an OpenAI-compatible server, and the path of its answer cache.
+
+    Only one process at a time may write to the cache.
     """
 
     url: str
@@ -129,18 +132,19 @@ class Served(NamedTuple):
 
     @property
     def generator(self) -> str:
-        """Under which name its answers are banked: another prompt style or temperature is another
-        generator.
-        """
+        """The cache key of the agent, which includes its model, prompt style and temperature."""
         return f"{self.model}:4-shot:t{self.temperature:g}{':chat' if self.api == 'chat' else ''}"
 
 
 class Banked:
-    """The answers of a served agent. The key is that of OPENAI_API_KEY, where the server wants one.
-    `close` leaves the bank to others.
+    """Agent answers requested from a server and cached in a JSONL file (the "bank").
 
-    The bank is a file with one answer a line. Raises VerifierUnavailable without the package
-    openai, InvalidConfig for a bank that another process writes to or that is none.
+    The API key, if the server needs one, is read from OPENAI_API_KEY. The file is locked until
+    `close` is called.
+
+    Raises:
+        VerifierUnavailable: The `openai` package is not installed.
+        InvalidConfig: The file is locked by another process or is not a bank.
     """
 
     takes_hints = True
@@ -150,28 +154,34 @@ class Banked:
             import openai  # noqa: PLC0415 - an extra
         except ImportError:
             raise VerifierUnavailable(
-                "an agent behind a server needs the client: pip install 'agentraft-ray[openai]'"
+                "--url requires the OpenAI client. Run: pip install 'agentraft-ray[openai]'"
             ) from None
         self._served = served
         key = os.environ.get("OPENAI_API_KEY") or "none"
         self._client: Any = openai.AsyncOpenAI(
             base_url=served.url, api_key=key, max_retries=_RETRIES, timeout=_TIMEOUT_S
         )
-        self._bank = _opened(served.bank)  # until `close`, or as long as the process lives
+        self._bank = _open_locked(served.bank)  # Locked until `close` or process exit.
         self._known = {
-            tuple(one["key"]): str(one["output"]) for one in _lines(self._bank, served.bank)
+            tuple(one["key"]): str(one["output"]) for one in _read_cache(self._bank, served.bank)
         }
         self._open: dict[tuple[str, str, int], asyncio.Future[str]] = {}
 
     async def close(self) -> None:
-        """Close the agent and the bank."""
+        """Close the HTTP client and the cache file."""
         self._bank.close()
         await self._client.close()
 
     async def get(
         self, family: Family, item: Item, sample: int, hint: str | None = None, trial: int = 0
     ) -> Answer:
-        """Raises AgentGone. A hint becomes a note before the request."""
+        """Return the agent's answer, from the cache if possible.
+
+        A hint is added as a note before the request.
+
+        Raises:
+            AgentUnavailable: The server did not respond.
+        """
         hinted = (
             item
             if hint is None
@@ -211,16 +221,16 @@ class Banked:
                     messages=[{"role": "user", "content": _CHAT + prompt}], **shared
                 )
                 text = (found.choices[0].message.content or "").strip()
-        except Exception as problem:  # a foreign server may fail in any way
-            raise AgentGone(
-                f"the agent does not answer ({type(problem).__name__}: {problem}); repeat the "
-                "command later to resume"
+        except Exception as problem:  # A third-party server can fail in any way.
+            raise AgentUnavailable(
+                f"the agent did not respond ({type(problem).__name__}: {problem}). Run the "
+                "command again to resume."
             ) from problem
         return str(text.split("\n", 1)[0].strip())
 
 
-def _opened(path: Path) -> IO[bytes]:
-    """The bank, open for this process alone."""
+def _open_locked(path: Path) -> IO[bytes]:
+    """Open the cache file with an exclusive lock."""
     path.parent.mkdir(parents=True, exist_ok=True)
     file = path.open("a+b")
     try:
@@ -228,21 +238,21 @@ def _opened(path: Path) -> IO[bytes]:
     except BlockingIOError:
         file.close()
         raise InvalidConfig(
-            f"another process adds to {path} now; wait for it, or name another bank"
+            f"{path} is locked by another process. Wait for it to finish, or pass another --bank."
         ) from None
     return file
 
 
-def _lines(bank: IO[bytes], path: Path) -> list[dict[str, Any]]:
-    """What was banked. A last line that a killed process left half-written is cut off."""
+def _read_cache(bank: IO[bytes], path: Path) -> list[dict[str, Any]]:
+    """Return the cached answers, and truncate a last line that a crash left incomplete."""
     bank.seek(0)
     content = bank.read()
     whole = content.rfind(b"\n") + 1
     lines = content[:whole].splitlines()
-    if not all(line.startswith(_BEGINNING) for line in lines) or not content[whole:].startswith(
-        _BEGINNING[: len(content) - whole]
+    if not all(line.startswith(_LINE_PREFIX) for line in lines) or not content[whole:].startswith(
+        _LINE_PREFIX[: len(content) - whole]
     ):
         bank.close()
-        raise InvalidConfig(f"{path} is no bank of answers; name another file")
+        raise InvalidConfig(f"{path} is not a file of cached answers. Pass another --bank.")
     bank.truncate(whole)
     return [json.loads(line) for line in lines]

@@ -1,5 +1,6 @@
-"""`python -m benchmarks faults agents`: a small real agent alone, and under layers of growing
-strength; an exact oracle judges.
+"""`python -m benchmarks faults agents`: a small real agent under increasingly strict checks.
+
+An exact oracle decides whether each final output is correct.
 """
 
 from __future__ import annotations
@@ -34,18 +35,17 @@ from benchmarks.terminal import heading, progress_on, share, table, wilson
 __all__ = ["main"]
 
 _TRIALS, _QUICK_TRIALS = 96, 12
-_RETRIES, _RETRIES_MAX = 2, 7  # there are eight recorded answers to a request
+_RETRIES, _MAX_RETRIES = 2, 7  # Each request has eight recorded answers.
 _DIFFERS, _NOT_MEASURED, _STOPPED = 1, 2, 130
 _WORKERS = 2
-_ABOUT = """\
-A real agent in place of the simulated ones. It answers the steps of three scenarios,
-real verifiers judge, the protocol retries, and an exact oracle says what was shipped.
-Cases and first answers are the same under every layer.
-
-By itself the program replays 2,400 recorded answers of a model of 135M. With --url
-the agent is any model of an OpenAI-compatible server and answers new requests. Every
-answer is banked: a run with the same bank resumes.
-"""
+_ABOUT = (
+    "Run three scenarios with a real agent instead of a simulated one. Real verifiers\ncheck each "
+    "answer, rejected steps are retried, and an exact oracle scores the final\noutput. Every "
+    "verification layer gets the same cases and first answers.\n\nBy default, 2,400 recorded "
+    "answers of a 135M-parameter model are replayed. With --url,\nany model on an "
+    "OpenAI-compatible server answers new requests. Its answers are cached\nin the --bank file, "
+    "so an interrupted benchmark can resume.\n"
+)
 _EXAMPLES = """\
 examples:
   python -m benchmarks faults agents                    recorded answers, seconds
@@ -55,11 +55,13 @@ examples:
 """
 
 
-def main(words: Sequence[str]) -> int:
-    """The program; 1 when a cluster came to something else than this process, 2 when something that
-    a layer needs is not there.
+def main(arguments: Sequence[str]) -> int:
+    """Run the benchmark and return its exit code.
+
+    The code is 1 if the cluster's results differ from the in-process results, and 2 if a
+    requirement is missing.
     """
-    options = _parser().parse_args(words)
+    options = _parser().parse_args(arguments)
     try:
         _check(options)
         return _run(options)
@@ -82,32 +84,33 @@ def _parser() -> argparse.ArgumentParser:
         "--scenario",
         action="append",
         choices=SCENARIOS,
-        help="only this one; may be given several times",
+        help="run only this scenario (repeatable)",
     )
     parser.add_argument(
-        "--layer", action="append", choices=LAYERS, help="only this one; may be given several times"
+        "--layer",
+        action="append",
+        choices=LAYERS,
+        help="run only this verification layer (repeatable)",
     )
     parser.add_argument(
         "--trials",
         type=int,
         default=_TRIALS,
-        help=f"of each scenario under each layer (default {_TRIALS})",
+        help=f"trials per scenario and layer (default {_TRIALS})",
     )
+    parser.add_argument("--quick", action="store_true", help=f"run only {_QUICK_TRIALS} trials")
     parser.add_argument(
-        "--quick", action="store_true", help=f"{_QUICK_TRIALS} trials, for a first look"
+        "--retries", type=int, default=_RETRIES, help=f"retries per step (default {_RETRIES})"
     )
-    parser.add_argument(
-        "--retries", type=int, default=_RETRIES, help=f"of a step (default {_RETRIES})"
-    )
-    parser.add_argument("--seed", type=int, default=0, help="of the cases (default 0)")
+    parser.add_argument("--seed", type=int, default=0, help="random seed for the cases (default 0)")
     parser.add_argument(
         "--cluster",
         action="store_true",
-        help="run all trials on a live cluster, too: each must end as it does here",
+        help="also run all trials on a cluster, and check that the results match",
     )
     parser.add_argument(
         "--url",
-        help="of an OpenAI-compatible server, which is the agent; its key is in OPENAI_API_KEY",
+        help="URL of an OpenAI-compatible server; the key is read from OPENAI_API_KEY",
     )
     parser.add_argument(
         "--model", default="smollm2-135m", help="name of the model at --url (default smollm2-135m)"
@@ -116,24 +119,23 @@ def _parser() -> argparse.ArgumentParser:
         "--api",
         choices=("completions", "chat"),
         default="completions",
-        help="how it is asked (default completions)",
+        help="API to call (default completions)",
     )
     parser.add_argument(
-        "--temperature", type=float, default=0.7, help="of its sampling (default 0.7)"
+        "--temperature", type=float, default=0.7, help="sampling temperature (default 0.7)"
     )
-    parser.add_argument(
-        "--bank", type=Path, help="the bank (JSONL) of its answers; new ones are added"
-    )
-    parser.add_argument("--json", type=Path, help="write the figures there")
+    parser.add_argument("--bank", type=Path, help="JSONL file that caches the agent's answers")
+    parser.add_argument("--json", type=Path, help="write the results to this file")
     return parser
 
 
 def _check(options: argparse.Namespace) -> None:
     check_count("--trials", options.trials, 1, 1_000_000)
-    check_count("--retries", options.retries, 0, _RETRIES_MAX)
+    check_count("--retries", options.retries, 0, _MAX_RETRIES)
     if options.url and (options.bank is None or options.bank.suffix == ".gz"):
         raise InvalidConfig(
-            "name the bank (JSONL) that the agent's answers go to: --bank FILE.jsonl"
+            "--url requires an uncompressed file to cache the agent's answers. Pass --bank "
+            "FILE.jsonl."
         )
 
 
@@ -146,19 +148,19 @@ def _run(options: argparse.Namespace) -> int:
     )
     stages = [Stage(name, options.seed, served) for name in options.scenario or SCENARIOS]
     names = [name for name in LAYERS if name in (options.layer or LAYERS)]
-    here, layers = asyncio.run(_here(stages, names, trials, options))
+    in_process, layers = asyncio.run(_in_process(stages, names, trials, options))
     live: dict[tuple[str, str], list[Ended]] = {}
     if options.cluster:
         with tempfile.TemporaryDirectory(prefix="agents-", ignore_cleanup_errors=True) as directory:
             live = _on_cluster(directory, layers, trials, options.retries)
     differing = {
-        place: sum(one != other for one, other in zip(ended, here[place], strict=True))
-        for place, ended in live.items()
+        key: sum(one != other for one, other in zip(ended, in_process[key], strict=True))
+        for key, ended in live.items()
     }
-    _print(stages, here, layers, trials, differing)
+    _print(stages, in_process, layers, trials, differing)
     if options.json:
-        options.json.write_bytes(_json(stages, here, differing, options))
-        print(f"figures: {options.json}")
+        options.json.write_bytes(_json(stages, in_process, differing, options))
+        print(f"results: {options.json}")
     return _DIFFERS if any(differing.values()) else 0
 
 
@@ -166,7 +168,8 @@ def _on_cluster(
     directory: str, layers: Sequence[tuple[Stage, Layer]], trials: int, retries: int
 ) -> dict[tuple[str, str], list[Ended]]:
     found: dict[tuple[str, str], list[Ended]] = {}
-    workers = 1 if any(stage.served for stage, _ in layers) else _WORKERS  # a bank has one writer
+    # Only one process may write to the answer cache.
+    workers = 1 if any(stage.served for stage, _ in layers) else _WORKERS
     with launched(directory, workers=workers) as cluster:
         for stage, layer in layers:
             with progress_on(f"{stage.name}, {layer.name}, on the cluster") as progress:
@@ -177,10 +180,10 @@ def _on_cluster(
     return found
 
 
-async def _here(
+async def _in_process(
     stages: Sequence[Stage], names: Sequence[str], trials: int, options: argparse.Namespace
 ) -> tuple[dict[tuple[str, str], list[Ended]], list[tuple[Stage, Layer]]]:
-    """Every layer on every scenario in this process, and the layers as they were."""
+    """Run every scenario under every layer in this process. Return the results and the layers."""
     found: dict[tuple[str, str], list[Ended]] = {}
     layers: list[tuple[Stage, Layer]] = []
     for stage in stages:
@@ -204,20 +207,20 @@ def _shares(trials: Sequence[Ended]) -> dict[str, Any]:
 
 def _print(
     stages: Sequence[Stage],
-    here: dict[tuple[str, str], list[Ended]],
+    in_process: dict[tuple[str, str], list[Ended]],
     layers: Sequence[tuple[Stage, Layer]],
     trials: int,
     differing: dict[tuple[str, str], int],
 ) -> None:
     print(f"agent: {stages[0].generator}\n{trials:,} trials of each scenario under each layer")
     print(
-        "right = exactly the right thing was shipped; wrong = something else was;\nstopped = "
-        "nothing was shipped"
+        "right = the correct output was delivered; wrong = another output was delivered;\nstopped "
+        "= nothing was delivered"
     )
     for stage in stages:
         rows = [
             (LAYERS[name], *(share(one) for one in _shares(ended).values()))
-            for (where, name), ended in here.items()
+            for (where, name), ended in in_process.items()
             if where == stage.name
         ]
         print(
@@ -226,19 +229,19 @@ def _print(
         )
         refused = [layer.refused for where, layer in layers if where is stage and layer.refused]
         if refused:
-            print(f"the gate leaves to people: {', '.join(refused[0])}")
+            print(f"the gate sends to human review: {', '.join(refused[0])}")
     for (where, name), count in differing.items():
-        how = f"{count} TRIALS ENDED OTHERWISE" if count else "every trial ended the same"
+        how = f"{count} TRIALS ENDED DIFFERENTLY" if count else "every trial ended the same"
         print(f"on the cluster, {where}, {LAYERS[name]}: {how}")
 
 
 def _json(
     stages: Sequence[Stage],
-    here: dict[tuple[str, str], list[Ended]],
+    in_process: dict[tuple[str, str], list[Ended]],
     differing: dict[tuple[str, str], int],
     options: argparse.Namespace,
 ) -> bytes:
-    def figures(place: tuple[str, str], trials: Sequence[Ended]) -> dict[str, Any]:
+    def metrics(key: tuple[str, str], trials: Sequence[Ended]) -> dict[str, Any]:
         sums = {
             "parked": sum(one.is_parked for one in trials),
             "steps": sum(one.steps for one in trials),
@@ -247,7 +250,7 @@ def _json(
             **_shares(trials),
             **sums,
             "attempts": sum(one.attempts for one in trials),
-            "differing": differing.get(place),
+            "differing": differing.get(key),
         }
 
     document = {
@@ -257,8 +260,8 @@ def _json(
         "settings": {"retries": options.retries, "seed": options.seed},
         "scenarios": {
             stage.name: {
-                name: figures((where, name), ended)
-                for (where, name), ended in here.items()
+                name: metrics((where, name), ended)
+                for (where, name), ended in in_process.items()
                 if where == stage.name
             }
             for stage in stages

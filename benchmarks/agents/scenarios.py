@@ -1,8 +1,7 @@
-"""What a real agent is tried on: families of requests with one right answer each, in chains with
-exact tools. Pure and seeded; no model.
+"""Scenarios for a real agent: chains of exact tools and requests with one correct answer.
 
-The oracle is one rule for all of them: what was shipped equals what the same steps ship when the
-agent answers right everywhere.
+The scenarios are pure, seeded and need no model. A final output is correct if it equals the output
+that the same steps produce when the agent answers every request correctly.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ __all__ = [
     "Scenario",
     "Source",
     "Sources",
-    "ToolRefused",
+    "ToolInputError",
     "fields_of",
     "generated",
     "is_right",
@@ -45,8 +44,9 @@ Form = Literal["text", "json", "pairs"]
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """Names that requests are made of. Pools share none, so that examples, recorded and new
-    requests differ.
+    """The vocabulary for generated requests.
+
+    Pools are disjoint, so few-shot examples, recorded requests and new requests all differ.
     """
 
     name: str
@@ -92,7 +92,7 @@ PLAIN = _pool(
 
 
 class Draw:
-    """The source of chance of one item: a seeded generator and the names of one pool."""
+    """A seeded random generator together with the vocabulary that it draws from."""
 
     def __init__(self, rng: random.Random, pool: Pool) -> None:
         self.rng = rng
@@ -105,17 +105,17 @@ class Draw:
         return self.rng.choice(options)
 
     def some(self, options: tuple[str, ...], count: int) -> list[str]:
-        """`count` different ones."""
+        """Return `count` distinct random options."""
         return self.rng.sample(options, count)
 
     def numbers(self, low: int, high: int, count: int) -> list[int]:
-        """`count` different ones."""
+        """Return `count` distinct random integers from `low` to `high`, inclusive."""
         return self.rng.sample(range(low, high + 1), count)
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """One request and its right answer. `form` says how answers are compared with it."""
+    """A request and its correct answer. `form` selects how answers are compared."""
 
     request: str
     gold: str
@@ -124,7 +124,7 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """A kind of requests. `max_tokens` = the longest answer that an agent is given room for."""
+    """A type of request. `max_tokens` limits the length of the agent's answer."""
 
     name: str
     goal: str
@@ -133,9 +133,7 @@ class Family:
     form: Form = "text"
 
     def items(self, seed: int, pool: Pool, count: int) -> list[Item]:
-        """`count` items with different requests where there are so many, the same for the same
-        seed.
-        """
+        """Return up to `count` items with distinct requests, determined by `seed`."""
         draw = Draw(random.Random(f"{self.name}:{pool.name}:{seed}"), pool)
         found: dict[str, Item] = {}
         for _ in range(count * 20):
@@ -146,16 +144,14 @@ class Family:
         return list(found.values())
 
     def prompt(self, item: Item, shots: list[Item]) -> str:
-        """The few-shot prompt that a small base model continues; the answer ends at the first line
-        break.
-        """
+        """Return the few-shot prompt for a base model, whose answer ends at the first newline."""
         return "\n\n".join([*(f"{shot.request} {shot.gold}" for shot in shots), item.request])
 
 
 def is_right(item: Item, output: str) -> bool:
-    """Whether `output` is exactly the right answer.
+    r"""Return whether `output` is exactly the correct answer.
 
-    >>> is_right(Item("Numbers: 3 and 8\\nLarger:", "8"), "3")
+    >>> is_right(Item("Numbers: 3 and 8\nLarger:", "8"), "3")
     False
     """
     answer, gold = output.strip(), item.gold.strip()
@@ -172,7 +168,7 @@ def is_right(item: Item, output: str) -> bool:
 
 
 def _same(found: Any, wanted: Any) -> bool:
-    """Equal as JSON has it: 1.0 is 1, but true is not, though it is in Python."""
+    """Compare two values by JSON rules: 1.0 equals 1 but, unlike in Python, true does not."""
     if isinstance(found, dict) and isinstance(wanted, dict):
         return found.keys() == wanted.keys() and all(
             _same(found[key], wanted[key]) for key in wanted
@@ -181,7 +177,7 @@ def _same(found: Any, wanted: Any) -> bool:
 
 
 def fields_of(text: str) -> dict[str, str] | None:
-    """The fields of ``a=1; b=2``; None for anything else.
+    """Parse text of the form `a=1; b=2`, or return None if it has another form.
 
     >>> fields_of("name=Ana; item=12"), fields_of("Ana")
     ({'name': 'Ana', 'item': '12'}, None)
@@ -195,7 +191,7 @@ def fields_of(text: str) -> dict[str, str] | None:
     return found
 
 
-# --- the families ---
+# --- Request families ---
 
 _DAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 
@@ -288,15 +284,15 @@ SCENARIOS = ("back-office", "calendar", "trap")
 
 
 class Source(Draw):
-    """The chance of one case; makes fresh items."""
+    """A random generator of new items for one case."""
 
     def item(self, family: str) -> Item:
-        """An item of a family; in one case no two are the same as long as there are others."""
+        """Return an item of a family, avoiding repeats within a case where possible."""
         return FAMILIES[family].make(self)
 
 
 class RecordedSource(Source):
-    """Takes items that answers were recorded to, by family."""
+    """A source that draws only items with recorded answers."""
 
     def __init__(self, rng: random.Random, items: Mapping[str, Sequence[Item]]) -> None:
         super().__init__(rng, PLAIN)
@@ -312,31 +308,33 @@ class RecordedSource(Source):
 
 
 Sources = Callable[[str, str], Source]
-"""The source of a case, by its key and the part ("fit" or "trial") that it belongs to; parts share
-no items.
+"""A function that returns the source for a case, given its key and its split ("fit" or "trial").
+
+The two splits share no items.
 """
 
 
 def generated(key: str, part: str) -> Source:  # noqa: ARG001 - keys of parts differ
-    """Fresh items for every case."""
+    """Return a source that generates new items for a case."""
     return Source(random.Random(key), TEST)
 
 
 Case = Mapping[str, Any]
-"""What one trial is about, golds included: the steps see of it what their items and tools show."""
+"""The data of one trial, including the correct answers, which the agent does not see."""
 
 Outputs = Mapping[str, Any]
-"""The outputs of the steps before, by name."""
+"""The outputs of the earlier steps, by name."""
 
 
-class ToolRefused(ValueError):
-    """A tool that cannot do what it was told: nothing is shipped, also where nobody verifies."""
+class ToolInputError(ValueError):
+    """A tool rejected its input. The run then delivers nothing, even without verifiers."""
 
 
 @dataclass(frozen=True)
 class AgentStep:
-    """A step that the agent answers: memoryless, from one request. `item` has the exact answer to
-    it, given the outputs before.
+    """A step in which the agent answers one request, with no memory of earlier ones.
+
+    `item` returns the request and its correct answer, given the earlier outputs.
     """
 
     name: str
@@ -346,7 +344,7 @@ class AgentStep:
 
 @dataclass(frozen=True)
 class ToolStep:
-    """A step that a program does, exactly. Raises ToolRefused where it cannot."""
+    """A step that runs a deterministic tool, which raises `ToolInputError` for invalid input."""
 
     name: str
     run: Callable[[Case, Outputs], Any]
@@ -354,10 +352,10 @@ class ToolStep:
 
 @dataclass(frozen=True)
 class Scenario:
-    """A chain of steps; the output of the last one is what is shipped.
+    """A chain of steps whose last output is the final result.
 
-    `invariant` judges the answers of the agent besides the checks of their family: what must hold
-    between steps.
+    `invariant` verifies conditions that span steps, in addition to the checks of each request
+    family.
     """
 
     name: str
@@ -367,11 +365,11 @@ class Scenario:
     invariant: Verifier | None = None
 
     def case(self, seed: int, part: str, number: int, sources: Sources) -> Case:
-        """Case `number` of a part ("fit" or "trial") of the cases of a seed."""
+        """Return case `number` of the "fit" or "trial" split for a seed."""
         return self.draw(sources(f"{self.name}:{part}:{seed}:{number}", part))
 
     def truth(self, case: Case) -> dict[str, Any]:
-        """The outputs of all steps when the agent answers right everywhere."""
+        """Return the outputs of all steps when the agent answers every request correctly."""
         outputs: dict[str, Any] = {}
         for step in self.steps:
             outputs[step.name] = (
@@ -382,7 +380,7 @@ class Scenario:
         return outputs
 
     def is_right(self, case: Case, shipped: Any) -> bool:
-        """Whether exactly the right thing was shipped."""
+        """Return whether `shipped` is exactly the correct final output."""
         return bool(shipped == self.truth(case)[self.steps[-1].name])
 
     @property
@@ -390,11 +388,11 @@ class Scenario:
         return tuple(step for step in self.steps if isinstance(step, AgentStep))
 
 
-# A calendar: requests become meetings. No two may overlap, which is checked at every step and by
-# the tool that books.
+# The calendar scenario turns requests into meetings. Every step and the booking tool check that no
+# two meetings overlap.
 
 _MEETINGS = 4
-_DRAWS_MAX = 200  # for a meeting that overlaps no other
+_MAX_DRAWS = 200  # Attempts to draw meetings that do not overlap.
 
 
 class _Call(msgspec.Struct, forbid_unknown_fields=True):
@@ -405,12 +403,12 @@ class _Call(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _read_call(text: str) -> dict[str, Any]:
-    """The call in an answer, as a strict tool reads it. Raises ToolRefused for anything else."""
+    """Parse an answer strictly as a calendar call, or raise `ToolInputError`."""
     try:
         call = msgspec.json.decode(text.encode(), type=_Call)
         _minutes(call.time)
     except (msgspec.MsgspecError, ValueError):
-        raise ToolRefused(f"no call of the calendar: {text[:80]!r}") from None
+        raise ToolInputError(f"not a valid calendar call: {text[:80]!r}") from None
     return {"with": call.who, "day": call.day, "time": call.time, "minutes": call.minutes}
 
 
@@ -421,7 +419,7 @@ def _minutes(clock: str) -> int:
 
 def _draw_meetings(source: Source) -> Case:
     requests: list[Item] = []
-    for _ in range(_DRAWS_MAX):
+    for _ in range(_MAX_DRAWS):
         item = source.item("toolcall")
         if not _clash(json.loads(item.gold), [json.loads(other.gold) for other in requests]):
             requests.append(item)
@@ -439,11 +437,11 @@ def _meeting(number: int) -> AgentStep:
 
 
 def _book(case: Case, outputs: Outputs) -> list[dict[str, Any]]:  # noqa: ARG001 - the port
-    """All meetings in their order; refuses those that overlap."""
+    """Return all meetings in order, or raise `ToolInputError` if two overlap."""
     calls = [_read_call(outputs[f"request-{number}"]) for number in range(_MEETINGS)]
-    for place, call in enumerate(calls):
-        if _clash(call, calls[:place]):
-            raise ToolRefused(f"{call} overlaps a meeting that was booked before")
+    for index, call in enumerate(calls):
+        if _clash(call, calls[:index]):
+            raise ToolInputError(f"{call} overlaps a meeting that was booked before")
     return calls
 
 
@@ -463,7 +461,7 @@ def _no_overlap(request: VerifyInput) -> VerificationResult | bool:
         booked = [
             _read_call(output) for name, output in request.history if name.startswith("request-")
         ]
-    except ToolRefused:
+    except ToolInputError:
         return VerificationResult.fail(
             ErrorType.FORMAT, reasoning="no call of the calendar", is_fact=True
         )
@@ -485,8 +483,8 @@ _CALENDAR = Scenario(
 )
 
 
-# A back office: a message becomes fields, a row of the stock, a call of the calendar, rows in a
-# database, a sentence to the customer.
+# The back-office scenario extracts an order from a message, looks up the stock, schedules a visit,
+# updates a database and writes a confirmation.
 
 _ROWS = 6
 _FIELDS = {"name", "item", "city"}
@@ -511,20 +509,20 @@ def _draw_order(source: Source) -> Case:
 
 
 def _look_up(case: Case, outputs: Outputs) -> dict[str, Any]:
-    """The row of the stock that the fields name: exact, and strict about their form."""
+    """Return the stock row for the extracted fields, which must be well-formed."""
     fields = fields_of(outputs["extract"])
     if fields is None or set(fields) != _FIELDS:
-        raise ToolRefused(f"not the fields of an order: {outputs['extract'][:80]!r}")
+        raise ToolInputError(f"expected the fields of an order, got {outputs['extract'][:80]!r}")
     with _database(case) as database:
         query = "SELECT good, count, visit FROM stock WHERE CAST(item AS TEXT) = ?"
         row = database.execute(query, (fields["item"],)).fetchone()
     if row is None:
-        raise ToolRefused(f"there is no item {fields['item']!r}")
+        raise ToolInputError(f"unknown item {fields['item']!r}")
     return {**fields, "good": row[0], "count": row[1], "visit": row[2]}
 
 
 def _update(case: Case, outputs: Outputs) -> list[list[Any]]:
-    """The database after the order: what is in stock, and which visits are due."""
+    """Apply the order to the database, and return the stock rows and the scheduled visits."""
     order, call = outputs["look-up"], _read_call(outputs["call"])
     with _database(case) as database:
         database.execute("UPDATE stock SET count = 0 WHERE item = ?", (int(order["item"]),))
@@ -556,7 +554,7 @@ def _sentence(outputs: Outputs) -> Item:
 
 @contextmanager
 def _database(case: Case) -> Iterator[sqlite3.Connection]:
-    """The database as it was before the order."""
+    """Open an in-memory database with the stock as it was before the order."""
     database = sqlite3.connect(":memory:")
     try:
         database.execute(
@@ -572,9 +570,11 @@ def _database(case: Case) -> Iterator[sqlite3.Connection]:
         database.close()
 
 
-def _back_office(*, says_so: bool = True) -> Scenario:
-    """The chain; with `says_so` the agent also writes the sentence to the customer, which no file
-    of recorded answers has.
+def _back_office(*, confirms: bool = True) -> Scenario:
+    """Return the back-office scenario.
+
+    With `confirms`, the agent also writes a confirmation to the customer. That step has no recorded
+    answers.
     """
     steps: list[AgentStep | ToolStep] = [
         AgentStep("extract", FAMILIES["extract"], lambda case, outputs: case["message"]),  # noqa: ARG005 - the port
@@ -587,7 +587,7 @@ def _back_office(*, says_so: bool = True) -> Scenario:
         ToolStep("update", _update),
     ]
     title = "Back office: message, fields, row, call, database"
-    if not says_so:
+    if not confirms:
         return Scenario("back-office", title, tuple(steps), _draw_order)
     steps.append(
         AgentStep("confirm", FAMILIES["confirm"], lambda case, outputs: _sentence(outputs))  # noqa: ARG005
@@ -619,10 +619,10 @@ _TRAP_SCENARIO = Scenario(
 )
 
 
-def scenario_of(name: str, *, says_so: bool = True) -> Scenario:
-    """The scenario with this name; `says_so`: the back office also writes to its customer."""
+def scenario_of(name: str, *, confirms: bool = True) -> Scenario:
+    """Return a scenario by name. With `confirms`, the back office also writes to the customer."""
     return {
-        "back-office": _back_office(says_so=says_so),
+        "back-office": _back_office(confirms=confirms),
         "calendar": _CALENDAR,
         "trap": _TRAP_SCENARIO,
     }[name]

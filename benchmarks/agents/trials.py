@@ -1,7 +1,7 @@
-"""The trials of a real agent: a scenario under a layer of verifiers, in this process or on a
-cluster, with the same cases and answers.
+"""Trials of a real agent under a layer of verifiers, in this process or on a cluster.
 
-Every process of a cluster makes the scenario anew from a `Stage`; only plain data travels.
+Both use the same cases and answers. Each cluster process rebuilds the scenario from a `Stage`, so
+only plain data is serialized.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from agentraft_ray.verifier.schema import SchemaVerifier
 from benchmarks.agents.answers import (
     RECORDED,
     RECORDED_BY,
-    AgentGone,
+    AgentUnavailable,
     Answers,
     Banked,
     Recorded,
@@ -70,10 +70,10 @@ __all__ = [
     "runner",
 ]
 
-# Who judges the agent's answers: fixed rules, the library's deterministic checks, a gate that
-# refuses.
+# The layers verify the agent's answers with fixed rules, with the library's deterministic checks,
+# or with those checks plus a gate that sends unreliable request families to a human.
 #
-# Checks know the form of an answer and what it was asked with, never the right answer.
+# The checks know the request and the expected form of the answer, but never the correct answer.
 
 LAYERS: Mapping[str, str] = {
     "none": "no layer",
@@ -81,24 +81,24 @@ LAYERS: Mapping[str, str] = {
     "checks": "checks",
     "gate": "checks, gate",
 }
-"""What each layer is called in a table. Where there are several judges, any of them vetoes."""
+"""The display name of each layer. If a layer has several verifiers, any of them can reject."""
 
 CaseOf = Callable[[Task], Case]
 
 
 class Layer(NamedTuple):
-    """The judges of one layer; answers to families in `refused` go to a person."""
+    """A set of verifiers. Answers to the request families in `refused` go to human review."""
 
     name: str
     refused: tuple[str, ...] = ()
 
-    def judges_of(self, scenario: Scenario) -> dict[str, Verifier]:
-        """By family of questions, who judges the answers."""
+    def verifiers_for(self, scenario: Scenario) -> dict[str, Verifier]:
+        """Return the verifier for each request family."""
         families = {step.family.name for step in scenario.agent_steps}
         if self.name == "rules":
             return dict.fromkeys(families, RulesVerifier())
         more = [scenario.invariant] if scenario.invariant is not None else []
-        gate = [CallableVerifier(_cannot_tell, name="gate")]
+        gate = [CallableVerifier(_abstain, name="gate")]
         return {
             one: QuorumVerifier(
                 [*_checks(one), *more, *(gate if one in self.refused else [])], name="checks"
@@ -108,15 +108,17 @@ class Layer(NamedTuple):
 
 
 class Panel(Verifier):
-    """Judges the agent's steps of a scenario by `judges[family]`; its tools are exact and pass.
+    """A verifier that routes each agent step to the verifier for its request family.
 
-    A judge sees the request that the step answers as ``inputs["request"]`` of the task, and the
-    goal of its family.
+    Tool steps always pass. Each inner verifier sees the step's request as `inputs["request"]` and
+    the family's goal as the task's goal.
     """
 
-    def __init__(self, scenario: Scenario, case_of: CaseOf, judges: Mapping[str, Verifier]) -> None:
+    def __init__(
+        self, scenario: Scenario, case_of: CaseOf, verifiers: Mapping[str, Verifier]
+    ) -> None:
         self._steps = {step.name: step for step in scenario.steps}
-        self._scenario, self._case_of, self._judges = scenario, case_of, dict(judges)
+        self._scenario, self._case_of, self._verifiers = scenario, case_of, dict(verifiers)
 
     @property
     def name(self) -> str:
@@ -124,10 +126,8 @@ class Panel(Verifier):
 
     @property
     def identity(self) -> str:
-        return (
-            f"panel({self._scenario.name}, "
-            f"{', '.join(f'{family}: {one.identity}' for family, one in sorted(self._judges.items()))})"
-        )
+        members = (f"{family}: {one.identity}" for family, one in sorted(self._verifiers.items()))
+        return f"panel({self._scenario.name}, {', '.join(members)})"
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         step = self._steps[request.step.name]
@@ -135,7 +135,7 @@ class Panel(Verifier):
             return VerificationResult.ok(reasoning="done by an exact tool", verifier=self.name)
         item = step.item(self._case_of(request.task), dict(request.history))
         task = Task(step.family.goal, {"request": item.request}, request.task.id)
-        return await ask(self._judges[step.family.name], replace(request, task=task))
+        return await ask(self._verifiers[step.family.name], replace(request, task=task))
 
 
 async def refused_families(
@@ -145,16 +145,18 @@ async def refused_families(
     samples: int,
     alpha: float,
 ) -> tuple[str, ...]:
-    """The families of which more than `alpha` of what the checks let through is wrong, on cases
-    that no trial is made of.
+    """Return the request families in which more than `alpha` of the accepted answers are wrong.
 
-    `answer(step, item, sample)` gives the agent's answers; those to one request are judged once.
+    The rate is measured on cases that the trials do not use. `answer(step, item, sample)` returns
+    the agent's answers, and each distinct request is counted once.
     """
-    judges = Layer("checks").judges_of(scenario)
-    passed: dict[str, list[bool]] = {family: [] for family in judges}
+    verifiers = Layer("checks").verifiers_for(scenario)
+    passed: dict[str, list[bool]] = {family: [] for family in verifiers}
     seen: set[tuple[str, str]] = set()
 
-    async def judged(step: AgentStep, truth: Mapping[str, Any], case: Case, sample: int) -> None:
+    async def verify_sample(
+        step: AgentStep, truth: Mapping[str, Any], case: Case, sample: int
+    ) -> None:
         item, names = step.item(case, truth), [one.name for one in scenario.steps]
         given = await answer(step, item, sample)
         before = [(name, truth[name]) for name in names[: names.index(step.name)]]
@@ -164,17 +166,17 @@ async def refused_families(
             given.output,
             before,
         )
-        if (await ask(judges[step.family.name], request)).kind is not VerdictKind.REJECT:
+        if (await ask(verifiers[step.family.name], request)).kind is not VerdictKind.REJECT:
             passed[step.family.name].append(given.is_right)
 
     for case in cases:
         truth = scenario.truth(case)
         for step in scenario.agent_steps:
-            place = (step.family.name, step.item(case, truth).request)
-            if place not in seen:
-                seen.add(place)
+            key = (step.family.name, step.item(case, truth).request)
+            if key not in seen:
+                seen.add(key)
                 await asyncio.gather(
-                    *(judged(step, truth, case, sample) for sample in range(samples))
+                    *(verify_sample(step, truth, case, sample) for sample in range(samples))
                 )
     return tuple(
         sorted(
@@ -185,12 +187,12 @@ async def refused_families(
     )
 
 
-def _cannot_tell(_: VerifyInput) -> VerificationResult:
+def _abstain(_: VerifyInput) -> VerificationResult:
     return VerificationResult.abstain("too many wrong answers of this family pass the checks")
 
 
-class _Reading(Verifier):
-    """A check that is given the record which an answer of pairs states."""
+class _ParsedFields(Verifier):
+    """A wrapper that parses an `a=1; b=2` answer into a dict before verifying it."""
 
     def __init__(self, inner: Verifier) -> None:
         self._inner = inner
@@ -227,7 +229,7 @@ def _checks(family: str) -> Collection[Verifier]:
             grounded,
             CallableVerifier(_fills_each_once, name="slots"),
         ]
-        return [form, *(map(_Reading, others) if family == "extract" else others)]
+        return [form, *(map(_ParsedFields, others) if family == "extract" else others)]
     if family == "confirm":
         return [RulesVerifier(), grounded, CompletenessVerifier(values=_facts)]
     return [RulesVerifier(), CallableVerifier(_is_given, name="given")]
@@ -238,15 +240,15 @@ def _is_order(request: VerifyInput) -> bool:
 
 
 def _values(request: VerifyInput) -> list[str | int]:
-    """The names, numbers, times and days that the request gives: a record of it has them all."""
-    # Without the labels of the request and of its answer.
+    """Return the names, numbers, times and days in the request, which the answer must contain."""
+    # Strip the labels of the request and of the answer.
     text = request.task.inputs["request"].partition(": ")[2].rpartition("\n")[0]
     found = [one for one in _VALUE.findall(text) if one not in _OPENS_A_SENTENCE]
     return [int(one) if one.isdigit() else one for one in found]
 
 
 def _fills_each_once(request: VerifyInput) -> bool:
-    """Every field holds a value of the request, and none holds that of another one."""
+    """Return whether each field of the answer holds a different value from the request."""
     stated = structured(request.output)
     used = Counter(map(str, stated.values())) if isinstance(stated, dict) else Counter()
     return bool(used) and used <= Counter(map(str, _values(request)))
@@ -257,13 +259,13 @@ def _request(request: VerifyInput) -> list[Any]:
 
 
 def _facts(request: VerifyInput) -> list[str]:
-    """The values in ``key value; key value``, the line of facts of a request."""
+    """Return the values in the request's first line, which has the form `key value; key value`."""
     line = request.task.inputs["request"].splitlines()[0].partition(": ")[2]
     return [fact.strip().partition(" ")[2] for fact in line.split(";")]
 
 
 def _is_given(request: VerifyInput) -> bool:
-    """One word of the request: all that can be said of an answer that is looked up or chosen."""
+    """Return whether the answer is a single word that occurs in the request."""
     words = _words_of(str(request.output))
     return len(words) == 1 and words <= _words_of(request.task.inputs["request"])
 
@@ -272,18 +274,19 @@ def _words_of(text: str) -> set[str]:
     return {word.casefold() for word in re.findall(r"\w+(?:[.:-]\w+)*", text)}
 
 
-_CASES_MAX = 4_096
-_AT_A_TIME = 32  # trials, so about as many verdicts in one batch of a model
-# Rejections in a row that would open a breaker: the trials are to be independent.
+_MAX_CACHED_CASES = 4_096
+_CONCURRENCY = 32  # Concurrent trials, and roughly the batch size of a model.
+# A failure threshold that never opens a breaker, so that trials stay independent.
 _NEVER = 1_000_000_000
 _FIT_CASES, _FIT_SAMPLES = 160, 8
-_WRONG_MAX = 0.05  # of what the checks let through, or the gate refuses the family
+_MAX_ERROR_RATE = 0.05  # A family goes to human review if more of its accepted answers are wrong.
 
 
 @dataclass(frozen=True)
 class Stage:
-    """The trials of one scenario: the same cases and the same first answers in every process.
-    Without `served` they are recorded ones.
+    """The settings from which any process can rebuild a scenario's cases and first answers.
+
+    If `served` is None, recorded answers are used.
     """
 
     name: str
@@ -292,32 +295,32 @@ class Stage:
 
     @property
     def generator(self) -> str:
-        """The agent's name, with how it was asked."""
+        """The name of the agent, including its prompt style and temperature."""
         return RECORDED_BY if self.served is None else self.served.generator
 
     @property
     def answers(self) -> Answers:
-        """The agent's answers, one object a process."""
+        """The source of the agent's answers, shared within a process."""
         return _answers(self.served)
 
     @property
     def scenario(self) -> Scenario:
-        """What the steps do, and what would be right."""
-        return _scenario(self.name, says_so=self.served is not None)
+        """The scenario, with its steps and correct answers."""
+        return _scenario(self.name, confirms=self.served is not None)
 
     @property
     def sources(self) -> Sources:
-        """Where the items of its cases come from. A served agent's bank stays closed: verifiers
-        need cases, too, and it has one writer.
+        """The source of the items for each case.
+
+        This does not open a served agent's answer cache, because verifiers also need cases and only
+        one process may lock the cache.
         """
         answers = self.answers if self.served is None else None
         return answers.source if isinstance(answers, Recorded) else generated
 
     @property
     def pipeline(self) -> Pipeline:
-        """The steps, for `wrap`. One that raises ends its run: an agent that is not there, and a
-        tool that refuses, are asked once.
-        """
+        """The scenario as a pipeline. A step that raises an error is not retried."""
         steps = [
             Step(one.name, self.answer, goal=one.family.goal, max_errors=0)
             if isinstance(one, AgentStep)
@@ -327,15 +330,15 @@ class Stage:
         return Pipeline(steps, name=self.name)
 
     def case(self, number: int) -> Case:
-        """What trial `number` is about."""
+        """Return the case for trial `number`."""
         return _case(self, number)
 
     def case_of(self, task: Task) -> Case:
-        """What the run of a task is about."""
+        """Return the case that a task refers to."""
         return self.case(int(task.inputs["trial"]))
 
     async def answer(self, ctx: StepContext) -> str:
-        """A step of the agent."""
+        """Run an agent step and return the agent's answer."""
         step = self._steps[ctx.step_name]
         assert isinstance(step, AgentStep)
         item = step.item(self.case_of(ctx.task), ctx.outputs)
@@ -347,7 +350,7 @@ class Stage:
         ).output
 
     def use(self, ctx: StepContext) -> Any:
-        """A step of an exact tool."""
+        """Run a tool step and return its output."""
         step = self._steps[ctx.step_name]
         assert not isinstance(step, AgentStep)
         return step.run(self.case_of(ctx.task), ctx.outputs)
@@ -363,17 +366,17 @@ def _answers(served: Served | None) -> Recorded | Banked:
 
 
 @lru_cache
-def _scenario(name: str, *, says_so: bool) -> Scenario:
-    return scenario_of(name, says_so=says_so)
+def _scenario(name: str, *, confirms: bool) -> Scenario:
+    return scenario_of(name, confirms=confirms)
 
 
-@lru_cache(_CASES_MAX)
+@lru_cache(_MAX_CACHED_CASES)
 def _case(stage: Stage, number: int) -> Case:
     return stage.scenario.case(stage.seed, "trial", number, stage.sources)
 
 
 async def close_agent(served: Served | None) -> None:
-    """Leave the agent and its bank to other processes."""
+    """Close the agent's client and release the lock on its answer cache."""
     if served is not None:
         answers = _answers(served)
         _answers.cache_clear()
@@ -382,20 +385,18 @@ async def close_agent(served: Served | None) -> None:
 
 
 class LayerPanel(Panel):
-    """The panel of a layer, which travels as what it is made of: checks do not all fit into a
-    message.
-    """
+    """A `Panel` that is pickled as its stage and layer, because some checks cannot be pickled."""
 
     def __init__(self, stage: Stage, layer: Layer) -> None:
-        super().__init__(stage.scenario, stage.case_of, layer.judges_of(stage.scenario))
-        self._made_of = (stage, layer)
+        super().__init__(stage.scenario, stage.case_of, layer.verifiers_for(stage.scenario))
+        self._arguments = (stage, layer)
 
     def __reduce__(self) -> tuple[type[LayerPanel], tuple[Stage, Layer]]:
-        return LayerPanel, self._made_of
+        return LayerPanel, self._arguments
 
 
 class Ended(NamedTuple):
-    """How a trial ended. `steps` of the agent were begun, with `attempts` answers in all."""
+    """The outcome of a trial, with the number of agent steps started and their total attempts."""
 
     outcome: Outcome
     is_parked: bool = False
@@ -404,7 +405,7 @@ class Ended(NamedTuple):
 
 
 def launched(directory: str, *, workers: int) -> Cluster:
-    """A deployment on this machine, with a data directory of its own."""
+    """Launch a local cluster that stores its data in `directory`."""
     return Cluster.launch(
         name="agents",
         directory=directory,
@@ -419,9 +420,7 @@ Run = Callable[[Task], Awaitable[RunResult]]
 
 
 def runner(stage: Stage, layer: Layer, retries: int, cluster: Cluster | None = None) -> Run:
-    """Return a function that runs a task under a layer: on the engine of `agentraft eval`, or on a
-    cluster.
-    """
+    """Return a function that runs a task under a layer, in an evaluation sandbox or a cluster."""
     where: dict[str, Any] = {"store": "memory"} if cluster is None else {"cluster": cluster}
     panel = RulesVerifier() if layer.name == "none" else LayerPanel(stage, layer)
     coordinator = wrap(
@@ -447,30 +446,32 @@ async def play(
     stage: Stage,
     layer: str,
     trials: int,
-    progress: Callable[[int, int], None] = lambda made, total: None,  # noqa: ARG005
+    progress: Callable[[int, int], None] = lambda finished, total: None,  # noqa: ARG005
 ) -> list[Ended]:
-    """All trials of a layer, in the order of their cases. Raises AgentGone where the agent does not
-    answer.
+    """Run all trials of a layer, and return their results in case order.
+
+    Raises:
+        AgentUnavailable: The agent's server did not respond.
     """
-    room, made = asyncio.Semaphore(_AT_A_TIME), 0
+    slots, finished = asyncio.Semaphore(_CONCURRENCY), 0
 
     async def run(number: int) -> Ended:
-        nonlocal made
-        async with room:
+        nonlocal finished
+        async with slots:
             task = Task(
                 stage.scenario.title, {"trial": number}, id=f"{stage.name}-{layer}-{number}"
             )
             result = await run_task(task)
-        made += 1
-        progress(made, trials)
+        finished += 1
+        progress(finished, trials)
         return _ended(stage, number, result)
 
     return list(await asyncio.gather(*map(run, range(trials))))
 
 
 def _ended(stage: Stage, number: int, result: RunResult) -> Ended:
-    if AgentGone.__name__ in (result.error or ""):
-        raise AgentGone(str(result.error))
+    if AgentUnavailable.__name__ in (result.error or ""):
+        raise AgentUnavailable(str(result.error))
     names = {step.name for step in stage.scenario.agent_steps}
     attempts = [step.attempts for step in result.steps if step.name in names and step.attempts]
     is_right = result.success and stage.scenario.is_right(stage.case(number), result.output)
@@ -485,9 +486,7 @@ def _ended(stage: Stage, number: int, result: RunResult) -> Ended:
 
 
 async def refused_in(stage: Stage) -> tuple[str, ...]:
-    """The families of a scenario that the gate leaves to people, found on cases that no trial is
-    made of.
-    """
+    """Return the request families that need human review, based on the calibration cases."""
     cases = (
         stage.scenario.case(stage.seed, "fit", number, stage.sources)
         for number in range(_FIT_CASES if stage.served is None else 20)
@@ -497,5 +496,5 @@ async def refused_in(stage: Stage) -> tuple[str, ...]:
         return await stage.answers.get(step.family, item, sample)
 
     return await refused_families(
-        stage.scenario, answer, cases, _FIT_SAMPLES if stage.served is None else 4, _WRONG_MAX
+        stage.scenario, answer, cases, _FIT_SAMPLES if stage.served is None else 4, _MAX_ERROR_RATE
     )

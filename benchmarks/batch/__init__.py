@@ -1,1 +1,1 @@
-"""The memory, throughput and repeated calls of a batch, beside plain Ray Data."""
+"""The memory, throughput and repeated calls of a batch, compared with plain Ray Data."""

@@ -1,6 +1,4 @@
-"""`python -m benchmarks batch`: peak memory by size, and throughput and repeated calls beside Ray
-Data.
-"""
+"""`python -m benchmarks batch`: peak memory, throughput and repeated calls of batch jobs."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ from concurrent.futures import ProcessPoolExecutor
 from typing import TypeVar
 
 from benchmarks.batch.trials import OURS, PLAIN, Memory, Timing, measure_memory, measure_timings
-from benchmarks.figures_file import write_figures
+from benchmarks.results_file import write_results
 from benchmarks.terminal import heading, table
 
 __all__ = ["main", "memory_report", "timing_report"]
@@ -50,7 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.only != "memory":
         timings = _in_new_process(measure_timings, rows, options.concurrency, repetitions)
         targets.append(_show(*timing_report(timings)))
-    write_figures({"memory": memory, "timings": timings}, options.json)
+    write_results({"memory": memory, "timings": timings}, options.json)
     return int(not all(targets))
 
 

@@ -1,6 +1,4 @@
-"""The measurements of `python -m benchmarks batch`. Each launches its own cluster with default
-settings.
-"""
+"""Measurements of batch jobs. Each launches its own cluster with default settings."""
 
 from __future__ import annotations
 
@@ -59,12 +57,12 @@ class Timing(msgspec.Struct):
 @contextlib.contextmanager
 def _cluster() -> Iterator[tuple[Cluster, Path]]:
     with (
-        tempfile.TemporaryDirectory(prefix="arb") as place,
-        Cluster.launch(name="batch", directory=Path(place) / "store") as cluster,
+        tempfile.TemporaryDirectory(prefix="arb") as root,
+        Cluster.launch(name="batch", directory=Path(root) / "store") as cluster,
     ):
         context = ray.data.DataContext.get_current()
         context.enable_progress_bars = context.print_on_execution_start = False
-        yield cluster, Path(place)
+        yield cluster, Path(root)
 
 
 def _write_input(folder: Path, rows: int, *, kills_at: int = -1) -> str:
@@ -95,11 +93,12 @@ def _peak_bytes(pid: int | str) -> int:
 
 
 def measure_memory(rows: int, concurrency: int, through: str) -> Memory:
-    """Run a one-step pipeline from Parquet to Parquet. Call this in a new process, whose peak it
-    reads.
+    """Measure the peak memory of a one-step job from Parquet to Parquet.
+
+    Call this in a new process, because it reads the peak of the current process.
     """
     with _cluster() as (cluster, folder):
-        source, began = _write_input(folder, rows), time.monotonic()
+        source, started = _write_input(folder, rows), time.monotonic()
         coordinator = wrap(
             "benchmarks.batch.work:instant", cluster=cluster, verifier=RulesVerifier()
         )
@@ -115,14 +114,14 @@ def measure_memory(rows: int, concurrency: int, through: str) -> Memory:
         else:
             batch.map_dataset(ray.data.read_parquet(source)).write_parquet(str(folder / "out"))
         pid = ray.get(ray_calls.find(names.coordinator(cluster.name, 0)).stats.remote())["pid"]
-        found = Memory(rows, time.monotonic() - began, _peak_bytes("self"), _peak_bytes(pid))
+        found = Memory(rows, time.monotonic() - started, _peak_bytes("self"), _peak_bytes(pid))
         _check_output(folder, rows)
         return found
 
 
 def measure_timings(rows: int, concurrency: int, repetitions: int) -> list[Timing]:
-    """Alternate between both systems on one Ray, and then kill a worker in each."""
-    with _cluster() as (cluster, place):
+    """Time AgentRaft and plain Ray Data alternately, then once each with a killed worker."""
+    with _cluster() as (cluster, root):
         coordinator = wrap("benchmarks.batch.work:paid", cluster=cluster, verifier=RulesVerifier())
 
         def ours(dataset: Any, name: str) -> Any:
@@ -146,12 +145,12 @@ def measure_timings(rows: int, concurrency: int, repetitions: int) -> list[Timin
 
         stages = {PLAIN: plain, OURS: ours}
         for number, (system, stage) in enumerate(stages.items()):
-            _timed(system, stage, place / f"warm-{number}", concurrency, is_killed=False)
+            _timed(system, stage, root / f"warm-{number}", concurrency, is_killed=False)
         jobs = [
             (system, is_killed) for is_killed in [False] * repetitions + [True] for system in stages
         ]
         return [
-            _timed(system, stages[system], place / f"job-{number}", rows, is_killed=kills)
+            _timed(system, stages[system], root / f"job-{number}", rows, is_killed=kills)
             for number, (system, kills) in enumerate(jobs)
         ]
 
@@ -159,12 +158,12 @@ def measure_timings(rows: int, concurrency: int, repetitions: int) -> list[Timin
 def _timed(
     system: str, stage: Callable[[Any, str], Any], folder: Path, rows: int, *, is_killed: bool
 ) -> Timing:
-    source, began = (
+    source, started = (
         _write_input(folder, rows, kills_at=rows // 2 if is_killed else -1),
         time.monotonic(),
     )
     stage(ray.data.read_parquet(source), folder.name).write_parquet(str(folder / "out"))
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started
     _check_output(folder, rows)
     calls = [float(line.split()[0]) for line in (folder / "calls").read_text().splitlines()]
     return Timing(

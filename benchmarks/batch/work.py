@@ -1,4 +1,4 @@
-"""The work that both systems do. Workers import this module."""
+"""The workload that AgentRaft and plain Ray Data both run. Workers import this module."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ STEP_S = 0.2
 
 
 async def paid_call(row: Mapping[str, Any], step: str) -> str:
-    """Record a call and its time in the row's `calls` file, and wait. A row with `kills` ends its
-    process once.
+    """Simulate a paid API call: log it in the row's `calls` file, then sleep.
+
+    A row with `kills` set kills its process once.
     """
     _record(row, step)
     await asyncio.sleep(STEP_S)

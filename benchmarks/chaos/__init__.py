@@ -1,3 +1,4 @@
-"""The chaos proof: processes of a live local cluster are killed, stopped and robbed under load;
-nothing may be lost or done twice.
+"""Chaos tests that kill and pause the processes of a local cluster under load.
+
+No committed work may be lost or repeated.
 """

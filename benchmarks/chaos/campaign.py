@@ -1,20 +1,19 @@
-"""Keeps runs going on a live cluster while the faults of a plan strike. Then audits the logs and
-the tally, without asking the library.
+"""A chaos campaign that injects faults into a busy cluster and then audits the result.
 
-What goes wrong, and in which order, is a function of the seed alone. How far the runs have got when
-a fault strikes depends on the machine, so the same seed gives the same plan, not the same
-interleaving. A fault counts only if it hit work in flight (of a run that had not ended):
+The audit compares the logs with a tally that the steps keep independently of the library. The seed
+determines the faults and their order, but not how they interleave with the runs.
 
-- "worker", "verifier" (SIGKILL): an execution, or a verdict, was in flight in that very process;
-- "coordinator" (SIGKILL): an execution or a verdict for a run of that coordinator was in flight;
-- "store" (SIGKILL of the store actor), "breaker" (SIGKILL), "server" (SIGKILL of the store server),
-  "stall" (SIGSTOP of the store server for longer than the client's time-out of 5 s, then SIGCONT),
-  "flush" (SCRIPT FLUSH): an execution or a verdict was in flight anywhere;
-- "zombie" (SIGSTOP of a coordinator until another one has claimed one of its runs, then SIGCONT):
-  as "coordinator", and such a claim is in the log;
-- "die", "hang", "huge", "unpicklable" (a step dies after its side effect, hangs, returns 10 MB,
-  raises what does not pickle): it happened, as its own note in the tally says; it is work in flight
-  itself.
+A fault is *effective* only if it hits in-flight work of an unfinished run:
+
+- "worker", "verifier" (SIGKILL): an execution or a verdict was in flight in that process.
+- "coordinator" (SIGKILL): an execution or a verdict was in flight for one of its runs.
+- "store", "breaker" (SIGKILL of the actor), "server" (SIGKILL of the store server), "stall"
+  (SIGSTOP of the store server for longer than the client's 5 s timeout, then SIGCONT), "flush"
+  (SCRIPT FLUSH): an execution or a verdict was in flight anywhere.
+- "zombie" (SIGSTOP of a coordinator until another claims one of its runs, then SIGCONT): as for
+  "coordinator", and the claim is in the log.
+- "die", "hang", "huge", "unpicklable" (a step dies after its side effect, hangs, returns 10 MB or
+  raises an unpicklable error): the tally shows that it happened.
 """
 
 from __future__ import annotations
@@ -87,11 +86,10 @@ __all__ = [
     "trouble_of",
 ]
 
-# What must hold, judged from the logs on the server and the outside tally; never from what the
-# library says about itself.
+# The kinds of violation. They are detected from the stored logs and the independent tally, never
+# from the library's own reports.
 #
-# The results that the program received are compared with the logs too: they must not say more than
-# the logs.
+# The results that the client received must also agree with the logs.
 
 KINDS = (
     "lost runs",
@@ -106,13 +104,16 @@ KINDS = (
 
 @dataclass(frozen=True)
 class Case:
-    """All that is known of one run. `records` as they are in the store, oldest first, empty where
-    it has none.
+    """The evidence that the audit has about one run.
 
-    `expected` = the values of its steps as an undisturbed pipeline gives them; `must_fail` = one of
-    its steps returns what no log takes. `head` = the end of its hash chain as the store has it.
-    `seen` = (index, digest of the last stored record) as observed during the campaign. `reported` =
-    the result that the program received, "" for nothing.
+    Attributes:
+        records: The stored records, oldest first. Empty if the run is not in the store.
+        lines: The run's lines in the tally.
+        expected: The value of each step in a run without faults.
+        must_fail: Whether a step returns an output that is too large to store.
+        head: The head of the run's hash chain in the store.
+        seen: The log's length and the digest of its last record, sampled during the campaign.
+        reported: The status that the client received, or "" if it received none.
     """
 
     run: str
@@ -127,15 +128,15 @@ class Case:
 
 
 class Audited(msgspec.Struct):
-    """Counts, and the violations of each kind, which must be empty."""
+    """The totals of an audit, and the violations that it found by kind."""
 
     runs: int = 0
     commits: int = 0
     rejections: int = 0
     rollbacks: int = 0
     executions: int = 0
-    # Of attempts whose outcome was not recorded when something died: allowed, steps run at least
-    # once.
+    # Repeats of attempts whose outcome was lost in a crash. Steps run at least once, so these are
+    # allowed.
     executed_again: int = 0
     verdicts: int = 0
     claims: int = 0
@@ -145,20 +146,20 @@ class Audited(msgspec.Struct):
 
     @property
     def found(self) -> int:
-        """How many violations there are."""
+        """The total number of violations."""
         return sum(map(len, self.violations.values()))
 
 
 def audit(cases: Iterable[Case], total: Audited | None = None) -> Audited:
-    """Judge all these runs, and add what was found to `total`."""
+    """Audit the runs and add the findings to `total`."""
     total = total if total is not None else Audited()
     for case in cases:
-        _Judge(case, total).judge()
+        _Auditor(case, total).judge()
     return total
 
 
 @dataclass
-class _Judge:
+class _Auditor:
     case: Case
     total: Audited
     commits: list[StepCommitted] = field(default_factory=list)
@@ -173,7 +174,7 @@ class _Judge:
         )
         total.verdicts += sum(line.kind == JUDGED for line in case.lines)
         if not case.records:
-            self._violation("lost runs", "it was submitted and is not in the store")
+            self._violation("lost runs", "the run was submitted but is not in the store")
             return
         records = [record for record, _ in case.records]
         self.commits = [record for record in records if isinstance(record, StepCommitted)]
@@ -182,23 +183,19 @@ class _Judge:
         total.rejections += kinds["AttemptRejected"]
         total.rollbacks += kinds["RolledBack"]
         total.claims += kinds["OwnerClaimed"]
-        self._judge_log()
-        self._judge_end(records)
-        self._judge_history()
-        self._judge_verdicts()
-        self._judge_executions(began)
+        self._check_log()
+        self._check_outcome(records)
+        self._check_history()
+        self._check_verdicts()
+        self._check_executions(began)
 
-    def _judge_log(self) -> None:
-        """The fold checks the hash chain, and that each certificate is a passing one and covers
-        exactly its commit.
-        """
+    def _check_log(self) -> None:
+        """Check the hash chain, and that each step has one commit with a valid certificate."""
         try:
             if fold(self.case.run, self.case.records).head != self.case.head:
-                self._violation(
-                    "lost commits", "its hash chain does not end in the head that the store holds"
-                )
+                self._violation("lost commits", "the hash chain does not end at the stored head")
         except AgentRaftError as error:
-            self._violation("lost commits", f"its log does not fold: {error}")
+            self._violation("lost commits", f"the log cannot be replayed: {error}")
         for (step, lineage), times in Counter(
             (one.certificate.step, one.certificate.lineage) for one in self.commits
         ).items():
@@ -208,7 +205,7 @@ class _Judge:
                     f"step {self._name(step)}, lineage {lineage}, was committed {times} times",
                 )
 
-    def _judge_end(self, records: Sequence[Record]) -> None:
+    def _check_outcome(self, records: Sequence[Record]) -> None:
         case, last = self.case, records[-1]
         outcome = (
             last.outcome
@@ -226,49 +223,51 @@ class _Judge:
                 if isinstance(last, RunFinished) and last.error is not None
                 else ""
             )
-            self._violation("lost runs", f"it is {outcome}{why}; it should have {wanted}")
+            self._violation("lost runs", f"the run's outcome is {outcome}{why}, expected {wanted}")
         if case.reported and case.reported != outcome:
             self._violation(
-                "false reports", f"the program received {case.reported!r}; it is {outcome}"
+                "false reports",
+                f"the client received {case.reported!r}, but the logged outcome is {outcome}",
             )
         if not case.reported:
-            self._violation("lost runs", "the program never received its result")
-        self._judge_values(records, whole=outcome == "succeeded")
+            self._violation("lost runs", "the client never received the result")
+        self._check_values(records, whole=outcome == "succeeded")
 
-    def _judge_values(self, records: Sequence[Record], *, whole: bool) -> None:
-        standing: dict[str, StepCommitted] = {}
+    def _check_values(self, records: Sequence[Record], *, whole: bool) -> None:
+        current: dict[str, StepCommitted] = {}
         for record in records:
             if isinstance(record, StepCommitted):
-                standing[self._name(record.certificate.step)] = record
+                current[self._name(record.certificate.step)] = record
             elif isinstance(record, RolledBack):
                 for removed, _ in record.removed:
-                    standing.pop(self._name(removed), None)
-        for step, commit in standing.items():
+                    current.pop(self._name(removed), None)
+        for step, commit in current.items():
             output = decode_output(commit.output.data) if commit.output.data is not None else None
             if output is None or output["value"] != self.case.expected[step]:
                 self._violation(
-                    "wrong outputs", f"step {step} has another output than in an undisturbed run"
+                    "wrong outputs",
+                    f"the output of step {step} differs from that of a run without faults",
                 )
             elif output["draft"]:
                 self._violation(
                     "unverified commits",
-                    f"step {step}: a draft was committed, which the verifier rejects",
+                    f"step {step} committed a draft, which the verifier rejects",
                 )
         if whole:
-            for missing in self.case.expected.keys() - standing.keys():
+            for missing in self.case.expected.keys() - current.keys():
                 self._violation(
-                    "lost commits", f"it has succeeded without a commit of step {missing}"
+                    "lost commits", f"the run succeeded without a commit of step {missing}"
                 )
 
-    def _judge_history(self) -> None:
+    def _check_history(self) -> None:
         for index, last in self.case.seen:
             if index > len(self.case.records) or digest(self.case.records[index - 1][1]) != last:
                 self._violation(
                     "lost commits",
-                    f"its log had {index} records, the last of which is not there any more",
+                    f"record {index} was in the log earlier, but is now missing or changed",
                 )
 
-    def _judge_verdicts(self) -> None:
+    def _check_verdicts(self) -> None:
         passed = {
             (line.step, line.word.partition(":")[2])
             for line in self.case.lines
@@ -279,18 +278,16 @@ class _Judge:
             if commit.output.data is None or digest(commit.output.data) != commit.output.digest:
                 self._violation(
                     "unverified commits",
-                    f"step {step}: its output is not what its certificate covers",
+                    f"the output of step {step} does not match its certificate",
                 )
             elif (step, decode_output(commit.output.data)["value"]) not in passed:
                 self._violation(
                     "unverified commits",
-                    f"step {step} was committed, and no verifier has noted a pass of that output",
+                    f"step {step} was committed, but no verifier recorded a pass for its output",
                 )
 
-    def _judge_executions(self, began: Sequence[Line]) -> None:
-        """An execution that begins after the commit of its step and lineage, or before those of its
-        parents.
-        """
+    def _check_executions(self, began: Sequence[Line]) -> None:
+        """Report executions that started after their own commit or before a parent's commit."""
         committed: dict[tuple[str, int], float] = {}
         first: dict[str, float] = {}
         for commit in self.commits:
@@ -326,23 +323,31 @@ class _Judge:
 KILLED = ("coordinator", "worker", "verifier", "store", "breaker", "server")
 STALLED = ("stall", "zombie")
 KILL_P95_S, STALL_P95_S = 4.4, 3.0
-REDUNDANT_KILL_P95_S = 3.0  # with a second verifier, beside the second coordinator
-MAX_RETRIES = 8  # killed workers and planned troubles use some up; a run must not fail for that
-# A quarter of all first attempts is rejected on purpose; no breaker is to open for it.
+REDUNDANT_KILL_P95_S = 3.0  # The limit with two verifiers and two coordinators.
+MAX_RETRIES = 8  # Injected faults use up retries, which must not fail a run.
+# A quarter of all first attempts are rejected on purpose, which must not open a breaker.
 FAILURE_THRESHOLD = 10_000
 
-# Recoveries that make a p95; with fewer, one slow moment of the machine decides it, so it is shown
-# and not judged.
-_JUDGED_MIN = 50
-_LISTED_MAX = 5
+# With fewer recoveries than this, one slow moment decides the p95, so it is reported but not
+# enforced.
+_MIN_RECOVERIES = 50
+_MAX_LISTED = 5
 _LEASE_TTL_S = 4.0
-_AT_A_TIME = 10
-_STRUCK_SHARE = 0.8  # of the faults; the others are troubles of steps
+_CONCURRENCY = 10
+_STRUCK_SHARE = 0.8  # The share of external faults. The rest are step faults.
 _DECK = {
-    "coordinator": 4, "worker": 4, "verifier": 3, "store": 3, "breaker": 3, "server": 3, "stall": 1, "zombie": 1, "flush": 2,
-}  # fmt: skip
-_TROUBLED = 1 / 8  # of all runs
-_PAUSE_S_MAX = 0.5
+    "coordinator": 4,
+    "worker": 4,
+    "verifier": 3,
+    "store": 3,
+    "breaker": 3,
+    "server": 3,
+    "stall": 1,
+    "zombie": 1,
+    "flush": 2,
+}
+_TROUBLED = 1 / 8  # The share of runs with a step fault.
+_MAX_PAUSE_S = 0.5
 _OVERLAPPING = 0.25
 
 
@@ -350,39 +355,37 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class Findings(msgspec.Struct):
-    """What a campaign did and saw."""
+    """The faults that a campaign injected and the results of its audit."""
 
     seed: int
     faults: int
     strikes: list[Strike] = []
     troubles: dict[str, int] = {}
     audited: Audited = msgspec.field(default_factory=Audited)
-    stuck: list[str] = []  # what did not resume, or did not come back, in time
+    stuck: list[str] = []  # Runs or processes that did not recover in time.
     seconds: float = 0.0
     verifiers: int = 1
 
     @property
     def effective(self) -> int:
-        """Faults that hit work in flight."""
+        """The number of faults that hit in-flight work."""
         return sum(strike.affected > 0 for strike in self.strikes) + sum(self.troubles.values())
 
 
 def faults(seed: int) -> Iterator[Fault]:
-    """The faults that are brought about from outside, for ever: decks of 24 in which every kind has
-    its share, each one shuffled.
-    """
+    """Yield external faults forever, in shuffled rounds of 24 with a fixed share of each kind."""
     rng = random.Random(f"faults {seed}")
     while True:
         deck = [kind for kind, count in _DECK.items() for _ in range(count)]
         rng.shuffle(deck)
         for kind in deck:
             yield Fault(
-                kind, rng.random(), rng.random() * _PAUSE_S_MAX, rng.random() < _OVERLAPPING
+                kind, rng.random(), rng.random() * _MAX_PAUSE_S, rng.random() < _OVERLAPPING
             )
 
 
 def trouble_of(seed: int, number: int) -> tuple[str, str] | None:
-    """Which step of run `number` misbehaves, and how; most runs have none."""
+    """Return the faulty step of run `number` and its fault, or None for most runs."""
     rng = random.Random(f"trouble {seed} {number}")
     if rng.random() >= _TROUBLED:
         return None
@@ -391,13 +394,17 @@ def trouble_of(seed: int, number: int) -> tuple[str, str] | None:
 
 @dataclass
 class Runs:
-    """`trouble` says which step of a run misbehaves, by the run's number. `reported` = the result
-    of each run, `seen` = how long its log was at times, and the digest of the last record then.
+    """The tasks of a campaign and the observations about their runs.
+
+    Attributes:
+        trouble: Returns the faulty step and its fault, given the number of a run.
+        reported: The status that the client received for each run.
+        seen: Samples of each log's length and the digest of its last record.
     """
 
     tally: Path
     trouble: Callable[[int], tuple[str, str] | None]
-    count_min: int
+    min_count: int
     prefix: str = "chaos"
     enough: threading.Event = field(default_factory=threading.Event)
     made: dict[str, tuple[str, str] | None] = field(default_factory=dict)
@@ -409,38 +416,38 @@ class Runs:
         cls,
         directory: Path,
         trouble: Callable[[int], tuple[str, str] | None],
-        count_min: int,
+        min_count: int,
         prefix: str,
     ) -> Self:
-        """Runs whose tally is in `directory`, which is made."""
+        """Create the tally directories under `directory`, and return an empty set of runs."""
         tally = directory / "tally"
         for made in (tally, Path(f"{tally}.marks")):
             made.mkdir(parents=True)
-        return cls(tally, trouble, count_min, prefix)
+        return cls(tally, trouble, min_count, prefix)
 
     def tasks(self) -> Iterator[Task]:
-        """Tasks with ids of their own, until there were enough faults and runs."""
-        while not self.enough.is_set() or len(self.made) < self.count_min:
+        """Yield tasks with unique ids until the campaign has had enough faults and runs."""
+        while not self.enough.is_set() or len(self.made) < self.min_count:
             number = len(self.made)
             run, trouble = f"{self.prefix}-{number:05}", self.trouble(number)
             self.made[run] = trouble
             yield Task(GOAL, inputs_of(self.tally, trouble), run)
 
     def take(self, result: RunResult) -> None:
-        """The program has received the result of a run."""
+        """Record the result that the client received for a run."""
         is_over = result.status in {"succeeded", "failed"}
         self.reported[result.task_id] = (
             result.status if is_over else f"{result.status}: {result.error}"
         )
 
     def live(self) -> set[str]:
-        """The runs in flight."""
-        # Copies: another thread hands out and takes in.
+        """Return the ids of the runs that are in flight."""
+        # Copy the dicts, because another thread modifies them.
         return self.made.copy().keys() - self.reported.copy().keys()
 
 
 class _Campaign:
-    """One cluster and what is done to it. `directory` is its own and empty."""
+    """A cluster and the faults injected into it. `directory` must be empty."""
 
     def __init__(
         self,
@@ -461,21 +468,35 @@ class _Campaign:
         self.found = Findings(seed, count, verifiers=verifiers)
 
     def run(self) -> Findings:
-        """Strike until there were enough faults and runs, and let every run end; the logs are not
-        judged yet.
+        """Inject faults until the targets are reached, then wait for all runs to finish.
+
+        The logs are audited separately.
         """
         started = time.monotonic()
         with Cluster.launch(
-            name="chaos", coordinators=COORDINATORS, workers=WORKERS, worker_cpus=0.5, verifiers=self.found.verifiers,
-            directory=self.server.directory, num_cpus=4, log_to_driver=False,
-            lease_ttl_s=_LEASE_TTL_S, unresponsive_timeout_s=60.0, worker_unresponsive_timeout_s=120.0, max_restarts=1_000_000,
-        ) as cluster:  # fmt: skip
+            name="chaos",
+            coordinators=COORDINATORS,
+            workers=WORKERS,
+            worker_cpus=0.5,
+            verifiers=self.found.verifiers,
+            directory=self.server.directory,
+            num_cpus=4,
+            log_to_driver=False,
+            lease_ttl_s=_LEASE_TTL_S,
+            unresponsive_timeout_s=60.0,
+            worker_unresponsive_timeout_s=120.0,
+            max_restarts=1_000_000,
+        ) as cluster:
             striking = threading.Thread(target=self._strike_all, name="faults", daemon=True)
             striking.start()
             results = cluster.map(
-                "benchmarks.chaos.work:PIPELINE", self.runs.tasks(), max_concurrency=_AT_A_TIME, verifier="benchmarks.chaos.work:JUDGE",
-                max_retries=MAX_RETRIES, failure_threshold=FAILURE_THRESHOLD,
-            )  # fmt: skip
+                "benchmarks.chaos.work:PIPELINE",
+                self.runs.tasks(),
+                max_concurrency=_CONCURRENCY,
+                verifier="benchmarks.chaos.work:JUDGE",
+                max_retries=MAX_RETRIES,
+                failure_threshold=FAILURE_THRESHOLD,
+            )
             for result in results:
                 self.runs.take(result)
             striking.join()
@@ -486,8 +507,10 @@ class _Campaign:
         try:
             asyncio.run(self._striking())
         except Exception as error:  # noqa: BLE001 - a thread has nobody to raise to; the report says it
-            _log.exception("the faults ended early")
-            self.found.stuck.append(f"the faults ended early: {type(error).__name__}: {error}")
+            _log.exception("fault injection stopped early")
+            self.found.stuck.append(
+                f"fault injection stopped early: {type(error).__name__}: {error}"
+            )
         finally:
             self.runs.enough.set()
 
@@ -509,14 +532,15 @@ class _Campaign:
         self._tell(_line(len(self.found.strikes), strike, len(self.runs.reported)))
         if strike.affected and strike.recovery_s is None:
             self.found.stuck.append(
-                f"{strike.kind} ({strike.victim}): none of {strike.affected} affected runs went on"
+                f"{strike.kind} ({strike.victim}): none of the {strike.affected} affected runs "
+                "resumed"
             )
         if not fault.overlaps:
             await striker.settle()
         try:
             for run, (index, last) in watch.lasts(self.runs.live()).items():
                 self.runs.seen[run].append((index, digest(last)))
-        except redis.RedisError:  # the server is away: the next look will do
+        except redis.RedisError:  # The server is unavailable. Sample again after the next fault.
             pass
 
     def _has_enough(self) -> bool:
@@ -533,27 +557,27 @@ class _Campaign:
 def _line(number: int, strike: Strike, ended: int) -> str:
     hit = f"hit {strike.affected} runs" if strike.affected else "hit nothing"
     stalled = f", stopped for {strike.stalled_s:.1f} s" if strike.stalled_s else ""
-    went_on = (
+    resumed = (
         ""
         if not strike.affected
-        else ", never went on"
+        else ", never resumed"
         if strike.recovery_s is None
-        else f", went on after {strike.recovery_s:.2f} s"
+        else f", resumed after {strike.recovery_s:.2f} s"
     )
     return (
-        f"{number:>5} {strike.kind:<12} {strike.victim}: {hit}{stalled}{went_on}; {ended} runs "
+        f"{number:>5} {strike.kind:<12} {strike.victim}: {hit}{stalled}{resumed}; {ended} runs "
         "have ended"
     )
 
 
 async def judge(total: Audited, server: EmbeddedServer, runs: Runs) -> None:
-    """Judge every run by its log, read from the server, which must run, and by the tally."""
+    """Audit every run against its log and the tally. The server must be running."""
     async for case in cases(server.url, runs, read_all(runs.tally)):
         audit([case], total)
 
 
 async def cases(store_url: str, runs: Runs, tally: Iterable[Line]) -> AsyncIterator[Case]:
-    """All that is known of each run, one after the other."""
+    """Yield the audit evidence for each run."""
     lines: dict[str, list[Line]] = defaultdict(list)
     for line in tally:
         lines[line.run].append(line)
@@ -564,9 +588,16 @@ async def cases(store_url: str, runs: Runs, tally: Iterable[Line]) -> AsyncItera
             meta = await store.meta(run)
             records = await logs.records(run)
             yield Case(
-                run, PIPELINE, records, lines[run], expected_values(run), trouble is not None and trouble[1] == "huge",
-                meta.head if meta is not None else b"", runs.seen[run], runs.reported.get(run, ""),
-            )  # fmt: skip
+                run,
+                PIPELINE,
+                records,
+                lines[run],
+                expected_values(run),
+                trouble is not None and trouble[1] == "huge",
+                meta.head if meta is not None else b"",
+                runs.seen[run],
+                runs.reported.get(run, ""),
+            )
     finally:
         await store.close()
 
@@ -580,12 +611,12 @@ def run_campaign(
     verifiers: int,
     tell: Callable[[str], None],
 ) -> Findings:
-    """Bring about `count` effective faults over at least `runs` runs; then judge every log."""
+    """Inject `count` effective faults into at least `runs` runs, then audit every log."""
     campaign = _Campaign(
         directory, count=count, runs=runs, seed=seed, verifiers=verifiers, tell=tell
     )
     found = campaign.run()
-    with campaign.server:  # the cluster was its last user; the audit needs it
+    with campaign.server:  # The server stopped with the cluster, and the audit needs it.
         asyncio.run(judge(found.audited, campaign.server, campaign.runs))
     found.troubles = dict(
         Counter(line.word for line in read_all(campaign.runs.tally) if line.kind == TROUBLE)
@@ -594,7 +625,7 @@ def run_campaign(
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The smallest value that at least `share` of all do not exceed; NaN for none."""
+    """Return the nearest-rank percentile for `share` (0 to 1), or NaN if there are no values."""
     ordered = sorted(values)
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)] if ordered else math.nan
 
@@ -608,11 +639,11 @@ def _recoveries(found: Findings, kinds: Sequence[str]) -> list[float]:
 
 
 def shortfalls(found: Findings) -> list[str]:
-    """What did not hold, each in a line; empty for a campaign that passed."""
+    """Return one line for each failed requirement, or an empty list if the campaign passed."""
     short = [f"{kind}: {len(texts)}" for kind, texts in found.audited.violations.items() if texts]
     short += found.stuck
     if found.effective < found.faults:
-        short.append(f"{found.effective} effective faults; {found.faults} were wanted")
+        short.append(f"expected {found.faults} effective faults, got {found.effective}")
     kill_p95_s = KILL_P95_S if found.verifiers == 1 else REDUNDANT_KILL_P95_S
     for kinds, limit_s, what in (
         (KILLED, kill_p95_s, "a killed process"),
@@ -620,9 +651,10 @@ def shortfalls(found: Findings) -> list[str]:
     ):
         times = _recoveries(found, kinds)
         p95 = percentile(times, 0.95)
-        if len(times) >= _JUDGED_MIN and p95 > limit_s:
+        if len(times) >= _MIN_RECOVERIES and p95 > limit_s:
             short.append(
-                f"p95 from {what} to the next commit is {p95:.2f} s; {limit_s:g} s are allowed"
+                f"p95 from {what} to the next commit is {p95:.2f} s, above the limit of "
+                f"{limit_s:g} s"
             )
     return short
 
@@ -640,7 +672,7 @@ def _row(kind: str, strikes: Sequence[Strike]) -> str:
 
 
 def lines(found: Findings) -> Iterator[str]:
-    """A table of the faults, what the logs and the tally say, and what did not hold."""
+    """Yield the lines of the report: a table of faults, the audit totals and any failures."""
     audited = found.audited
     yield (
         f"faults: {len(found.strikes) + sum(found.troubles.values())}, of which {found.effective} "
@@ -657,7 +689,7 @@ def lines(found: Findings) -> Iterator[str]:
     for kinds, what in ((KILLED, "a killed process"), (STALLED, "the end of a stall")):
         times = _recoveries(found, kinds)
         if times:
-            yield f"from {what} to the next commit of a run that it hit:"
+            yield f"from {what} to the next commit of an affected run:"
             yield f"  p50 {percentile(times, 0.5):.2f} s, p95 {percentile(times, 0.95):.2f} s"
     yield paragraph(
         f"runs: {audited.runs:,}, commits {audited.commits:,}, verdicts {audited.verdicts:,} "
@@ -669,6 +701,6 @@ def lines(found: Findings) -> Iterator[str]:
     )
     for kind, texts in audited.violations.items():
         yield f"  {kind:<20} {len(texts)}"
-        yield from (f"    {text}" for text in texts[:_LISTED_MAX])
+        yield from (f"    {text}" for text in texts[:_MAX_LISTED])
     short = shortfalls(found)
     yield "PASSED" if not short else paragraph("NOT PASSED: " + "; ".join(short), "  ")

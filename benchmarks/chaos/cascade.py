@@ -1,6 +1,8 @@
-"""The plan "cascade": a step of many live runs breaks. Its breaker must open after few attempts,
-probe one at a time, survive the kill of its own actor, leave another pipeline alone, and let every
-run end when the step works again.
+"""The "cascade" chaos plan, in which one step breaks in many concurrent runs.
+
+The step's circuit breaker must open after a few attempts, allow one probe at a time, survive the
+loss of its actor and leave another pipeline unaffected. Every run must finish once the step works
+again.
 """
 
 from __future__ import annotations
@@ -56,26 +58,26 @@ __all__ = [
 CONVERT = "convert"
 CONVERT_S = 0.05
 THRESHOLD, COOLDOWN_S = 5, 1.0
-# So long after the opening every coordinator has heard of it, and what was in flight has come back.
+# Within this time after the breaker opens, all coordinators know it and in-flight attempts end.
 SPREAD_S = 2.0
 
 _NAME = "cascade"
-# Three seconds of attempts: the first run at the broken step must last until two more come and the
-# breaker opens.
+# This allows three seconds of attempts. The first run at the broken step must survive until two
+# more arrive and the breaker opens.
 _MAX_RETRIES = 60
-_STEADY_AT_A_TIME = 20
+_STEADY_CONCURRENCY = 20
 _BEFORE_S = 5.0
 _POLL_S = 0.02
 _WAIT_S = 120.0
 
 
 def expected(run: str) -> str:
-    """The output of a run."""
+    """Return the expected output of a run."""
     return f"published: converted: sources of {run}"
 
 
 def _share(run: str) -> float:
-    """A number in [0, 1) that depends on the run alone."""
+    """Hash a run id to a number in [0, 1)."""
     return int.from_bytes(hashlib.sha256(run.encode()).digest()[:6]) / 2**48
 
 
@@ -99,7 +101,7 @@ async def _publish(ctx: StepContext) -> str:
 
 
 class Judge(Verifier):
-    """Rejects garbage."""
+    """A verifier that rejects outputs starting with "garbage"."""
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.output.startswith("garbage"):
@@ -121,7 +123,11 @@ JUDGE = Judge()
 
 
 class Played(msgspec.Struct):
-    """What was seen. Times are `time.time()`; `lines` = the executions of both middle steps."""
+    """The observations of a cascade test.
+
+    Times are `time.time()` values. `lines` holds the executions of the middle step in both
+    pipelines.
+    """
 
     runs: int
     broken_at: float = 0.0
@@ -132,23 +138,33 @@ class Played(msgspec.Struct):
     finished_at: float = 0.0
     succeeded: int = 0
     failed: list[str] = []
-    wrong: list[str] = []  # runs whose output is not what it must be
-    attempts: dict[str, int] = {}  # run -> attempts of its middle step, as its log says
-    # Began, took, attempts of the middle step, right.
+    wrong: list[str] = []  # Runs with an incorrect output.
+    attempts: dict[str, int] = {}  # Logged attempts of the middle step, by run.
+    # For each run of the healthy pipeline: start time, duration, attempts of the middle step, and
+    # whether the output was correct.
     steady: list[tuple[float, float, int, bool]] = []
     lines: list[Line] = []
 
 
 def play(directory: Path, *, runs: int, broken_s: float, tell: Callable[[str], None]) -> Played:
-    """All of it, on a cluster of two coordinators and two workers in `directory`. Raises
-    TimeoutError where nothing opens.
+    """Run the cascade test on a cluster with two coordinators and two workers.
+
+    Raises:
+        TimeoutError: The breaker did not open.
     """
     tally, flag = directory / "tally", directory / "broken"
     tally.mkdir(parents=True)
     found = Played(runs)
     with Cluster.launch(
-        name=_NAME, coordinators=2, workers=2, worker_cpus=0.5, verifiers=1, directory=directory / "data", num_cpus=4, log_to_driver=False,
-    ) as cluster:  # fmt: skip
+        name=_NAME,
+        coordinators=2,
+        workers=2,
+        worker_cpus=0.5,
+        verifiers=1,
+        directory=directory / "data",
+        num_cpus=4,
+        log_to_driver=False,
+    ) as cluster:
         over = threading.Event()
         steady = threading.Thread(
             target=_run_steady, args=(cluster, tally, over, found), name="steady", daemon=True
@@ -161,13 +177,13 @@ def play(directory: Path, *, runs: int, broken_s: float, tell: Callable[[str], N
         )
         steady.start()
         script.start()
-        # Half of the runs come to the middle step before it breaks, the others while it is broken.
+        # Half of the runs reach the middle step before it breaks, and the rest while it is broken.
         tasks = [
             Task("cascade", _inputs(tally, flag, 2 * _BEFORE_S), f"fragile-{number:05}")
             for number in range(runs)
         ]
         for result in _mapped(cluster, "FRAGILE", tasks, runs):
-            _take(found, result)
+            _record_result(found, result)
         found.finished_at = time.time()
         script.join(_WAIT_S)
         over.set()
@@ -184,12 +200,17 @@ def _mapped(
     cluster: Cluster, pipeline: str, tasks: Iterator[Task] | list[Task], max_concurrency: int
 ) -> Iterator[RunResult]:
     yield from cluster.map(
-        f"benchmarks.chaos.cascade:{pipeline}", tasks, max_concurrency=max_concurrency, verifier="benchmarks.chaos.cascade:JUDGE",
-        max_retries=_MAX_RETRIES, failure_threshold=THRESHOLD, cooldown_seconds=COOLDOWN_S,
-    )  # fmt: skip
+        f"benchmarks.chaos.cascade:{pipeline}",
+        tasks,
+        max_concurrency=max_concurrency,
+        verifier="benchmarks.chaos.cascade:JUDGE",
+        max_retries=_MAX_RETRIES,
+        failure_threshold=THRESHOLD,
+        cooldown_seconds=COOLDOWN_S,
+    )
 
 
-def _take(found: Played, result: RunResult) -> None:
+def _record_result(found: Played, result: RunResult) -> None:
     if not result.success:
         found.failed.append(f"{result.task_id}: {result.error}")
         return
@@ -208,7 +229,7 @@ def _run_steady(cluster: Cluster, tally: Path, over: threading.Event, found: Pla
             began[run] = time.time()
             yield Task("steady", _inputs(tally, None, 0.0), run)
 
-    for result in _mapped(cluster, "STEADY", tasks(), _STEADY_AT_A_TIME):
+    for result in _mapped(cluster, "STEADY", tasks(), _STEADY_CONCURRENCY):
         run = result.task_id
         found.steady.append(
             (
@@ -225,22 +246,24 @@ def _follow_script(
 ) -> None:
     deadline = time.monotonic() + _WAIT_S
     while not any(line.run.startswith("fragile") for line in read_all(tally)):
-        _check(deadline, "no run came to its middle step")
+        _check(deadline, "no run reached the middle step")
     time.sleep(_BEFORE_S)
     flag.touch()
     found.broken_at = time.time()
-    tell(f"step {CONVERT!r} of {found.runs:,} runs is broken now")
-    while not asyncio.run(_figure("scopes_open")):
+    tell(f"step {CONVERT!r} is now broken in {found.runs:,} runs")
+    while not asyncio.run(_breaker_stat("scopes_open")):
         _check(deadline, "no breaker opened")
     found.opened_at = time.time()
-    tell(f"its breaker is open after {found.opened_at - found.broken_at:.2f} s")
+    tell(f"the breaker opened after {found.opened_at - found.broken_at:.2f} s")
     time.sleep(broken_s / 2)
     os.kill(asyncio.run(_pid()), signal.SIGKILL)
     found.killed_at = time.time()
     while not asyncio.run(_pid()):
-        _check(deadline, "the breaker actor does not come back")
+        _check(deadline, "the breaker actor did not restart")
     found.back_at = time.time()
-    tell(f"the breaker actor was killed, and is back after {found.back_at - found.killed_at:.2f} s")
+    tell(
+        f"the breaker actor was killed, and restarted after {found.back_at - found.killed_at:.2f} s"
+    )
     time.sleep(broken_s / 2)
     flag.unlink()
     found.healed_at = time.time()
@@ -253,7 +276,7 @@ def _check(deadline: float, what: str) -> None:
     time.sleep(_POLL_S)
 
 
-async def _figure(name: str) -> float:
+async def _breaker_stat(name: str) -> float:
     with contextlib.suppress(AgentRaftError, TimeoutError):
         async with asyncio.timeout(5):
             return float((await RayPeer(names.breaker(_NAME)).call("stats"))[name])
@@ -268,11 +291,11 @@ async def _pid() -> int:
     return 0
 
 
-Execution = tuple[float, float, str]  # when it began and ended, and the run
+Execution = tuple[float, float, str]  # Start time, end time and run id.
 
 
 def executions(lines: Sequence[Line], pipeline: str) -> list[Execution]:
-    """The executions of the middle step of a pipeline, in the order of their beginning."""
+    """Return the executions of a pipeline's middle step, ordered by start time."""
     began: dict[tuple[str, int, int, int], float] = {}
     found: list[Execution] = []
     for line in lines:
@@ -287,7 +310,7 @@ def executions(lines: Sequence[Line], pipeline: str) -> list[Execution]:
 
 
 def _probes(played: Played) -> list[Execution]:
-    """What ran while the breaker was open and everybody knew it."""
+    """Return the executions that started while all coordinators knew the breaker was open."""
     return [
         one
         for one in executions(played.lines, "fragile")
@@ -296,7 +319,7 @@ def _probes(played: Played) -> list[Execution]:
 
 
 def _late(played: Played) -> list[Execution]:
-    """What ran after the opening because it had been let through before."""
+    """Return the executions that were allowed before the breaker opened but started after."""
     return [
         one
         for one in executions(played.lines, "fragile")
@@ -304,7 +327,7 @@ def _late(played: Played) -> list[Execution]:
     ]
 
 
-def _at_a_time(found: Sequence[Execution]) -> int:
+def _peak_concurrency(found: Sequence[Execution]) -> int:
     edges = sorted([(began, 1) for began, _, _ in found] + [(ended, -1) for _, ended, _ in found])
     count = most = 0
     for _, change in edges:
@@ -313,15 +336,17 @@ def _at_a_time(found: Sequence[Execution]) -> int:
     return most
 
 
-def _probes_max(played: Played) -> int:
-    """One per cooldown; one more for the edges, and one because the actor that was killed may have
-    heard of none.
+def _max_probes(played: Played) -> int:
+    """Return the allowed number of probes.
+
+    That is one per cooldown, plus one for rounding and one because the restarted breaker actor may
+    not know about the last probe.
     """
     return int((played.healed_at - played.opened_at - SPREAD_S) / COOLDOWN_S) + 2
 
 
 def shortfalls(played: Played) -> list[str]:
-    """What did not hold; empty where all is well."""
+    """Return one line for each failed requirement, or an empty list if the test passed."""
     probes, attempts = (
         _probes(played),
         Counter(run for _, _, run in executions(played.lines, "fragile")),
@@ -338,42 +363,47 @@ def shortfalls(played: Played) -> list[str]:
         found.append(f"{len(played.wrong)} runs have a wrong output")
     if again:
         found.append(
-            f"{len(again)} runs executed the middle step more or less often than their logs say, "
-            f"for instance {again[0]}"
+            f"{len(again)} runs executed the middle step more or less often than logged, for "
+            f"instance {again[0]}"
         )
-    if _at_a_time(probes) > 1:
-        found.append(f"{_at_a_time(probes)} probes at a time")
-    if len(probes) > _probes_max(played):
-        found.append(f"{len(probes)} probes; {_probes_max(played)} are allowed in that time")
+    if _peak_concurrency(probes) > 1:
+        found.append(f"{_peak_concurrency(probes)} probes ran concurrently")
+    if len(probes) > _max_probes(played):
+        found.append(f"{len(probes)} probes ran, above the limit of {_max_probes(played)}")
     if any(attempts != 1 or not is_right for _, _, attempts, is_right in played.steady):
-        found.append("a run of the other pipeline was touched")
+        found.append("a run of the healthy pipeline was affected")
     return found
 
 
 def lines(played: Played) -> Iterator[str]:
-    """The story with its figures."""
-    all_of_it = executions(played.lines, "fragile")
-    before = [one for one in all_of_it if played.broken_at - CONVERT_S <= one[0] < played.opened_at]
+    """Yield the lines of the report."""
+    all_executions = executions(played.lines, "fragile")
+    before = [
+        one for one in all_executions if played.broken_at - CONVERT_S <= one[0] < played.opened_at
+    ]
     probes = _probes(played)
-    resumed = next((began for began, _, _ in all_of_it if began >= played.healed_at), math.nan)
+    resumed = next((began for began, _, _ in all_executions if began >= played.healed_at), math.nan)
     yield (
         f"A step breaks in {played.runs:,} live runs. Its breaker opens after {THRESHOLD} "
         "rejections in a row"
     )
     yield f"from 3 runs, and lets one probe pass every {COOLDOWN_S:.0f} s."
     rows: list[tuple[str, float]] = [
-        ("from the break to the opening, s", played.opened_at - played.broken_at),
+        ("time until the breaker opened, s", played.opened_at - played.broken_at),
         ("attempts in that time", len(before)),
-        (f"begun in the first {SPREAD_S:.0f} s after it, let through before", len(_late(played))),
-        ("open for, s", played.healed_at - played.opened_at),
-        (f"probes, of {_probes_max(played)} that were allowed", len(probes)),
-        ("most probes at a time", _at_a_time(probes)),
         (
-            "the breaker actor, killed meanwhile, is back after, s",
+            f"attempts already allowed, started within {SPREAD_S:.0f} s of opening",
+            len(_late(played)),
+        ),
+        ("open for, s", played.healed_at - played.opened_at),
+        (f"probes (limit {_max_probes(played)})", len(probes)),
+        ("peak concurrent probes", _peak_concurrency(probes)),
+        (
+            "restart time of the killed breaker actor, s",
             played.back_at - played.killed_at,
         ),
-        ("from the healing to the next attempt, s", resumed - played.healed_at),
-        ("from the healing to the end of the last run, s", played.finished_at - played.healed_at),
+        ("from the repair to the next attempt, s", resumed - played.healed_at),
+        ("from the repair to the end of the last run, s", played.finished_at - played.healed_at),
         ("runs that succeeded", played.succeeded),
     ]
     for what, (since, until) in {
@@ -388,7 +418,7 @@ def lines(played: Played) -> Iterator[str]:
     yield table(
         ("", ""),
         [
-            (what, f"{figure:,}" if isinstance(figure, int) else f"{figure:.2f}")
-            for what, figure in rows
+            (what, f"{value:,}" if isinstance(value, int) else f"{value:.2f}")
+            for what, value in rows
         ],
     )

@@ -1,6 +1,4 @@
-"""`python -m benchmarks chaos`: does everything hold while processes are killed? The options, a
-plan, its report.
-"""
+"""`python -m benchmarks chaos`: check the guarantees while processes are being killed."""
 
 from __future__ import annotations
 
@@ -25,24 +23,24 @@ _BROKEN_S, _QUICK_BROKEN_S = 12.0, 5.0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The program; 0 when all that must hold held, 1 otherwise."""
+    """Run the selected chaos plan. Return 0 if all requirements hold, otherwise 1."""
     options = _parser().parse_args(arguments)
     directory = Path(tempfile.mkdtemp(prefix="chaos-", dir=options.directory))
-    found, lines, short = _carried_out(options, directory)
+    found, lines, short = _run_plan(options, directory)
     print("\n".join(lines), flush=True)
     if options.json:
         Path(options.json).write_bytes(msgspec.json.format(msgspec.json.encode(found)) + b"\n")
     if short:
-        print(f"what is left of it: {directory}", file=sys.stderr)
+        print(f"the data was kept for inspection in {directory}", file=sys.stderr)
         return 1
     shutil.rmtree(directory)
     return 0
 
 
-def _carried_out(
+def _run_plan(
     options: argparse.Namespace, directory: Path
 ) -> tuple[msgspec.Struct, list[str], list[str]]:
-    """(findings, the report, what did not hold) of the chosen plan."""
+    """Run the selected plan, and return its findings, report lines and failed requirements."""
 
     def tell(text: str) -> None:
         print(text, flush=True)
@@ -58,7 +56,7 @@ def _carried_out(
             played,
             [
                 *cascade.lines(played),
-                *(paragraph(f"NOT AS IT MUST BE: {one}", "  ") for one in short),
+                *(paragraph(f"FAILED: {one}", "  ") for one in short),
             ],
             short,
         )
@@ -85,12 +83,12 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks chaos",
         description=(
-            "Keeps runs under way while a plan of faults strikes, then judges the logs and an "
-            "outside tally of executions: no run lost, no commit lost, doubled or unverified, no "
-            "committed step run again. Plans: cluster (SIGKILL of every kind of process, a "
-            "coordinator that wakes up after it was replaced, a store that stalls, steps that "
-            "die, hang, return 10 MB or raise what does not pickle), kill9 (one process and its "
-            "embedded server), cascade (one step of many runs breaks)."
+            "Inject faults while runs are in progress, then audit the logs against an independent "
+            "tally of executions. No run may be lost, no commit may be lost, duplicated or "
+            "unverified, and no committed step may run again. Plans: cluster (SIGKILL of every "
+            "kind of process, a coordinator that wakes up after it was replaced, a stalled store, "
+            "and steps that die, hang, return 10 MB or raise unpicklable errors), kill9 (one "
+            "process and its embedded server), cascade (one step breaks in many runs)."
         ),
     )
     parser.add_argument(
@@ -102,24 +100,35 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--faults",
         type=int,
-        help=f"that hit work in flight (default {_FAULTS:,}; of kill9 {_KILLS})",
+        help=(
+            f"number of faults that must hit in-flight work (default {_FAULTS:,}; {_KILLS} for "
+            "kill9)"
+        ),
     )
     parser.add_argument(
-        "--runs", type=int, help=f"at least (default {_RUNS:,}; of cascade {_CASCADE_RUNS:,})"
+        "--runs",
+        type=int,
+        help=f"minimum number of runs (default {_RUNS:,}; {_CASCADE_RUNS:,} for cascade)",
     )
     parser.add_argument(
-        "--verifiers", type=int, choices=(1, 2), default=1, help="of the plan cluster (default 1)"
+        "--verifiers",
+        type=int,
+        choices=(1, 2),
+        default=1,
+        help="number of verifier actors in the cluster plan (default 1)",
     )
-    parser.add_argument("--seed", type=int, default=1, help="of the plan (default 1)")
+    parser.add_argument(
+        "--seed", type=int, default=1, help="random seed for the faults (default 1)"
+    )
     parser.add_argument(
         "--quick",
         action="store_true",
-        help="a small one: 3 minutes on a cluster, half a minute otherwise",
+        help="run a short campaign: 3 minutes for cluster, 30 seconds for other plans",
     )
     parser.add_argument(
         "--directory",
         default=None,
-        help="where the data directory goes (default: the system's temporary one)",
+        help="parent of the data directory (default: the system's temporary directory)",
     )
-    parser.add_argument("--json", metavar="FILE", help="write the findings there")
+    parser.add_argument("--json", metavar="FILE", help="write the findings to FILE")
     return parser

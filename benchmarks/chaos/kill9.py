@@ -1,9 +1,10 @@
-"""The plan "kill9": runs in one process on the embedded server; SIGKILL of the process, of the
-server, or of both at random moments.
+"""The "kill9" chaos plan, which kills a single process, its embedded server or both.
 
-When the process was killed, another one recovers its runs; when only the server was, the process
-must resume by itself. Run as a module, this file is that process. A SIGKILL leaves the kernel's
-page cache alive, so it says nothing about a power cut; fsync is for that.
+If the process is killed, a new process recovers its runs. If only the server is killed, the process
+must resume automatically. Running this module starts that process.
+
+SIGKILL preserves the kernel's page cache, so this plan does not test power loss, which depends on
+fsync.
 """
 
 from __future__ import annotations
@@ -35,18 +36,19 @@ from benchmarks.chaos.work import BEGAN, GOAL, JUDGE, PIPELINE, Line, Tally, inp
 __all__ = ["Kill", "plan_kills", "run_kills", "twice_in_one_process"]
 
 _ROOT = Path(__file__).resolve().parents[2]
-_AT_A_TIME = 10
-# From the first work of a process to its kill; undisturbed runs take about two seconds.
-_DELAY_S_MAX = 1.0
-_TIMEOUT_S = 60.0  # for a process to do or end something; a wedged one is a finding
+_CONCURRENCY = 10
+# The longest delay from a process's first step to its kill. Runs without faults take about two
+# seconds.
+_MAX_DELAY_S = 1.0
+_TIMEOUT_S = 60.0  # A process that makes no progress for this long is reported as stuck.
 _POLL_S = 0.005
-_LEASE_TTL_S = 1.0  # a killed process keeps its lease so long; the next one waits for it
+_LEASE_TTL_S = 1.0  # The next process waits this long for a killed process's lease.
 
 Kind = Literal["process", "server", "both"]
 
 
 class Kill(NamedTuple):
-    """`moment` in [0, 1) says when, as a share of the longest delay."""
+    """A planned kill. `moment` is its delay as a fraction of the maximum delay."""
 
     kind: Kind
     moment: float
@@ -54,9 +56,7 @@ class Kill(NamedTuple):
 
 
 def plan_kills(kills: int, seed: int) -> list[Kill]:
-    """As many kills, a third of each kind, in random order at random moments; the same for the same
-    seed.
-    """
+    """Return `kills` kills, a third of each kind, with a seeded random order and timing."""
     rng = random.Random(seed)
     kinds: list[Kind] = [("process", "server", "both")[index % 3] for index in range(kills)]
     rng.shuffle(kinds)
@@ -66,16 +66,16 @@ def plan_kills(kills: int, seed: int) -> list[Kill]:
 async def run_kills(
     directory: Path, *, kills: int, seed: int, tell: Callable[[str], None]
 ) -> Findings:
-    """Spend all kills on as many runs as that takes, ten at a time; then judge every log."""
+    """Run batches of ten runs until all kills are injected, then audit every log."""
     started = time.monotonic()
     campaign = _Kills(directory, Findings(seed, kills), plan_kills(kills, seed), tell)
     found = campaign.found
     tasks = campaign.runs.tasks()
     while campaign.plan and not found.stuck:
-        batch = [next(tasks).id for _ in range(_AT_A_TIME)]
+        batch = [next(tasks).id for _ in range(_CONCURRENCY)]
         while not found.stuck and not await campaign.live(batch):
             pass
-    with campaign.server:  # it may have stopped with its last user
+    with campaign.server:  # The server may have stopped with its last client.
         await judge(found.audited, campaign.server, campaign.runs)
     found.audited.violations["steps run again"] += twice_in_one_process(
         read_all(campaign.runs.tally)
@@ -85,20 +85,24 @@ async def run_kills(
 
 
 def twice_in_one_process(lines: Iterable[Line]) -> list[str]:
-    """Attempts that one process executed more than once: whatever happens to the server, it knows
-    what it has done.
+    """Report attempts that one process executed more than once.
+
+    A process remembers its own attempts, so no server failure can justify a repeat.
     """
     ran = Counter(
         (line.run, line.step, line.lineage, line.attempt, line.pid)
         for line in lines
         if line.kind == BEGAN
     )
-    return [(f"{run}: {step}, lineage {lineage}, attempt {attempt}, ran {times} times in process {pid}")
-            for (run, step, lineage, attempt, pid), times in ran.items() if times > 1]  # fmt: skip
+    return [
+        (f"{run}: {step}, lineage {lineage}, attempt {attempt}, ran {times} times in process {pid}")
+        for (run, step, lineage, attempt, pid), times in ran.items()
+        if times > 1
+    ]
 
 
 class _Kills:
-    """The processes of one campaign, one after the other, and what is done to them."""
+    """A campaign that starts and kills one process after another."""
 
     def __init__(
         self, directory: Path, found: Findings, plan: list[Kill], tell: Callable[[str], None]
@@ -110,25 +114,25 @@ class _Kills:
         self._tell = tell
 
     async def live(self, runs: Sequence[str]) -> bool:
-        """Start one process for these runs. Returns whether it ended all of them."""
-        words = [str(self.server.directory), str(self.runs.tally), *runs]
+        """Start a process for the runs, inject kills, and return whether it finished all runs."""
+        arguments = [str(self.server.directory), str(self.runs.tally), *runs]
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
             "benchmarks.chaos.kill9",
-            *words,
+            *arguments,
             cwd=_ROOT,
             stdout=asyncio.subprocess.PIPE,
         )
         try:
-            while self.plan and await self._works(process):
+            while self.plan and await self._wait_for_step(process):
                 if await _ends_within(
-                    process, self.plan[0].moment * _DELAY_S_MAX
+                    process, self.plan[0].moment * _MAX_DELAY_S
                 ) or not await self._server_is_up(process):
                     break
                 kill = self.plan.pop(0)
                 self._note(kill)
-                await self._carry_out(kill, process)
+                await self._inject(kill, process)
                 if kill.kind != "server":
                     return False
             return await self._ended(process)
@@ -137,8 +141,8 @@ class _Kills:
                 process.kill()
             await process.wait()
 
-    async def _works(self, process: asyncio.subprocess.Process) -> bool:
-        """Wait until a step runs in the process; False where it ends first, or does nothing."""
+    async def _wait_for_step(self, process: asyncio.subprocess.Process) -> bool:
+        """Wait until a step runs in the process. Return False if it exits or times out first."""
         deadline = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline:
             self._tally.look()
@@ -149,9 +153,7 @@ class _Kills:
         return False
 
     async def _server_is_up(self, process: asyncio.subprocess.Process) -> bool:
-        """Wait until there is a server to kill: one that was killed a moment ago may not be up
-        again. False if the process ended first.
-        """
+        """Wait until the server has restarted. Return False if the process exits first."""
         deadline = time.monotonic() + _TIMEOUT_S
         while self.server.pid is None and time.monotonic() < deadline:
             if await _ends_within(process, _POLL_S):
@@ -159,7 +161,7 @@ class _Kills:
         return self.server.pid is not None
 
     def _note(self, kill: Kill) -> None:
-        """What is struck, and how long the logs are now: nothing of them may be missing afterwards."""
+        """Record the kill and the log lengths, so that the audit can detect lost records."""
         live = self._tally.open_now()
         watch = Watch(unquote(self.server.url.removeprefix("unix://")))
         with contextlib.suppress(redis.RedisError):
@@ -172,7 +174,7 @@ class _Kills:
             f"{len(self.runs.reported)} have ended"
         )
 
-    async def _carry_out(self, kill: Kill, process: asyncio.subprocess.Process) -> None:
+    async def _inject(self, kill: Kill, process: asyncio.subprocess.Process) -> None:
         if kill.kind != "process" and kill.server_first:
             self._kill_server()
         if kill.kind != "server":
@@ -191,17 +193,17 @@ class _Kills:
     async def _ended(self, process: asyncio.subprocess.Process) -> bool:
         assert process.stdout is not None
         try:
-            said = await asyncio.wait_for(process.stdout.read(), _TIMEOUT_S)
+            output = await asyncio.wait_for(process.stdout.read(), _TIMEOUT_S)
         except TimeoutError:
-            self.found.stuck.append(f"a process did nothing more for {_TIMEOUT_S:.0f} s")
+            self.found.stuck.append(f"a process made no progress for {_TIMEOUT_S:.0f} s")
             return False
-        if await process.wait() or not said:
+        if await process.wait() or not output:
             self.found.stuck.append(
-                f"a process ended by itself with status {process.returncode}; its own words are "
-                "above"
+                f"a process exited unexpectedly with status {process.returncode}. See its output "
+                "above."
             )
             return False
-        self.runs.reported |= json.loads(said.splitlines()[-1])
+        self.runs.reported |= json.loads(output.splitlines()[-1])
         return True
 
 
@@ -212,7 +214,7 @@ async def _ends_within(process: asyncio.subprocess.Process, seconds: float) -> b
 
 
 async def _live(directory: Path, tally: Path, runs: Sequence[str]) -> dict[str, str]:
-    """Run or resume all of these runs; how each ended."""
+    """Run or resume the runs, and return the final status of each."""
     store = RedisCheckpointStore.embedded(directory)
     limits = Limits(lease_ttl_s=_LEASE_TTL_S)
     async with wrap(

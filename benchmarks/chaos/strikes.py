@@ -1,5 +1,6 @@
-"""Carries faults out: picks the process, waits until it has work in flight, strikes, and measures
-until an affected run resumes.
+"""Fault injection into a live cluster, and measurement of the time to recover.
+
+Each fault picks a process and waits until that process has work in flight.
 """
 
 from __future__ import annotations
@@ -43,25 +44,28 @@ __all__ = [
 ]
 
 COORDINATORS, WORKERS = 2, 2
-STALL_S = 6.0  # the client gives a call 5 s
+STALL_S = 6.0  # Longer than the client's 5 s timeout.
 
-# How long work in flight is waited for; a process without any is struck all the same, and it does
-# not count.
+# How long to wait for in-flight work. An idle process is hit anyway, but the fault is not counted.
 _FLIGHT_S = 3.0
-_RECOVERY_S = 60.0  # after this a run that does not resume is lost
-_BACK_S = 60.0
+_RECOVERY_S = 60.0  # A run that does not resume within this time counts as lost.
+_RESTART_TIMEOUT_S = 60.0
 _TAKEOVER_S = 15.0
 _POLL_S = 0.004
-_SETTLE_S = 0.02  # until what a killed process had sent has reached the server
+_SETTLE_S = 0.02  # Time for a killed process's last writes to reach the server.
 
 
-_TIMEOUT_S = 0.5  # of a look at the server
-_LOOK_S = 0.02
+_TIMEOUT_S = 0.5  # The timeout for polling the server.
+_LOG_POLL_S = 0.02
 
 
 class Fault(NamedTuple):
-    """`victim` in [0, 1) picks one of several processes of the kind, `pause_s` is waited before.
-    `overlaps`: the next fault does not wait for the process that this one hit to come back.
+    """A planned fault.
+
+    Attributes:
+        victim: A number in [0, 1) that selects one of several processes of the same kind.
+        pause_s: The delay before the fault, in seconds.
+        overlaps: Whether the next fault may start before the process has recovered.
     """
 
     kind: str
@@ -71,9 +75,12 @@ class Fault(NamedTuple):
 
 
 class Strike(msgspec.Struct):
-    """A fault that was carried out. `affected` = runs with work in flight there; 0: it does not
-    count. `recovery_s` = from the kill, or from the end of the stall, to the next commit of one of
-    them that was seen in the store; None: there was none in time.
+    """An injected fault and its measured effect.
+
+    Attributes:
+        affected: The number of runs whose in-flight work was hit. If 0, the fault is not counted.
+        recovery_s: Seconds from the kill or the end of the stall to the next commit of an affected
+            run, or None if no run committed in time.
     """
 
     kind: str
@@ -85,7 +92,7 @@ class Strike(msgspec.Struct):
 
 
 class Striker:
-    """Injects the faults of a campaign. `live` gives the runs that are in flight."""
+    """The fault injector of a campaign. `live` returns the ids of the runs in flight."""
 
     def __init__(
         self,
@@ -104,8 +111,9 @@ class Striker:
         self._live = live
 
     async def strike(self, fault: Fault) -> Strike:
-        """Carry a fault out; returns when an affected run resumes, or with `recovery_s=None` if
-        none does.
+        """Inject a fault and wait until an affected run resumes.
+
+        The result has `recovery_s=None` if no run resumes in time.
         """
         await asyncio.sleep(fault.pause_s)
         match fault.kind:
@@ -125,9 +133,7 @@ class Striker:
                 return await self._flush(fault)
 
     async def settle(self) -> None:
-        """Wait until every actor answers and the server runs. Raises TimeoutError if one of them
-        does not come back.
-        """
+        """Wait until every actor responds and the server is running, or raise TimeoutError."""
         everybody = [names.store(self._deployment), names.breaker(self._deployment)]
         everybody += [names.coordinator(self._deployment, index) for index in range(COORDINATORS)]
         everybody += [names.worker(self._deployment, "", index) for index in range(WORKERS)]
@@ -136,10 +142,10 @@ class Striker:
             await self._pid(name)
         await self._server_pid()
 
-    # --- one kind each ---
+    # --- One method per kind of fault ---
 
     async def _kill_busy(self, fault: Fault) -> Strike:
-        """A worker or verifier, at a moment at which it has something in flight."""
+        """Kill a worker or verifier while it has work in flight."""
         count = WORKERS if fault.kind == "worker" else self._verifiers
         number = int(fault.victim * count)
         name = (
@@ -194,7 +200,7 @@ class Striker:
         )
 
     async def _stop_coordinator(self, fault: Fault) -> Strike:
-        """Stop one until another one has taken over, then let it wake up as the zombie that it is."""
+        """Pause a coordinator until another one takes over, then resume it as a stale owner."""
         index = int(fault.victim * COORDINATORS)
         name = names.coordinator(self._deployment, index)
         pid = await self._pid(name)
@@ -216,7 +222,7 @@ class Striker:
         if taken is None:
             return strike
         strike = await self._recovered(strike, affected & self._live(), since=ended)
-        # Those that took over have brought all of them to their ends before the zombie woke up.
+        # The new owners finished all affected runs before the stale owner resumed.
         if not strike.affected:
             strike.affected, strike.recovery_s = len(lengths), 0.0
         return strike
@@ -228,7 +234,7 @@ class Striker:
         self._watch.flush_scripts()
         return await self._recovered(strike, affected, since=time.monotonic())
 
-    # --- what they share ---
+    # --- Shared helpers ---
 
     async def _server_in_use(self) -> tuple[int, set[str]]:
         await self._server_pid()
@@ -236,15 +242,15 @@ class Striker:
         return await self._server_pid(), self._tally.open_now() & self._live()
 
     async def _server_pid(self) -> int:
-        """The server's process, as soon as there is one. Raises TimeoutError."""
-        async with asyncio.timeout(_BACK_S):
+        """Wait for the server to run and return its process id, or raise TimeoutError."""
+        async with asyncio.timeout(_RESTART_TIMEOUT_S):
             while True:
                 if (pid := self._server.pid) is not None:
                     return pid
                 await asyncio.sleep(_POLL_S)
 
     def _kill(self, kind: str, name: str, pid: int) -> Strike:
-        # A step may have ended its process a moment ago; then nothing was in flight.
+        # A step may have just terminated the process, in which case nothing was in flight.
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
         return Strike(kind, f"{name} (pid {pid})", time.time())
@@ -272,8 +278,8 @@ class Striker:
         return strike
 
     def _unfinished(self, runs: set[str]) -> dict[str, int]:
-        """As soon as the server answers; blocks."""
-        deadline = time.monotonic() + _BACK_S
+        """Return the log lengths of the unfinished runs, blocking until the server responds."""
+        deadline = time.monotonic() + _RESTART_TIMEOUT_S
         while True:
             try:
                 return self._watch.unfinished(runs)
@@ -283,25 +289,23 @@ class Striker:
                 time.sleep(_POLL_S)
 
     def _of_coordinator(self, index: int) -> set[str]:
-        """What is in flight of the runs that a coordinator owns: not always those of its number, it
-        may have taken over others.
-        """
+        """Return the in-flight runs that a coordinator owns, including runs that it took over."""
         with contextlib.suppress(redis.RedisError):
             owners = self._watch.owners(self._tally.open_now() & self._live())
             return {run for run, owner in owners.items() if owner.split(".")[-2] == str(index)}
         return set()
 
-    async def _until(self, is_so: Callable[[], bool]) -> None:
+    async def _until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + _FLIGHT_S
         while time.monotonic() < deadline:
             self._tally.look()
-            if is_so():
+            if condition():
                 return
             await asyncio.sleep(_POLL_S)
 
     async def _pid(self, name: str) -> int:
-        """The process that has this name, as soon as it answers. Raises TimeoutError."""
-        async with asyncio.timeout(_BACK_S):
+        """Wait for the named actor to respond and return its process id, or raise TimeoutError."""
+        async with asyncio.timeout(_RESTART_TIMEOUT_S):
             while True:
                 try:
                     pong: Pong = decode(await RayPeer(name).call("ping"), Pong)
@@ -311,9 +315,9 @@ class Striker:
 
 
 class Watch:
-    """Looks at logs on the server during a campaign, with a plain client that never waits long.
+    """A reader of run logs that uses a plain Redis client with a short timeout.
 
-    Every method raises redis.RedisError while the server is away, but those that wait.
+    All methods except `wait_for` raise `redis.RedisError` while the server is unavailable.
     """
 
     def __init__(self, socket: str, prefix: str = "agentraft") -> None:
@@ -325,11 +329,11 @@ class Watch:
         self._client.close()
 
     def flush_scripts(self) -> None:
-        """Take the server's memory of our scripts."""
+        """Remove all Lua scripts from the server's script cache."""
         self._client.script_flush()
 
     def _lengths(self, runs: Iterable[str]) -> dict[str, int]:
-        """How many records each run has."""
+        """Return the number of records in each run's log."""
         wanted = sorted(runs)
         with self._client.pipeline(transaction=False) as batch:
             for run in wanted:
@@ -337,9 +341,7 @@ class Watch:
             return dict(zip(wanted, batch.execute(), strict=True))
 
     def lasts(self, runs: Iterable[str]) -> dict[str, tuple[int, bytes]]:
-        """Each run's number of records and the last one as it is stored; without those that have
-        none.
-        """
+        """Return the length and the last stored record of each non-empty log."""
         lengths = {run: count for run, count in self._lengths(runs).items() if count}
         with self._client.pipeline(transaction=False) as batch:
             for run, count in lengths.items():
@@ -350,8 +352,9 @@ class Watch:
             }
 
     def unfinished(self, runs: Iterable[str]) -> dict[str, int]:
-        """How many records each run has, of those that have not ended: something of a run that has
-        may still be in flight.
+        """Return the log length of each unfinished run.
+
+        Finished runs are excluded because they can still have abandoned work in flight.
         """
         found = self.lasts(runs).items()
         return {
@@ -361,7 +364,7 @@ class Watch:
         }
 
     def owners(self, runs: Iterable[str]) -> dict[str, str]:
-        """Who owns each run now; not the runs that nobody does."""
+        """Return the current owner of each run that has one."""
         wanted = sorted(runs)
         with self._client.pipeline(transaction=False) as batch:
             for run in wanted:
@@ -374,7 +377,7 @@ class Watch:
             }
 
     def after(self, lengths: dict[str, int]) -> dict[str, list[Record]]:
-        """The records that have come since, of the runs that have any."""
+        """Return the records appended since the logs had the given lengths, by run."""
         with self._client.pipeline(transaction=False) as batch:
             for run, count in lengths.items():
                 batch.lrange(self._keys.run(run).log, count, -1)
@@ -388,9 +391,12 @@ class Watch:
     def wait_for(
         self, lengths: dict[str, int], kind: type[Record], wait_s: float, *, claimed: bool = False
     ) -> float | None:
-        """Wait until a record of `kind` has come to one of the runs, or a run has ended; when that
-        was seen. `claimed`: only what follows a claim counts. None after `wait_s`. The server may
-        be away meanwhile.
+        """Wait until one of the runs appends a record of type `kind` or finishes.
+
+        With `claimed`, only records after a claim count. Server outages are tolerated.
+
+        Returns:
+            The monotonic time of the observation, or None after `wait_s` seconds.
         """
         deadline = time.monotonic() + wait_s
         while time.monotonic() < deadline:
@@ -402,15 +408,17 @@ class Watch:
                     return time.monotonic()
             except redis.RedisError:
                 pass
-            time.sleep(_LOOK_S)
+            time.sleep(_LOG_POLL_S)
         return None
 
 
 def is_progress(
     records: Iterable[Record], kind: type[Record] = StepCommitted, *, claimed: bool = False
 ) -> bool:
-    """Whether there is one of `kind`, or, unless that is a claim, the end of the run; with
-    `claimed`, after a claim.
+    """Return whether the records include one of type `kind` or the end of the run.
+
+    The end of the run does not count if `kind` is a claim. With `claimed`, only records after a
+    claim count.
     """
     wanted = OwnerClaimed if kind is OwnerClaimed else (kind, RunFinished)
     for record in records:

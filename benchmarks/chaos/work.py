@@ -1,9 +1,8 @@
-"""The runs of a campaign: twenty short steps and their verifier. Their processes keep a tally of
-what they do, one file for each process.
+"""The chaos workload: twenty short steps and a verifier that tally their own executions.
 
-Steps misbehave where the task's inputs say so (`trouble`: step -> how), each once for all
-processes: a marker file says that it has happened. Only "huge" happens at every attempt, because an
-output that is too large is final by contract: such a run must fail.
+The task input `trouble` maps a step to the fault that it simulates. A marker file ensures that each
+fault happens once across all processes. Only "huge" happens on every attempt, because an oversized
+output must fail the run.
 """
 
 from __future__ import annotations
@@ -45,23 +44,22 @@ __all__ = [
     "read_all",
 ]
 
-# The outside tally: what worker and verifier processes note about themselves, one file a process,
-# and how it is read.
+# The tally is a record of executions that is independent of the library. Each worker and verifier
+# process writes its own file.
 #
-# A line is one `write` to a file opened for appending, so a process that is killed leaves it whole
-# or not at all. Nothing of the library takes part. Times are `time.time()`; every process of a
-# campaign is on one machine.
+# Each line is a single append, so a killed process never leaves a partial line. Times are
+# `time.time()` values, which are comparable because all processes run on one machine.
 
-BEGAN, ENDED = "began", "ended"  # an execution of a step function; `word` = its idempotency key
-# A verdict; `word` = the value judged, after "pass:" or "reject:" in `JUDGED`.
+BEGAN, ENDED = "began", "ended"  # For a step execution, `word` is its idempotency key.
+# For a verification, `word` is the verified value. `JUDGED` prefixes it with "pass:" or "reject:".
 JUDGING, JUDGED = "judging", "judged"
-TROUBLE = "trouble"  # a step is about to misbehave as planned; `word` = how
+TROUBLE = "trouble"  # For a simulated step fault, `word` is the kind of fault.
 
 _files: dict[str, int] = {}
 
 
 class Line(NamedTuple):
-    """One thing that a process noted. A verdict knows no lineage and has -1 there."""
+    """One event in the tally. Verification events have a lineage of -1."""
 
     kind: str
     run: str
@@ -94,15 +92,13 @@ def _lines(data: bytes) -> Iterator[Line]:
 
 
 def read_all(directory: Path) -> list[Line]:
-    """Every line of every process, in the order of time."""
+    """Return the tally lines of all processes in chronological order."""
     found = [line for path in directory.iterdir() for line in _lines(path.read_bytes())]
     return sorted(found, key=lambda line: line.at)
 
 
 class Tally:
-    """Follows the files as they grow: what is open at each process now, and how many troubles there
-    have been.
-    """
+    """An incremental reader of the tally that tracks in-flight work and counts step faults."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -111,7 +107,7 @@ class Tally:
         self.troubles: Counter[str] = Counter()
 
     def look(self) -> None:
-        """Take in what is new."""
+        """Read the lines that were appended since the last call."""
         for entry in os.scandir(self._directory):
             before = self._read.get(entry.name, 0)
             if entry.stat().st_size > before:
@@ -134,13 +130,11 @@ class Tally:
                 there[(BEGAN if line.kind == ENDED else JUDGING, *call[1:])] -= 1
 
     def open_at(self, pid: int) -> set[str]:
-        """The runs that have an execution or a verdict in flight in this process, or had when it
-        died.
-        """
+        """Return the runs with work in flight in a process, now or when the process died."""
         return {call[1] for call, count in self._open.get(pid, Counter()).items() if count > 0}
 
     def open_now(self) -> set[str]:
-        """The runs that have one in flight in any live process."""
+        """Return the runs with work in flight in any live process."""
         return {
             run for pid in self._open if Path(f"/proc/{pid}").exists() for run in self.open_at(pid)
         }
@@ -152,7 +146,7 @@ STEP_TIMEOUT_S = 2.0
 
 _HUGE_BYTES = 10 * 1024 * 1024
 _HANG_S = 2.5 * STEP_TIMEOUT_S
-# The accuser finds out, two steps later, that the suspect was wrong.
+# The verifier blames the suspect step two steps later, at the accuser step.
 _SUSPECT, _ACCUSER = "left.1", "left.3"
 _AFTER: dict[str, tuple[str, ...]] = {
     **{f"head.{n}": (f"head.{n - 1}",) if n else () for n in range(4)},
@@ -164,15 +158,13 @@ _AFTER: dict[str, tuple[str, ...]] = {
 
 
 def inputs_of(tally: Path, trouble: tuple[str, str] | None) -> dict[str, Any]:
-    """The inputs of a task: where its steps note what they do, and (step, how) where one of them is
-    to misbehave.
-    """
+    """Return the task inputs: the tally directory and an optional (step, fault) pair."""
     return {"tally": str(tally), "trouble": dict([trouble]) if trouble else {}}
 
 
 @cache
 def expected_values(run: str) -> Mapping[str, str]:
-    """The value of every step of a run as an undisturbed pipeline gives it."""
+    """Return the value of every step in a run without faults."""
     values: dict[str, str] = {}
     for name, parents in _AFTER.items():
         values[name] = _value(run, name, [values[parent] for parent in parents])
@@ -183,26 +175,24 @@ def _value(run: str, step: str, seen: list[str]) -> str:
     return hashlib.sha256("\n".join([GOAL, run, step, *seen]).encode()).hexdigest()[:32]
 
 
-def _share(*words: object) -> float:
-    """A number in [0, 1) that depends on the words alone."""
-    return int.from_bytes(hashlib.sha256(repr(words).encode()).digest()[:6]) / 2**48
+def _share(*parts: object) -> float:
+    """Hash the arguments to a number in [0, 1)."""
+    return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:6]) / 2**48
 
 
 class _Unpicklable(Exception):
-    """Holds what cannot be pickled, and raises when it is pickled."""
+    """An exception that cannot be pickled."""
 
     def __init__(self) -> None:
-        super().__init__("no process can pass this on")
+        super().__init__("simulated unpicklable error")
         self.callback = lambda: self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        raise TypeError("this exception does not pickle")
+        raise TypeError("this exception cannot be pickled")
 
 
 class _Body:
-    """What a step does: note that it runs, take 20 to 100 ms, note that it has ended, and hash its
-    parents' values.
-    """
+    """A step that sleeps 20 to 100 ms, hashes its parents' values and tallies its execution."""
 
     def __init__(self, step: str, parents: tuple[str, ...]) -> None:
         self._step = step
@@ -228,7 +218,7 @@ class _Body:
         trouble = self._trouble(ctx)
         if trouble and self._strikes(ctx, trouble):
             if trouble == "die":
-                # Its side effect, the lines in the tally, is done; nobody has heard of it.
+                # Die after the side effect (the tally line) but before the result is reported.
                 os._exit(1)
             elif trouble == "huge":
                 return {
@@ -251,7 +241,7 @@ class _Body:
         return how if how != "hang" or self._strikes(ctx, how) else ""
 
     def _strikes(self, ctx: StepContext, how: str) -> bool:
-        """Whether the step misbehaves now: once among all processes."""
+        """Return whether to simulate the fault now, which happens once across all processes."""
         marks = Path(ctx.task.inputs["tally"] + ".marks")
         try:
             os.close(os.open(marks / f"{ctx.run_id}.{self._step}", os.O_CREAT | os.O_EXCL, 0o600))
@@ -276,8 +266,10 @@ class _Body:
 
 
 class Judge(Verifier):
-    """Takes 5 to 30 ms. Rejects drafts, and at the accuser what it inherited; only its second look
-    finds the suspect's flaw.
+    """A verifier that takes 5 to 30 ms and triggers retries and rollbacks.
+
+    It rejects drafts, and rejects the accuser step for an inherited flaw. Only its second opinion
+    finds that flaw in the suspect step.
     """
 
     async def verify(self, request: VerifyInput) -> VerificationResult:

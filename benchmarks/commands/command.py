@@ -1,5 +1,4 @@
-"""`python -m benchmarks commands`: the time until an approval or a cancellation takes effect among
-many live runs.
+"""`python -m benchmarks commands`: the latency of approvals and cancellations under load.
 
 Half of the runs are inside a slow step, and half wait for approval. The commands come from a
 separate `Client`, so they reach the owner of the runs only through the store. A command has taken
@@ -79,7 +78,7 @@ async def _opened(host: str, directory: Path) -> AsyncIterator[tuple[Coordinator
 async def _start(
     coordinator: Coordinator, client: Client, slow: Sequence[str], waiting: Sequence[str]
 ) -> None:
-    """Submit the runs, and wait until those that need approval are parked."""
+    """Submit the runs, and return once the quick ones are waiting for approval."""
     for goal, run_ids in (("quick", waiting), ("slow", slow)):
         for start in range(0, len(run_ids), _SUBMIT_BATCH):
             await asyncio.gather(
@@ -106,8 +105,9 @@ async def _latency(client: Client, run_id: str, send: Callable[[str], Awaitable[
 
 
 async def measure(host: str, runs: int, samples: int) -> dict[str, list[float]]:
-    """Return the latencies in seconds of `samples` cancellations and approvals, spread evenly over
-    `runs` live runs.
+    """Return the latencies, in seconds, of `samples` cancellations and approvals.
+
+    The commands are spread evenly over `runs` live runs.
     """
     slow, waiting = (
         [f"{kind}-{number}" for number in range(runs // 2)] for kind in ("slow", "waiting")
@@ -152,7 +152,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for command, seconds in asyncio.run(measure(host, runs, options.samples)).items():
             print(
                 f"{host:<10}{runs:>10,}  "
-                f"{command:<10}{statistics.median(seconds) * 1000:>10.1f}{max(seconds) * 1000:>10.1f}",
+                f"{command:<10}{statistics.median(seconds) * 1000:>10.1f}"
+                f"{max(seconds) * 1000:>10.1f}",
                 flush=True,
             )
             worst = max(worst, *seconds)

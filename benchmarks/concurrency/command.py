@@ -1,5 +1,7 @@
-"""Submits runs whose only step waits at a gate, and counts the steps that are waiting before the
-gate opens.
+"""Measure how many steps can run concurrently.
+
+Each run has one step that blocks at a shared gate. The blocked steps are counted before the gate
+opens.
 """
 
 from __future__ import annotations
@@ -22,16 +24,14 @@ Run = Callable[[Pipeline, list[Task]], list[RunResult]]
 _STALL_TIMEOUT_S = 30.0
 
 
-def main(words: Sequence[str]) -> int:
-    """Print one line for each host and kind of step. Return 1 if a step had to queue or a run
-    failed.
-    """
+def main(arguments: Sequence[str]) -> int:
+    """Print one line per host and kind of step. Return 1 if a step queued or a run failed."""
     parser = argparse.ArgumentParser("python -m benchmarks concurrency", description=__doc__)
     parser.add_argument("--host", choices=["process", "cluster", "both"], default="both")
     parser.add_argument("--sync-steps", type=int, default=2_000, metavar="N")
     parser.add_argument("--async-steps", type=int, default=20_000, metavar="N")
     parser.add_argument("--quick", action="store_true", help="use a tenth of the steps")
-    options = parser.parse_args(words)
+    options = parser.parse_args(arguments)
     divisor = 10 if options.quick else 1
     loads = [
         (gate.SYNC, options.sync_steps // divisor),
@@ -76,15 +76,16 @@ def _measure(host: str, run: Run, pipeline: Pipeline, count: int) -> bool:
         concurrent, reached_at = watching.result()
     succeeded = sum(result.success for result in results)
     print(
-        f"{host:<9}{pipeline.name:<7}{count:>8,}{concurrent:>12,}{succeeded:>11,}{reached_at - started:>8.1f} "
-        f"s{total_s:>7.1f} s"
+        f"{host:<9}{pipeline.name:<7}{count:>8,}{concurrent:>12,}{succeeded:>11,}"
+        f"{reached_at - started:>8.1f} s{total_s:>7.1f} s"
     )
     return concurrent == succeeded == count
 
 
 def _open_when_full(directory: Path, count: int) -> tuple[int, float]:
-    """Open the gate when `count` steps wait or no more arrive. Return the number of waiting steps
-    and the time of the last arrival.
+    """Open the gate when `count` steps are waiting or no more arrive.
+
+    Return the number of waiting steps and the time of the last arrival.
     """
     waiting, changed_at = 0, time.monotonic()
     while waiting < count and time.monotonic() - changed_at < _STALL_TIMEOUT_S:

@@ -1,5 +1,7 @@
-"""Steps that wait at a gate. A directory connects the processes: each writes its number of waiting
-steps, and one file opens the gate.
+"""Steps that block at a gate shared between processes.
+
+Each process writes its number of waiting steps to a shared directory. Creating one file there opens
+the gate.
 """
 
 from __future__ import annotations

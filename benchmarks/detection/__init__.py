@@ -1,3 +1,1 @@
-"""The CPU cost of testing a fault with `agentraft eval --detect`, against running the pipeline
-again.
-"""
+"""The CPU cost of testing a fault with `agentraft eval --detect`, compared with a rerun."""

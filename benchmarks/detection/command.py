@@ -1,6 +1,4 @@
-"""`python -m benchmarks detection`: CPU per fault in the mode "detect", and CPU per run, on one
-local cluster.
-"""
+"""`python -m benchmarks detection`: CPU time per injected fault, compared with a full run."""
 
 from __future__ import annotations
 
@@ -49,8 +47,9 @@ class Sample(NamedTuple):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if detection is less than ten times cheaper, or makes a model
-    call.
+    """Run the benchmark and return the exit code.
+
+    The code is 1 if detection is less than ten times cheaper than a run, or if it calls a model.
     """
     options = _parser().parse_args(arguments)
     faults, runs = (8_000, 100) if options.quick else (options.faults, options.runs)
@@ -77,11 +76,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _measure(
     cluster: Cluster, verifier: Verifier, numbers: range, faults: int
 ) -> tuple[Sample, Sample, int, int]:
-    """Run the tasks, and then inject faults into their stored runs. Return both samples, the
-    detected faults and the tokens.
+    """Run the tasks, then inject faults into the stored runs.
+
+    Return the samples for the runs and for the faults, the number of detected faults, and the
+    tokens spent.
     """
     meter = CpuMeter({"driver": [os.getpid()]}, rest="cluster")
-    began = sum(meter.read().values())
+    started = sum(meter.read().values())
     results = list(cluster.map(pipeline, map(task_of, numbers), verifier=verifier))
     for result in results:
         result.raise_for_error()
@@ -106,7 +107,7 @@ def _measure(
         sum(one.verified.spent.tokens for one in trials),
     )
     return (
-        Sample(len(results), recorded - began),
+        Sample(len(results), recorded - started),
         Sample(len(trials), ended - recorded),
         detected,
         tokens,
@@ -123,7 +124,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--quick", action="store_true", help="8,000 faults in 100 runs")
     parser.add_argument(
-        "--faults", type=int, default=100_000, help="the least number of faults (default 100,000)"
+        "--faults", type=int, default=100_000, help="minimum number of faults (default 100,000)"
     )
     parser.add_argument(
         "--runs", type=int, default=250, help="the number of recorded runs (default 250)"

@@ -7,7 +7,7 @@ from agentraft_ray import Pipeline, Step, StepContext, Task
 __all__ = ["STEPS", "pipeline", "task_of"]
 
 STEPS = 10
-_TOKENS = 100  # of each model call, so that the report shows whether one was made
+_TOKENS = 100  # Tokens per model call, so that the report shows whether a model was called.
 
 
 async def model(step: str, order: dict[str, str]) -> str:

@@ -1,8 +1,8 @@
-"""Fault injection: what the layer buys where agents and verifiers err at known rates, measured
-through the real protocol.
+"""A benchmark of AgentRaft with simulated agents and verifiers that err at known rates.
 
-`FaultConfig` and `Scenario` say what is simulated; `benchmarks.evaluate` measures one scenario;
-`python -m benchmarks` measures sweeps of them, with intervals, and holds them against formulas.
+`FaultConfig` and `Scenario` describe the simulation, which runs on the real protocol.
+`benchmarks.evaluate` measures one scenario. `python -m benchmarks` measures sweeps of scenarios,
+with confidence intervals, and compares the results with closed-form predictions.
 """
 
 from benchmarks.faults.scenario import FaultConfig, Outcome, Scenario

@@ -1,6 +1,4 @@
-"""The same trials through the coordinators, workers and verifiers of a cluster. The same seed must
-give the same counts.
-"""
+"""Fault-injection trials on a cluster, which must match in-process trials with the same seed."""
 
 from __future__ import annotations
 
@@ -21,16 +19,16 @@ __all__ = ["on_cluster", "through", "through_cluster"]
 _MAX_CONCURRENCY = 256
 
 MapRuns = Callable[[Scenario, Iterable[Task]], Iterable[RunResult]]
-"""Runs tasks of a scenario's pipeline under its panel, in any order."""
+"""A function that runs tasks with a scenario's pipeline and verifiers, in any order."""
 
 
 def through(map_runs: MapRuns) -> Engine:
-    """Return an engine that makes its trials with `map_runs`."""
+    """Return an engine that runs its trials with `map_runs`."""
 
     def counts(scenario: Scenario, seed: int, start: int, stop: int) -> Counts:
         if scenario.fault.upstream:
             raise InvalidConfig(
-                "--cluster cannot count rollbacks to earlier steps. Leave out the report rollback."
+                "--cluster cannot count rollbacks to earlier steps. Remove rollback from --report."
             )
         model, tasks = (
             TrialModel(scenario, seed),
@@ -47,8 +45,9 @@ def through(map_runs: MapRuns) -> Engine:
 
 @contextmanager
 def on_cluster(address: str | None = None) -> Iterator[Engine]:
-    """Yield an engine that uses a new deployment on the Ray cluster at `address` or RAY_ADDRESS, or
-    else on a local one.
+    """Launch a deployment and yield an engine that runs trials on it.
+
+    The deployment uses the Ray cluster at `address` or RAY_ADDRESS, or else a new local one.
     """
     with importlib.import_module("agentraft_ray.cluster").Cluster.launch(
         address=address, name="faults", log_to_driver=False

@@ -1,12 +1,17 @@
-"""The predictions for one step and for a pipeline, and whether measurements agree with them.
-`benchmarks/README.md` derives them.
+"""Closed-form predictions for the simulated scenarios, and tests of measurements against them.
 
-The simplest case (independent faults, no help of hints) is the geometric series of one step: with a
-= (1-p)(1-f), b = p(1-r), c = 1-a-b and A = (1-c^(R+1))/(1-c), a step ends right with probability
-aA, wrong with bA, given up with c^(R+1), after A attempts. Blocks with hidden causes are a small
-Markov chain, solved exactly for every number of rollbacks that are left: a pass through a block
-ends clean, corrupt, given up, or back at its first step with one rollback less. Only faults that
-hints do not make rarer have such a law, since attempt numbers go on over a rollback.
+`benchmarks/README.md` derives the formulas.
+
+With independent faults and no benefit from hints, one step follows a geometric series. Let p be the
+fault rate, r the recall, f the false positive rate and R the number of retries. With a =
+(1-p)(1-f), b = p(1-r), c = 1-a-b and A = (1-c^(R+1))/(1-c), a step commits a correct output with
+probability aA, commits a wrong one with probability bA and fails with probability c^(R+1). It takes
+A attempts on average.
+
+Blocks of steps with hidden flaws form a small Markov chain, which is solved exactly for each number
+of remaining rollbacks. A pass through a block ends clean, corrupt, failed, or back at its first
+step with one rollback fewer. This solution applies only if hints do not reduce faults, because
+attempt numbers continue across a rollback.
 """
 
 from __future__ import annotations
@@ -17,7 +22,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Literal, NamedTuple
 
-import scipy  # loads its parts when they are first used; `stats` takes seconds
+import scipy  # Submodules load on first use, which matters because `stats` takes seconds.
 
 from benchmarks.faults.scenario import Scenario
 from benchmarks.terminal import Interval, wilson
@@ -29,15 +34,15 @@ __all__ = [
     "interval_of",
     "mean_interval",
     "p_value",
-    "panel_law",
+    "panel_distribution",
     "predictions_of",
     "rates_of_steps",
-    "step_law",
+    "step_distribution",
 ]
 
 
 class Prediction(NamedTuple):
-    """A quantity of `Counts`: its share of another one, or its mean over that many."""
+    """A predicted value for the count `name`, as a share of or a mean over the count `of`."""
 
     name: str
     kind: Literal["share", "mean"]
@@ -45,16 +50,17 @@ class Prediction(NamedTuple):
     of: str = "trials"
 
 
-class PanelLaw(NamedTuple):
-    """P(reject) of a panel, and how many of it are asked on average."""
+class PanelDistribution(NamedTuple):
+    """A verifier panel's rejection probability and the mean number of verifiers that it calls."""
 
     rejects: float
     asked: float
 
 
-class StepLaw(NamedTuple):
-    """How a step ends, and what it takes on average. `right + wrong + failed + parked` = 1; parked
-    = waits for a person.
+class StepDistribution(NamedTuple):
+    """The outcome probabilities of one step, and its mean numbers of generations and verdicts.
+
+    The four probabilities sum to 1. `parked` is the probability that the step waits for a human.
     """
 
     right: float
@@ -65,12 +71,12 @@ class StepLaw(NamedTuple):
     verdicts: float
 
 
-def panel_law(scenario: Scenario, is_wrong: bool) -> PanelLaw:
-    """Of `verifiers` exchangeable verifiers, asked in turn until `reject_at` flags or enough passes
-    settle it.
+def panel_distribution(scenario: Scenario, is_wrong: bool) -> PanelDistribution:
+    """Return the rejection probability and mean cost of a panel of exchangeable verifiers.
 
-    Given y flags of i verifiers the next flags with probability (mean (1-rho) + rho y) / (1 - rho +
-    rho i): the beta-binomial.
+    The verifiers are called in turn until `reject_at` of them flag the output or enough pass it.
+    After y flags from i verifiers, the next flags with probability (mean (1-rho) + rho y) / (1 -
+    rho + rho i), which is the beta-binomial model.
     """
     mean = scenario.recall if is_wrong else scenario.fpr
     rho, count, reject_at = scenario.verifier_correlation, scenario.verifiers, scenario.reject_at
@@ -87,16 +93,15 @@ def panel_law(scenario: Scenario, is_wrong: bool) -> PanelLaw:
             if before + 1 - flags <= count - reject_at:
                 after[flags] = after.get(flags, 0.0) + chance * (1 - flag)
         undecided = after
-    return PanelLaw(rejects, asked)
+    return PanelDistribution(rejects, asked)
 
 
 def rates_of_steps(scenario: Scenario) -> Iterator[tuple[float, float]]:
-    """(weight, error rate): the rates that single steps have, as a sum that is exact for all that R
-    retries can ask.
+    """Yield (weight, error rate) pairs that represent the distribution of a step's error rate.
 
-    With correlated faults a step's rate is Beta(p (1-rho)/rho, (1-p) (1-rho)/rho); whatever follows
-    from it is a polynomial of degree R+1 in the rate, so Gauss-Jacobi quadrature with as many nodes
-    is exact.
+    With correlated faults, a step's rate is Beta(p (1-rho)/rho, (1-p) (1-rho)/rho). With R retries,
+    every derived quantity is a polynomial of degree R+1 in the rate, so Gauss-Jacobi quadrature
+    with that many nodes is exact.
     """
     p, rho = scenario.fault.p_fail, scenario.fault.retry_correlation
     if not rho or not 0 < p < 1:
@@ -110,48 +115,49 @@ def rates_of_steps(scenario: Scenario) -> Iterator[tuple[float, float]]:
         yield float(weight), float(1 + node) / 2
 
 
-def step_law(scenario: Scenario) -> StepLaw:
-    """How one step ends that nothing goes back over."""
+def step_distribution(scenario: Scenario) -> StepDistribution:
+    """Return the outcome distribution of one step that is never rolled back."""
     repeats = scenario.fault.repeats
     parts = [
-        (weight * (1 - repeats), _law_at(scenario, rate))
+        (weight * (1 - repeats), _distribution_at(scenario, rate))
         for weight, rate in rates_of_steps(scenario)
     ]
     if repeats:
-        parts.append((repeats, _law_of_repeats(scenario)))
-    return StepLaw(
+        parts.append((repeats, _distribution_of_repeats(scenario)))
+    return StepDistribution(
         *(
-            sum(weight * law[index] for weight, law in parts)
-            for index in range(len(StepLaw._fields))
+            sum(weight * distribution[index] for weight, distribution in parts)
+            for index in range(len(StepDistribution._fields))
         )
     )
 
 
-def _law_at(scenario: Scenario, rate: float) -> StepLaw:
-    wrong_law, right_law = panel_law(scenario, True), panel_law(scenario, False)
+def _distribution_at(scenario: Scenario, rate: float) -> StepDistribution:
+    on_wrong, on_right = panel_distribution(scenario, True), panel_distribution(scenario, False)
     left, right, wrong, generations, verdicts = 1.0, 0.0, 0.0, 0.0, 0.0
     for attempt in range(scenario.max_retries + 1):
         p = rate * scenario.fault.retry_improvement**attempt
         generations += left
-        verdicts += left * (p * wrong_law.asked + (1 - p) * right_law.asked)
-        right += left * (1 - p) * (1 - right_law.rejects)
-        wrong += left * p * (1 - wrong_law.rejects)
-        left *= p * wrong_law.rejects + (1 - p) * right_law.rejects
-    return StepLaw(right, wrong, left, 0.0, generations, verdicts)
+        verdicts += left * (p * on_wrong.asked + (1 - p) * on_right.asked)
+        right += left * (1 - p) * (1 - on_right.rejects)
+        wrong += left * p * (1 - on_wrong.rejects)
+        left *= p * on_wrong.rejects + (1 - p) * on_right.rejects
+    return StepDistribution(right, wrong, left, 0.0, generations, verdicts)
 
 
-def _law_of_repeats(scenario: Scenario) -> StepLaw:
-    """The same output at every attempt: judged once. If that rejects it, rightly or falsely, the
-    first retry brings it to a person.
+def _distribution_of_repeats(scenario: Scenario) -> StepDistribution:
+    """Return the outcome distribution of a step that returns the same output on every attempt.
+
+    The output is verified once. If it is rejected, the first retry escalates to a human.
     """
-    once = _law_at(replace(scenario, max_retries=0), scenario.fault.p_fail)
+    once = _distribution_at(replace(scenario, max_retries=0), scenario.fault.p_fail)
     if not scenario.max_retries:
         return once
     return once._replace(failed=0.0, parked=once.failed, generations=1 + once.failed)
 
 
 def predictions_of(scenario: Scenario) -> tuple[Prediction, ...]:
-    """What trials of a scenario come to; empty for upstream faults whose retries get better."""
+    """Return the predictions for a scenario, or () if it has upstream faults and hints help."""
     return (
         _block_predictions(scenario) if scenario.fault.upstream else _pipeline_predictions(scenario)
     )
@@ -159,24 +165,27 @@ def predictions_of(scenario: Scenario) -> tuple[Prediction, ...]:
 
 def _pipeline_predictions(scenario: Scenario) -> tuple[Prediction, ...]:
     steps = scenario.n_steps
-    law = step_law(scenario)
-    goes_on = law.right + law.wrong
-    begun = steps if goes_on == 1 else (1 - goes_on**steps) / (1 - goes_on)
+    distribution = step_distribution(scenario)
+    continues = distribution.right + distribution.wrong
+    started = steps if continues == 1 else (1 - continues**steps) / (1 - continues)
     found = [
         Prediction("baseline_success", "share", scenario.right_unprotected),
-        Prediction("success", "share", law.right**steps),
-        Prediction("silent_corruption", "share", goes_on**steps - law.right**steps),
-        Prediction("caught_failure", "share", 1 - goes_on**steps),
-        Prediction("generations", "mean", law.generations * begun),
-        Prediction("verdicts", "mean", law.verdicts * begun),
+        Prediction("success", "share", distribution.right**steps),
+        Prediction("silent_corruption", "share", continues**steps - distribution.right**steps),
+        Prediction("caught_failure", "share", 1 - continues**steps),
+        Prediction("generations", "mean", distribution.generations * started),
+        Prediction("verdicts", "mean", distribution.verdicts * started),
     ]
     if scenario.fault.repeats:
-        found.append(Prediction("parked", "share", law.parked * begun))
+        found.append(Prediction("parked", "share", distribution.parked * started))
     return tuple(found)
 
 
 class _Pass(NamedTuple):
-    """One pass through a block: how it ends (given up otherwise), and what it takes on average."""
+    """The outcome probabilities and mean cost of one pass through a block of steps.
+
+    The remaining probability is that of failure.
+    """
 
     clean: float
     corrupt: float
@@ -186,9 +195,7 @@ class _Pass(NamedTuple):
 
 
 class _Ahead(NamedTuple):
-    """From some place on: the probabilities that all is clean and that the run finishes, and what
-    it takes on average.
-    """
+    """The probabilities of a clean and of a finished run from some point on, and the mean cost."""
 
     clean: float
     finished: float
@@ -198,9 +205,7 @@ class _Ahead(NamedTuple):
 
 
 class _Source(NamedTuple):
-    """A kind of committed first step: how likely, whether it hides a flaw, whether it is plainly
-    wrong.
-    """
+    """A state of a block's first output (correct, flawed or wrong) and its probability."""
 
     chance: float
     is_flawed: bool
@@ -212,12 +217,12 @@ def _block_predictions(scenario: Scenario) -> tuple[Prediction, ...]:
     if fault.retry_improvement != 1:
         return ()
     rest = scenario.n_steps % (fault.upstream_distance + 1)
-    plain = step_law(scenario)
+    plain = step_distribution(scenario)
     passes = {can_go_back: _pass(scenario, plain, can_go_back) for can_go_back in (False, True)}
 
     @cache
     def ahead(left_blocks: int, left_rollbacks: int) -> _Ahead:
-        """From the beginning of a block on."""
+        """Return the expectation from the start of a block to the end of the run."""
         if not left_blocks:
             return _tail(plain, rest)
         this = passes[left_rollbacks > 0]
@@ -244,18 +249,22 @@ def _block_predictions(scenario: Scenario) -> tuple[Prediction, ...]:
     )
 
 
-def _tail(plain: StepLaw, steps: int) -> _Ahead:
-    """The steps after the last whole block."""
-    goes_on = plain.right + plain.wrong
-    begun = sum(goes_on**step for step in range(steps))
+def _tail(plain: StepDistribution, steps: int) -> _Ahead:
+    """Return the expectation for `steps` steps that have no upstream faults."""
+    continues = plain.right + plain.wrong
+    started = sum(continues**step for step in range(steps))
     return _Ahead(
-        plain.right**steps, goes_on**steps, plain.generations * begun, plain.verdicts * begun, 0.0
+        plain.right**steps,
+        continues**steps,
+        plain.generations * started,
+        plain.verdicts * started,
+        0.0,
     )
 
 
-def _pass(scenario: Scenario, plain: StepLaw, can_go_back: bool) -> _Pass:
+def _pass(scenario: Scenario, plain: StepDistribution, can_go_back: bool) -> _Pass:
     fault, middle = scenario.fault, scenario.fault.upstream_distance - 1
-    before = _tail(plain, middle + 1)  # the source and what lies between
+    before = _tail(plain, middle + 1)  # The block's first step and the steps in between.
     generations, verdicts = before.generations, before.verdicts
     between, between_clean = (plain.right + plain.wrong) ** middle, plain.right**middle
     clean = corrupt = back = 0.0
@@ -278,15 +287,18 @@ def _pass(scenario: Scenario, plain: StepLaw, can_go_back: bool) -> _Pass:
 def _symptom(
     scenario: Scenario, source: _Source, can_go_back: bool
 ) -> tuple[float, float, float, float, float]:
-    """(committed right, committed wrong, sent back, generations, verdicts) of a block's last step."""
+    """Return the outcome probabilities and mean cost of a block's last step.
+
+    The values are: committed correct, committed wrong, rolled back, generations and verdicts.
+    """
     p = 1.0 if source.is_flawed else scenario.fault.p_fail
-    wrong_law, right_law = panel_law(scenario, True), panel_law(scenario, False)
+    on_wrong, on_right = panel_distribution(scenario, True), panel_distribution(scenario, False)
     blamed = (scenario.blame_accuracy if source.is_flawed else scenario.false_blame) * can_go_back
-    falls = scenario.recheck_recall if source.is_flawed or source.is_wrong else scenario.fpr
-    passes, misses = (1 - p) * (1 - right_law.rejects), p * (1 - wrong_law.rejects)
+    fails_recheck = scenario.recheck_recall if source.is_flawed or source.is_wrong else scenario.fpr
+    passes, misses = (1 - p) * (1 - on_right.rejects), p * (1 - on_wrong.rejects)
     rejects = 1 - passes - misses
-    asked = p * wrong_law.asked + (1 - p) * right_law.asked
-    # That this accuser may still blame the source, or that it stood when it did.
+    asked = p * on_wrong.asked + (1 - p) * on_right.asked
+    # The probabilities that the first step can still be blamed, and that it passed its recheck.
     open_, cleared = 1.0, 0.0
     right = wrong = back = tries = verdicts = 0.0
     for _ in range(scenario.max_retries + 1):
@@ -296,26 +308,29 @@ def _symptom(
         tries += left
         accused = open_ * rejects * blamed
         verdicts += left * asked + accused
-        back += accused * falls
-        open_, cleared = open_ * rejects * (1 - blamed), cleared * rejects + accused * (1 - falls)
+        back += accused * fails_recheck
+        open_, cleared = (
+            open_ * rejects * (1 - blamed),
+            cleared * rejects + accused * (1 - fails_recheck),
+        )
     return right, wrong, back, tries, verdicts
 
 
-# Statistics of what was measured: intervals for it, and whether it agrees with what was predicted.
+# Confidence intervals for the measurements, and tests of whether they agree with the predictions.
 #
-# Shares have Wilson intervals and exact binomial tests, means have Student's. A run makes hundreds
-# of comparisons, so a disagreement counts only if it survives Holm's correction for all of them at
-# once: by chance alone a whole run fails one time in 1 / `FAMILY_ALPHA`.
+# Shares use Wilson intervals and exact binomial tests, and means use Student's t. One benchmark run
+# makes hundreds of comparisons, so a disagreement counts only if it survives Holm's correction. A
+# run then fails by chance with probability `FAMILY_ALPHA`.
 
 Counts = Mapping[str, int]
 
 FAMILY_ALPHA = 0.01
 LEVEL = 0.95
-_EVENTS_MIN = 25  # of which a mean is made, before its test means anything
+_MIN_EVENTS = 25  # A mean based on fewer expected events is not tested.
 
 
 def mean_interval(counts: Counts, name: str, of: str = "trials", level: float = LEVEL) -> Interval:
-    """The mean of a number per trial (Student's t)."""
+    """Return the mean of a count per trial, with its Student's t interval."""
     number = counts[of]
     if number < 2:
         return Interval(counts[name] / number if number else math.nan, -math.inf, math.inf)
@@ -327,16 +342,14 @@ def mean_interval(counts: Counts, name: str, of: str = "trials", level: float = 
 
 
 def interval_of(prediction: Prediction, counts: Counts) -> Interval:
-    """What was measured of what is predicted."""
+    """Return the measured value and confidence interval of a predicted quantity."""
     if prediction.kind == "share":
         return wilson(counts[prediction.name], counts[prediction.of])
     return mean_interval(counts, prediction.name, prediction.of)
 
 
 def p_value(prediction: Prediction, counts: Counts) -> float | None:
-    """How likely so large a difference is if the prediction is right; None where there is too
-    little to tell.
-    """
+    """Return the p-value of a measurement under its prediction, or None with too little data."""
     number, value = counts[prediction.of], prediction.value
     if not number:
         return None
@@ -348,7 +361,7 @@ def p_value(prediction: Prediction, counts: Counts) -> float | None:
     error = _standard_error(counts, prediction.name, number)
     if difference <= 1e-9 * max(1.0, abs(value)):
         return 1.0
-    if number * value < _EVENTS_MIN:
+    if number * value < _MIN_EVENTS:
         return None
     if number < 2:
         return None
@@ -356,8 +369,9 @@ def p_value(prediction: Prediction, counts: Counts) -> float | None:
 
 
 def disagreements(p_values: Sequence[float | None]) -> list[int]:
-    """Which of the comparisons disagree, by Holm's step-down procedure (1979); None is no
-    comparison.
+    """Return the indices that are significant by Holm's step-down procedure (1979).
+
+    Entries that are None are ignored.
     """
     ranked = sorted((value, index) for index, value in enumerate(p_values) if value is not None)
     found = []

@@ -1,6 +1,4 @@
-"""`--live`: what a real verifier says to outputs that are wrong in a known way, and the reports
-with it for the simulated one.
-"""
+"""`--live`: measure a real verifier on known errors, and use it in place of the simulated one."""
 
 from __future__ import annotations
 
@@ -67,15 +65,15 @@ __all__ = [
     "text_of",
 ]
 
-# Texts for real verifiers: small questions about a company's quarter, right answers, and answers
-# that are wrong in a known way.
+# The texts for real verifiers are short questions about a company's quarter, with correct answers
+# and answers that contain a known type of error.
 #
-# Everything that a right answer says is in the task's inputs, so what is wrong with a wrong one
-# follows from how it was made.
+# Every fact in a correct answer is in the task's inputs, so the error type of a wrong answer
+# follows from how it was generated.
 
 CLASSES = tuple(kind for kind in ErrorType if kind is not ErrorType.NONE)
 
-_VARIETY = 6  # a purpose of draws that nothing else has
+_VARIETY = 6  # The purpose code of these random draws, distinct from those in scenario.py.
 _COMPANIES = (
     "Alder Freight",
     "Bellwether Tools",
@@ -90,7 +88,7 @@ _CITIES = ("Ghent", "Porto", "Tartu", "Graz", "Aarhus", "Lyon", "Gdansk", "Berge
 
 
 class _Question(NamedTuple):
-    """What a step asks, the right answer, half of it, and an answer that the inputs contradict."""
+    """A step's goal, with templates for a correct, a truncated and a contradictory answer."""
 
     goal: str
     right: str
@@ -162,7 +160,7 @@ _OPENINGS = (
 
 
 def facts_of(key: int, trial: int) -> dict[str, Any]:
-    """The inputs of a trial's task."""
+    """Return the generated company facts that are the inputs of a trial."""
     drawn = draw(key, trial << 28 | _VARIETY)
     orders, refunds = 900 + drawn % 1_000, 3 + drawn // 7 % 40
     return {
@@ -179,7 +177,7 @@ def facts_of(key: int, trial: int) -> dict[str, Any]:
 
 
 def task_of(key: int, trial: int, run_id: str) -> Task:
-    """The task of a trial."""
+    """Return the task for a trial."""
     return Task(
         "Report on the quarter, from the figures in the inputs and nothing else",
         {**facts_of(key, trial), "trial": trial},
@@ -188,13 +186,14 @@ def task_of(key: int, trial: int, run_id: str) -> Task:
 
 
 def goal_of(step: int) -> str:
-    """What a step is to do, for every company."""
+    """Return the goal of a step, without a company name."""
     return _QUESTIONS[step % len(_QUESTIONS)].goal.format(company="the company")
 
 
 def text_of(key: int, trial: int, step: int, attempt: int, kind: ErrorType) -> str:
-    """An answer to step `step`: right (NONE), or wrong in the way of `kind`. No two attempts are
-    worded alike.
+    """Return an answer for a step that contains an error of type `kind`, or none for NONE.
+
+    Each attempt is worded differently.
     """
     facts = facts_of(key, trial)
     false = {
@@ -227,7 +226,7 @@ def text_of(key: int, trial: int, step: int, attempt: int, kind: ErrorType) -> s
 
 
 def request_of(key: int, number: int, kind: ErrorType) -> VerifyInput:
-    """A single output of a known kind, with the right outputs of the steps before it."""
+    """Return a request whose output has error type `kind` and whose history is correct."""
     step = number % len(_QUESTIONS)
     history = [
         (f"step-{before}", text_of(key, number, before, 0, ErrorType.NONE))
@@ -239,25 +238,28 @@ def request_of(key: int, number: int, kind: ErrorType) -> VerifyInput:
     )
 
 
-_WITH_A_VERIFIER = ("headline", "length")  # the others vary a simulated one
-_SAMPLES_MAX = 10_000
-_AT_A_TIME = 8  # questions, or runs
+_WITH_A_VERIFIER = ("headline", "length")  # The other reports vary the simulated verifier.
+_MAX_SAMPLES = 10_000
+_CONCURRENCY = 8  # Concurrent verifier calls or runs.
 _FIRST_TRIES, _PAUSE_S = 3, 1.0
-_SILENT = (VerdictKind.ABSTAIN.value, VerdictKind.FAULT.value)
+_NO_VERDICT = (VerdictKind.ABSTAIN.value, VerdictKind.FAULT.value)
 
 T = TypeVar("T")
 
 
 def run_live(options: argparse.Namespace, reports: Sequence[Report], trials: int) -> int:
-    """The program; 0 when it could measure. Raises VerifierUnavailable, with the provider's words,
-    when the model cannot judge.
+    """Measure a real verifier and return the exit code.
+
+    Raises:
+        VerifierUnavailable: The model cannot verify outputs. The error includes the provider's
+            message.
     """
-    check_count("--confusion-samples", options.confusion_samples, 1, _SAMPLES_MAX)
-    unfit = [report.name for report in reports if report.name not in _WITH_A_VERIFIER]
-    if options.report and unfit:
+    check_count("--confusion-samples", options.confusion_samples, 1, _MAX_SAMPLES)
+    unsupported = [report.name for report in reports if report.name not in _WITH_A_VERIFIER]
+    if options.report and unsupported:
         raise InvalidConfig(
-            f"--live measures {' and '.join(_WITH_A_VERIFIER)}; {', '.join(unfit)} vary a "
-            "simulated verifier"
+            f"--live supports only the reports {' and '.join(_WITH_A_VERIFIER)}, got "
+            f"{', '.join(unsupported)}. The others vary a simulated verifier."
         )
     model = _model(options)
     chosen = [report for report in reports if report.name in _WITH_A_VERIFIER]
@@ -267,7 +269,7 @@ def run_live(options: argparse.Namespace, reports: Sequence[Report], trials: int
 
 
 def _model(options: argparse.Namespace) -> Verifier | None:
-    """The model that is named or found; None for rules alone."""
+    """Return the selected or detected model verifier, or None to use only rules."""
     if options.provider == "none":
         return None
     if options.provider or options.model or options.base_url:
@@ -278,13 +280,14 @@ def _model(options: argparse.Namespace) -> Verifier | None:
 
 
 class Watched(Verifier):
-    """A model whose first fault that needs a repair (a wrong key, an unknown model, no money) ends
-    the measurement.
+    """A verifier wrapper that aborts the measurement on the first permanent provider error.
+
+    Examples are an invalid key, an unknown model and exhausted credit.
     """
 
     def __init__(self, inner: Verifier) -> None:
         self._inner = inner
-        self._gone: asyncio.Future[str] | None = None
+        self._failure: asyncio.Future[str] | None = None
 
     @property
     def name(self) -> str:
@@ -306,27 +309,23 @@ class Watched(Verifier):
         return verdict
 
     def _give_up(self, verdict: VerificationResult) -> None:
-        if self._gone is not None and not self._gone.done():
-            self._gone.set_result(_words_of(verdict))
+        if self._failure is not None and not self._failure.done():
+            self._failure.set_result(_error_message(verdict))
 
-    async def while_it_answers(self, work: Awaitable[T]) -> T:
-        """The result of `work`, unless the model gives up meanwhile. Raises VerifierUnavailable
-        with its reason.
-        """
-        self._gone = asyncio.get_running_loop().create_future()
+    async def unless_unavailable(self, work: Awaitable[T]) -> T:
+        """Await `work`, or cancel it and raise VerifierUnavailable if the model fails first."""
+        self._failure = asyncio.get_running_loop().create_future()
         measuring = asyncio.ensure_future(work)
-        both: set[asyncio.Future[Any]] = {measuring, self._gone}
+        both: set[asyncio.Future[Any]] = {measuring, self._failure}
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
-        if not self._gone.done():
+        if not self._failure.done():
             return await measuring
         measuring.cancel()
         await asyncio.gather(measuring, return_exceptions=True)
-        raise VerifierUnavailable(f"{self.name} cannot judge: {self._gone.result()}")
+        raise VerifierUnavailable(f"{self.name} is unavailable: {self._failure.result()}")
 
-    async def answer_once(self) -> None:
-        """Ask about one text before anything else: a host that is not there is reported at once,
-        not after thousands of questions.
-        """
+    async def check_connection(self) -> None:
+        """Verify one text first, so that an unreachable host is reported immediately."""
         for number in range(_FIRST_TRIES):
             verdict = await ask(self, request_of(key_of(0), number, ErrorType.NONE))
             if verdict.kind is not VerdictKind.FAULT:
@@ -335,9 +334,10 @@ class Watched(Verifier):
         self._give_up(verdict)
 
 
-def _words_of(verdict: VerificationResult) -> str:
-    """What the provider said. A key that it refuses opens nothing: it is shown, so that a slip in
-    it can be seen.
+def _error_message(verdict: VerificationResult) -> str:
+    """Return the provider's error message.
+
+    A rejected key grants no access, so it is shown to help the user spot a typo.
     """
     failure = verdict.failure
     if failure is None:
@@ -357,8 +357,8 @@ async def _measured(
     rules = RulesVerifier()
     if model is None:
         return await _measure_all(options, reports, trials, [rules], TieredVerifier(l1=rules))
-    await model.while_it_answers(model.answer_once())
-    return await model.while_it_answers(
+    await model.unless_unavailable(model.check_connection())
+    return await model.unless_unavailable(
         _measure_all(options, reports, trials, [rules, model], TieredVerifier(l1=rules, l2=model))
     )
 
@@ -367,19 +367,19 @@ async def _measure_all(
     options: argparse.Namespace,
     reports: Sequence[Report],
     trials: int,
-    judges: Sequence[Verifier],
+    verifiers: Sequence[Verifier],
     verifier: Verifier,
 ) -> int:
     steps = sum(cell.scenario.n_steps for report in reports for cell in report.cells)
     calls = options.confusion_samples * (len(CLASSES) + 1) + steps * trials * 5 // 4
-    names = ", then ".join(judge.name for judge in judges)
+    names = ", then ".join(judge.name for judge in verifiers)
     print(
         paragraph(
-            f"{names}: {trials:,} trials a case, seed {options.seed}; about {calls:,} verdicts"
+            f"{names}: {trials:,} trials per case, seed {options.seed}; about {calls:,} verdicts"
         )
     )
     confusions = [
-        await confusion_of(one, options.confusion_samples, options.seed) for one in judges
+        await confusion_of(one, options.confusion_samples, options.seed) for one in verifiers
     ]
     for confusion in confusions:
         print(confusion.text(options.confusion_samples))
@@ -391,13 +391,13 @@ async def _measure_all(
             for cell in report.cells
         ]
         what = (
-            "The verifier is the real one; formulas take how often it was right on the texts above."
+            "These trials use the real verifier. The formulas use its accuracy on the texts above."
         )
         print(report_text(replace(report, what=what), results))
         found.append((report, results))
     if options.json:
         options.json.write_bytes(_json(verifier, confusions, found, trials, options.seed))
-        print(f"figures: {options.json}")
+        print(f"results: {options.json}")
     return 0
 
 
@@ -455,8 +455,9 @@ def _json(
 
 @dataclass
 class Confusion:
-    """By what was wrong (NONE: nothing), how often each verdict was given: a class, NONE for a
-    pass, "abstain" or "fault".
+    """A confusion matrix that counts a verifier's verdicts by true error type.
+
+    A verdict is an error type, NONE for a pass, "abstain" or "fault".
     """
 
     name: str
@@ -464,36 +465,36 @@ class Confusion:
     verdicts: dict[str, dict[str, int]] = field(default_factory=dict)
     cost: Cost = FREE
 
-    def _asked(self, kind: ErrorType) -> tuple[int, int]:
-        """(rejected, judged) of the outputs of a class; silence is neither."""
+    def _totals(self, kind: ErrorType) -> tuple[int, int]:
+        """Count the rejections and all verdicts for an error type, ignoring undecided ones."""
         row = self.verdicts.get(kind.value, {})
-        judged = sum(count for verdict, count in row.items() if verdict not in _SILENT)
+        judged = sum(count for verdict, count in row.items() if verdict not in _NO_VERDICT)
         return judged - row.get(ErrorType.NONE.value, 0), judged
 
     def recall_under(self, shares: Mapping[ErrorType, float]) -> float:
-        """P(reject | wrong) where the classes have these shares; NaN if one was never judged."""
+        """Return the recall for a mix of error types, or NaN if a type has no verdicts."""
         return sum(part * self.recall_of(kind).estimate for kind, part in shares.items() if part)
 
     @property
     def false_positives(self) -> Interval:
-        """P(reject | right)."""
+        """The share of correct outputs that were rejected."""
         return self.recall_of(ErrorType.NONE)
 
     def recall_of(self, kind: ErrorType) -> Interval:
-        """P(reject | wrong in this way)."""
-        return wilson(*self._asked(kind))
+        """Return the share of outputs with this error type that were rejected."""
+        return wilson(*self._totals(kind))
 
     def named(self, kind: ErrorType) -> float:
-        """Of the rejected outputs of a class, the share that was given this class."""
-        rejected, _ = self._asked(kind)
+        """Return the share of rejections for an error type that identified the type correctly."""
+        rejected, _ = self._totals(kind)
         return self.verdicts[kind.value].get(kind.value, 0) / rejected if rejected else float("nan")
 
     def text(self, samples: int) -> str:
-        """A table for people: what was wrong, and what became of it."""
+        """Format the confusion matrix as a table."""
         rows = []
         for kind in (*CLASSES, ErrorType.NONE):
             row, is_right = self.verdicts.get(kind.value, {}), kind is ErrorType.NONE
-            silent = sum(row.get(verdict, 0) for verdict in _SILENT)
+            silent = sum(row.get(verdict, 0) for verdict in _NO_VERDICT)
             name = "(right)" if is_right else kind.value
             rows.append(
                 (
@@ -505,26 +506,26 @@ class Confusion:
             )
         cost = "price unknown" if self.cost.usd is None else f"{self.cost.usd:.4f} USD"
         paid = f"{self.cost.tokens:,} tokens, {cost}" if self.cost.tokens else "free"
-        title = f"What {self.name} says to known errors"[:WIDTH]
-        what = f"{samples} outputs of every class; {paid}."
+        title = f"Verdicts of {self.name} on known errors"[:WIDTH]
+        what = f"{samples} outputs per error type; {paid}."
         return (
             f"{heading(title, what)}\n"
-            f"{table(('what was wrong', 'rejected', 'class named', 'no verdict'), rows)}"
+            f"{table(('error type', 'rejected', 'type correct', 'no verdict'), rows)}"
         )
 
 
 async def confusion_of(verifier: Verifier, samples: int, seed: int) -> Confusion:
-    """Ask about `samples` outputs of every class, and as many right ones, some at a time."""
-    key, room = key_of(seed), asyncio.Semaphore(_AT_A_TIME)
+    """Verify `samples` outputs of each error type and as many correct ones, and count verdicts."""
+    key, slots = key_of(seed), asyncio.Semaphore(_CONCURRENCY)
     found = Confusion(
         verifier.name, verifier.identity, {kind.value: {} for kind in (*CLASSES, ErrorType.NONE)}
     )
 
     async def judge(kind: ErrorType, number: int) -> None:
-        async with room:
+        async with slots:
             verdict = await ask(verifier, request_of(key, number, kind))
         assert verdict.kind is not None
-        said = verdict.kind.value if verdict.kind.value in _SILENT else verdict.error_type.value
+        said = verdict.kind.value if verdict.kind.value in _NO_VERDICT else verdict.error_type.value
         row = found.verdicts[kind.value]
         row[said] = row.get(said, 0) + 1
         found.cost = found.cost + verdict.cost
@@ -543,19 +544,21 @@ async def live_counts(
     trials: int,
     progress: Callable[[int, int], None] = lambda made, total: None,  # noqa: ARG005
 ) -> Counts:
-    """The counts of trials that a real verifier judges; the faults of the agents are those of
-    simulated trials.
+    """Run trials with simulated agents and a real verifier, and return their counts.
 
-    Of the scenario the settings of the agents and of the protocol count. Raises InvalidConfig for
-    upstream faults: which text hides a flaw that a real verifier could not see, nobody can say.
+    The scenario's settings for simulated verifiers are ignored.
+
+    Raises:
+        InvalidConfig: The scenario has upstream faults, which require flaws that the verifier
+            cannot see.
     """
     if scenario.fault.upstream:
         raise InvalidConfig(
-            "upstream faults are hidden from the verifier by decree, which a real one does not "
-            "obey; leave out upstream"
+            "upstream must be 0 with a real verifier, because only a simulated verifier can be "
+            "guaranteed to miss the hidden flaw."
         )
     model = TrialModel(scenario, seed)
-    room = asyncio.Semaphore(_AT_A_TIME)
+    slots = asyncio.Semaphore(_CONCURRENCY)
     parts: list[Counts] = []
     steps = [
         Step(f"step-{number}", _agent(model, number), goal=goal_of(number))
@@ -564,7 +567,7 @@ async def live_counts(
     sandbox = sandbox_of(scenario, Pipeline(steps, name="faulty-agents"), verifier)
 
     async def run(trial: int) -> None:
-        async with room:
+        async with slots:
             result = (await sandbox.measure(task_of(model.key, trial, f"live-{trial}"))).result
         parts.append(_counts(model, trial, result))
         progress(len(parts), trials)
@@ -583,14 +586,16 @@ def _agent(model: TrialModel, step: int) -> Callable[[StepContext], Awaitable[st
             trial,
             step,
             made_at,
-            ErrorType.NONE if is_right else model.error_class(model.place(trial, step, made_at)),
+            ErrorType.NONE
+            if is_right
+            else model.error_class(model.draw_index(trial, step, made_at)),
         )
 
     return answer
 
 
 def _counts(model: TrialModel, trial: int, result: RunResult) -> Counts:
-    """What a run came to; what it shipped is compared with the right texts."""
+    """Return the counts for one run, comparing its outputs with the correct texts."""
     is_right = result.success and all(
         step.output
         in {

@@ -1,8 +1,7 @@
-"""Runs trials on the engine of `agentraft eval` and counts them, in one process or several: one
-scenario with the layer and without it.
+"""Paired trials of a scenario with and without AgentRaft, on the `agentraft eval` engine.
 
-Counts are whole numbers that add up in any order, so they depend on the scenario, the seed and the
-number of trials alone.
+Trials run in one process or several. Their counts are integers that can be added in any order, so
+the totals depend only on the scenario, the seed and the number of trials.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from agentraft_ray import Pipeline, RunResult, wrap
 from agentraft_ray._protocol.records import RolledBack
 from agentraft_ray.evaluation._sandbox import Sandbox
 from agentraft_ray.verifier.base import Verifier
-from benchmarks.faults.scenario import TRIALS_MAX, TRUTH, Kind, Scenario, TrialModel, check_count
+from benchmarks.faults.scenario import MAX_TRIALS, TRUTH, Kind, Scenario, TrialModel, check_count
 from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, policy_of, task_of
 
 __all__ = [
@@ -44,12 +43,12 @@ __all__ = [
     "sandbox_of",
 ]
 
-# PARKED waits for a human, so nothing was shipped either.
+# PARKED means that the run waits for a human, so it delivers no output either.
 SUCCESS, SILENT, CAUGHT, PARKED = range(4)
 
 
 class TrialResult(NamedTuple):
-    """How a trial ended: an outcome's number, and what it took."""
+    """The outcome code of a trial, and its numbers of generations, verdicts and rollbacks."""
 
     outcome: int
     generations: int
@@ -58,14 +57,14 @@ class TrialResult(NamedTuple):
 
 
 def sandbox_of(scenario: Scenario, pipeline: Pipeline, verifier: Verifier) -> Sandbox:
-    """Return the engine's sandbox for a pipeline under a scenario's retries and rollbacks."""
+    """Return an evaluation sandbox for a pipeline, with a scenario's retry and rollback limits."""
     return Sandbox(
         wrap(pipeline, verifier=verifier, store="memory", **policy_of(scenario)).compiled
     )
 
 
 def result_of(result: RunResult, rollbacks: int = 0) -> TrialResult:
-    """Return how a run of a simulated pipeline ended, by its committed outputs and its cost."""
+    """Classify a simulated run by its committed outputs, and read its counts from its cost."""
     if result.success:
         outcome = (
             SUCCESS if all(TRUTH[step.output] is Kind.RIGHT for step in result.steps) else SILENT
@@ -76,12 +75,10 @@ def result_of(result: RunResult, rollbacks: int = 0) -> TrialResult:
 
 
 Counts = dict[str, int]
-"""By name. `trials` is what shares and means are over; `x_sq` is the sum of squares of `x`, a
-number per trial.
-"""
+"""Totals by name. `trials` is the denominator, and `x_sq` is the sum of squares of `x`."""
 
 Engine = Callable[[Scenario, int, int, int], Counts]
-"""Makes the trials of (scenario, seed) from a number up to another."""
+"""A function that runs a range of trials, given (scenario, seed, start, stop)."""
 
 Progress = Callable[[int, int], None]
 
@@ -89,8 +86,9 @@ _BATCH = 500
 
 
 def local_counts(scenario: Scenario, seed: int, start: int, stop: int) -> Counts:
-    """Make trials in this process. Without protection a trial ships its first attempts, so that arm
-    needs no run.
+    """Run trials in this process and return their counts.
+
+    The unprotected baseline needs no run, because it consists of each step's first attempt.
     """
     model, sandbox = (
         TrialModel(scenario, seed),
@@ -109,7 +107,7 @@ def local_counts(scenario: Scenario, seed: int, start: int, stop: int) -> Counts
 
 
 def count_of(trial: TrialResult, was_right: bool) -> Counts:
-    """One trial as counts; `was_right`: so is what the same pipeline ships without protection."""
+    """Return the counts for one trial. `was_right` is whether its baseline was correct."""
     is_right = trial.outcome == SUCCESS
     return {
         "trials": 1,
@@ -130,7 +128,7 @@ def count_of(trial: TrialResult, was_right: bool) -> Counts:
 
 
 def added(parts: Iterable[Counts]) -> Counts:
-    """The sum of counts; empty for none."""
+    """Return the sum of several counts."""
     total: Counts = {}
     for part in parts:
         for name, value in part.items():
@@ -145,37 +143,38 @@ def measure(
     trials: int,
     engine: Engine = local_counts,
     workers: int = 1,
-    progress: Progress = lambda made, total: None,  # noqa: ARG005
+    progress: Progress = lambda done, total: None,  # noqa: ARG005
 ) -> list[Counts]:
-    """The counts of every scenario, of `trials` trials each; `progress(made, total)` hears of
-    trials.
+    """Run `trials` trials of each scenario and return their counts.
+
+    `progress(done, total)` is called after each batch of trials.
     """
     edges = list(itertools.pairwise([*range(0, trials, _BATCH), trials]))
     jobs = [(number, ends) for number in range(len(scenarios)) for ends in edges]
     parts: list[list[Counts]] = [[] for _ in scenarios]
-    made, total = 0, trials * len(scenarios)
+    done, total = 0, trials * len(scenarios)
 
     def take(number: int, ends: tuple[int, int], counts: Counts) -> None:
-        nonlocal made
+        nonlocal done
         parts[number].append(counts)
-        made += ends[1] - ends[0]
-        progress(made, total)
+        done += ends[1] - ends[0]
+        progress(done, total)
 
     if workers == 1:
         for number, ends in jobs:
             take(number, ends, engine(scenarios[number], seed, *ends))
     else:
-        # A fork would copy whatever threads this process has.
+        # Use spawn, because forking a process that has threads is unsafe.
         context = multiprocessing.get_context("spawn")
         with futures.ProcessPoolExecutor(
             workers, mp_context=context, initializer=_leave_interrupts_to_the_parent
         ) as pool:
-            asked = {
+            pending = {
                 pool.submit(engine, scenarios[number], seed, *ends): (number, ends)
                 for number, ends in jobs
             }
-            for future in futures.as_completed(asked):
-                take(*asked[future], future.result())
+            for future in futures.as_completed(pending):
+                take(*pending[future], future.result())
     return [added(of_one) for of_one in parts]
 
 
@@ -185,7 +184,7 @@ def _leave_interrupts_to_the_parent() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Aggregate:
-    """How many of the trials ended in which way; the three outcomes add up to `trials`."""
+    """The number of trials with each outcome. The three outcomes sum to `trials`."""
 
     trials: int
     success: int
@@ -207,10 +206,10 @@ class Aggregate:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The same trials without protection and with it. Costs are per trial, in generations.
+    """The results of the same trials with and without AgentRaft.
 
-    `rescued` trials went wrong without the layer and right with it, `harmed` ones the other way
-    round.
+    Costs are in generations per trial. `rescued` counts trials that were correct only with
+    AgentRaft, and `harmed` counts those that were correct only without it.
     """
 
     scenario: Scenario
@@ -224,21 +223,23 @@ class Comparison:
 
     @property
     def cost_vs_full_rerun(self) -> float:
-        """How many times cheaper the layer is than running the whole pipeline again until it is
-        right, by an oracle that costs nothing.
+        """The cost of rerunning the whole pipeline until correct, divided by AgentRaft's cost.
+
+        The reruns assume a free and perfect check of the result.
         """
         return self.full_rerun_cost / self.protected_cost
 
     @property
     def corruption_reduction(self) -> float:
-        """How many times fewer trials ship something wrong; infinite if none does."""
+        """The factor by which AgentRaft reduces wrong results, or infinity if it removes all."""
         shipped, before = self.protected.silent_corruption, self.baseline.silent_corruption
         return before / shipped if shipped else math.inf if before else 1.0
 
 
 def comparison_of(scenario: Scenario, counts: Counts) -> Comparison:
-    """The counts of trials as a comparison. A full rerun until all is right takes n / p^n
-    generations.
+    """Convert trial counts to a comparison.
+
+    Rerunning n steps with success rate p until all are correct takes n / p^n generations.
     """
     trials, right = counts["trials"], counts["baseline_success"]
     return Comparison(
@@ -256,19 +257,20 @@ def comparison_of(scenario: Scenario, counts: Counts) -> Comparison:
 async def evaluate(
     scenario: Scenario, *, trials: int = 400, seed: int = 1234, verifier: Verifier | None = None
 ) -> Comparison:
-    """Run paired trials: the faults of all first attempts are the same with and without protection.
+    """Run paired trials, in which first attempts have the same faults with and without AgentRaft.
 
-    Simulated trials run in a thread. With a `verifier` the agents return text of the drawn error
-    classes, and the scenario's own verifiers are left out.
+    Simulated trials run in a thread. With a `verifier`, the agents return texts with the drawn
+    error types, and the scenario's simulated verifiers are not used.
 
     >>> import asyncio
     >>> found = asyncio.run(evaluate(Scenario(n_steps=5, recall=1.0, fpr=0.0), trials=50))
     >>> found.protected.silent_corruption, found.protected.trials
     (0, 50)
 
-    Raises InvalidConfig for numbers out of range.
+    Raises:
+        InvalidConfig: A number is out of range.
     """
-    check_count("trials", trials, 1, TRIALS_MAX)
+    check_count("trials", trials, 1, MAX_TRIALS)
     if verifier is not None:
         from benchmarks.faults.live import live_counts  # noqa: PLC0415 - the runtime only where it is used
 

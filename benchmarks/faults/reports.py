@@ -1,6 +1,4 @@
-"""What `python -m benchmarks faults` reports: cells to measure, what formulas say about them,
-claims, and all of it as text or JSON.
-"""
+"""The reports of `python -m benchmarks faults`: their scenarios, claims and output formats."""
 
 from __future__ import annotations
 
@@ -36,25 +34,25 @@ __all__ = [
 ]
 
 DEFAULT = ("headline", "length", "quality")
-"""What is measured where nothing is named."""
+"""The reports that run when `--report` is not given."""
 
-OUTCOMES = """\
-Each trial is one run of a pipeline. It ends in one of three ways:
-  right     everything that it shipped is right
-  wrong     it ended as if all were well, but something that it shipped is wrong
-  stopped   it shipped nothing: retries were used up, or a person must decide
-without = every first answer is taken; with = verified, and retried if rejected;
-formula = what it must come to. [95 % intervals] say where the true share lies."""
-"""What the tables speak of."""
+OUTCOMES = (
+    "Each trial is one run of a pipeline. It ends in one of three ways:\n  right     every output "
+    "is correct\n  wrong     the run succeeded, but an output is wrong\n  stopped   no result: "
+    "the retries were used up, or a human must decide\nwithout = first answers are accepted; with "
+    "= verified, and retried if rejected;\nformula = the predicted value. Brackets show 95 % "
+    "confidence intervals."
+)
+"""The legend of the tables."""
 
 _SHARES = ("success", "silent_corruption", "caught_failure")
 _HEADERS = ("", "right", "wrong", "stopped")
 _WIDTHS = (10, 20, 20, 20)
-_SHOWN_MAX = 20
+_MAX_SHOWN = 20
 
 
 class Claim(NamedTuple):
-    """Something that must hold: `holds` None = the intervals do not tell yet; more trials would."""
+    """A claim about the results. `holds` is None if more trials are needed to decide it."""
 
     text: str
     holds: bool | None
@@ -62,7 +60,7 @@ class Claim(NamedTuple):
 
 @dataclass(frozen=True)
 class Cell:
-    """One place of a sweep: what a person reads, its coordinates, and what is measured there."""
+    """One point of a parameter sweep: its label, its coordinates and its scenario."""
 
     label: str
     at: dict[str, Any]
@@ -71,25 +69,29 @@ class Cell:
 
 @dataclass(frozen=True)
 class Result:
-    """What a cell came to. `predictions`: what formulas say must come out there."""
+    """The measured counts and the predictions for one point of a sweep."""
 
     cell: Cell
     counts: Counts
     predictions: tuple[Prediction, ...]
 
     def share(self, name: str) -> Interval:
-        """The share of the trials that ended so."""
+        """Return the share of trials with the outcome `name`, with its confidence interval."""
         return wilson(self.counts[name], self.counts["trials"])
 
     def predicted(self, name: str) -> float | None:
-        """What is predicted for a quantity, None where there is no formula."""
+        """Return the predicted value of a quantity, or None if it has no formula."""
         return next((one.value for one in self.predictions if one.name == name), None)
 
 
 @dataclass(frozen=True)
 class Report:
-    """A named sweep. `what` says what it shows; `note` adds a line to a cell; `limits` are the most
-    that shares may be, by cell.
+    """A named parameter sweep.
+
+    Attributes:
+        what: A description of the sweep.
+        note: Returns an extra line to print for a cell.
+        limits: Upper limits on the shares of outcomes, by cell label.
     """
 
     name: str
@@ -100,7 +102,7 @@ class Report:
     limits: dict[str, dict[str, float]] = field(default_factory=dict)
 
     def claims(self, results: Sequence[Result]) -> Iterator[Claim]:
-        """Whether what must hold does, judged by intervals."""
+        """Yield a claim for each limit, decided by the measured confidence interval."""
         for result in results:
             for name, limit in self.limits.get(result.cell.label, {}).items():
                 found = result.share(name)
@@ -112,8 +114,8 @@ class Report:
                 )
 
 
-def _worth(result: Result) -> str:
-    """What the layer is worth, in two factors."""
+def _benefit(result: Result) -> str:
+    """Describe the reduction in wrong results and the saving over full reruns."""
     found = comparison_of(result.cell.scenario, result.counts)
     fewer = (
         f"{found.corruption_reduction:,.1f} times fewer wrong results"
@@ -124,30 +126,33 @@ def _worth(result: Result) -> str:
 
 
 def _attempts(result: Result) -> str:
-    """How often agents were asked, and for whom a person must decide."""
-    found, said = mean_interval(result.counts, "generations"), result.predicted("generations")
+    """Describe the attempts per run and the share of runs that wait for a human."""
+    found, predicted_mean = (
+        mean_interval(result.counts, "generations"),
+        result.predicted("generations"),
+    )
     text = f"attempts per run: {found.estimate:.2f} [{found.low:.2f}, {found.high:.2f}]" + (
-        "" if said is None else f", formula {said:.2f}"
+        "" if predicted_mean is None else f", formula {predicted_mean:.2f}"
     )
     if not result.cell.scenario.fault.repeats:
         return text
     return (
-        f"{text}\n  a person must decide: {share(result.share('parked'))}, formula "
+        f"{text}\n  a human must decide: {share(result.share('parked'))}, formula "
         f"{percent(result.predicted('parked') or 0.0)}"
     )
 
 
 def _rollbacks(result: Result) -> str:
-    found, said = mean_interval(result.counts, "rollbacks"), result.predicted("rollbacks")
+    found, predicted_mean = mean_interval(result.counts, "rollbacks"), result.predicted("rollbacks")
     return (
         f"rollbacks per run: {found.estimate:.3f} [{found.low:.3f}, {found.high:.3f}], formula "
-        f"{said or 0:.3f}"
+        f"{predicted_mean or 0:.3f}"
     )
 
 
 _NO_HELP = FaultConfig(p_fail=0.10, retry_improvement=1.0)
-_ONE_JUDGE = (
-    "One verifier, which sees 90 % of the faults and rejects 3 % of what is right; up to 3 retries"
+_ONE_VERIFIER = (
+    "One verifier catches 90 % of faults and rejects 3 % of correct outputs; up to 3 retries"
 )
 _THREE = Scenario(20, _NO_HELP, max_retries=4, verifiers=3)
 
@@ -198,20 +203,21 @@ REPORTS: dict[str, Report] = {
     for report in (
         Report(
             "headline",
-            "Without the layer and with it",
-            f"{_ONE_JUDGE}. A retry is told what was wrong, and 55 % of the faults are then "
-            "assumed to go.",
+            "Without and with AgentRaft",
+            f"{_ONE_VERIFIER}. A retry receives a hint, which is assumed to prevent 55 % of "
+            "faults.",
             (
                 _headline("short", 5, 0.05),
                 _headline("medium", 10, 0.10),
                 _headline("long", 20, 0.10),
             ),
-            _worth,
+            _benefit,
         ),
         Report(
             "length",
             "Longer pipelines, 10 % of answers wrong",
-            f"Without the layer n steps are right with 0.9^n. {_ONE_JUDGE}; hints help as above.",
+            f"Without AgentRaft, n steps are all correct with probability 0.9^n. {_ONE_VERIFIER}; "
+            "hints help as above.",
             tuple(
                 Cell(f"{steps} steps", {"steps": steps}, Scenario(n_steps=steps))
                 for steps in (5, 10, 15, 20)
@@ -220,8 +226,8 @@ REPORTS: dict[str, Report] = {
         Report(
             "quality",
             "Better verifiers, 15 steps, 10 % of answers wrong",
-            "What is shipped wrong is what the verifier does not see. Up to 3 retries; hints help "
-            "as above.",
+            "Wrong results come from the faults that the verifier misses. Up to 3 retries; hints "
+            "help as above.",
             tuple(
                 Cell(
                     f"sees {recall:.0%} of the faults",
@@ -234,9 +240,9 @@ REPORTS: dict[str, Report] = {
         Report(
             "verifiers",
             "One verifier and three, 10 % of answers wrong, hints do not help",
-            "Each sees 90 % of the faults and rejects 3 % of what is right; any of them vetoes. "
-            "Errors of verifiers of one kind are correlated: by about 0.44 where all are language "
-            "models. Every retry draws a new answer.",
+            "Each verifier catches 90 % of faults and rejects 3 % of correct outputs, and any of "
+            "them can reject. Similar verifiers make correlated errors (about 0.44 if all are "
+            "language models). Every retry draws a new answer.",
             (
                 _verifiers(
                     "one verifier, 3 retries, 20 steps", replace(_THREE, verifiers=1, max_retries=3)
@@ -271,11 +277,11 @@ REPORTS: dict[str, Report] = {
         ),
         Report(
             "retries",
-            "What retries are worth: new answers, similar ones, the same one again",
-            "More retries do not help a function that returns the very output that was rejected: "
-            "at the first repeat a person decides. First 20 steps that are all right, under one "
-            "verifier with 3 % false alarms; then 10 steps with 25 % of answers wrong, under one "
-            "that sees 95 % and rejects 10 % of what is right.",
+            "Retries that return independent, similar or identical answers",
+            "More retries do not help a function that repeats a rejected output, so a human "
+            "decides after the first repeat. The first cases have 20 correct steps and a verifier "
+            "with 3 % false alarms. The rest have 10 steps with 25 % wrong answers, and a "
+            "verifier that catches 95 % of faults and rejects 10 % of correct outputs.",
             (
                 *(
                     Cell(
@@ -300,9 +306,9 @@ REPORTS: dict[str, Report] = {
         Report(
             "rollback",
             "Faults whose cause lies in an earlier step",
-            "12 steps. In every block the first step hides a flaw with probability 0.15; the last "
-            "one then fails until the first is redone. 5 % of the other rejections blame it "
-            "wrongly; judged again, a bad output falls with 0.9.",
+            "12 steps. In each block, the first step has a hidden flaw with probability 0.15, and "
+            "the last step then fails until the first is redone. 5 % of the other rejections "
+            "wrongly blame the first step. A recheck rejects a bad output with probability 0.9.",
             tuple(
                 _rollback(distance, accuracy)
                 for distance in (1, 2)
@@ -312,12 +318,12 @@ REPORTS: dict[str, Report] = {
         ),
     )
 }
-"""All reports by their names, in the order in which they are printed."""
+"""All reports by name, in the order in which they are printed."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """A prediction beside its measurement. `agrees` is None where there was too little to tell."""
+    """A prediction and its measurement. `agrees` is None if there is too little data."""
 
     result: Result
     prediction: Prediction
@@ -326,21 +332,20 @@ class Check:
 
     @property
     def measured(self) -> Interval:
-        """What was measured of it."""
+        """The measured value, with its confidence interval."""
         return interval_of(self.prediction, self.result.counts)
 
     def __str__(self) -> str:
         found, likely = self.measured, "" if self.p_value is None else f", p = {self.p_value:.1e}"
         return (
             f"{self.result.cell.label}: {self.prediction.name} measured {found.estimate:.6g} "
-            f"[{found.low:.6g}, {found.high:.6g}], the formula says "
-            f"{self.prediction.value:.6g}{likely}"
+            f"[{found.low:.6g}, {found.high:.6g}], predicted {self.prediction.value:.6g}{likely}"
         )
 
 
 @dataclass(frozen=True)
 class Findings:
-    """Everything that was found."""
+    """The results, prediction checks and claims of one benchmark run."""
 
     seed: int
     trials: int
@@ -351,15 +356,13 @@ class Findings:
 
     @property
     def hold(self) -> bool:
-        """Whether measurements and formulas go together, and claims hold."""
+        """Whether no measurement contradicts its prediction and no claim fails."""
         return all(check.agrees is not False for check in self.checks) and all(
             claim.holds is not False for claim in self.claims
         )
 
     def to_json(self) -> bytes:
-        """The findings as a JSON document. Nothing in it depends on when, where or how fast it was
-        made.
-        """
+        """Return the findings as JSON that is independent of the time and the machine."""
         document = {
             "program": "python -m benchmarks faults",
             "version": 2,
@@ -404,8 +407,9 @@ class Findings:
 def findings_of(
     reports: Sequence[Report], counts: Sequence[Counts], *, seed: int, trials: int, engine: str
 ) -> Findings:
-    """Put what was measured (of all cells of all reports, in order) beside what is predicted, and
-    judge all of it together.
+    """Compare measurements with their predictions, correcting for multiple comparisons.
+
+    `counts` has one entry for each cell of each report, in order.
     """
     left = iter(counts)
     pairs = tuple(
@@ -434,25 +438,23 @@ def findings_of(
 
 
 def text_of(findings: Findings) -> Iterator[str]:
-    """All tables, then whether formulas and claims hold."""
+    """Yield the tables, followed by the status of the predictions and claims."""
     yield OUTCOMES
     for report, results in findings.reports:
         yield report_text(report, results)
     tested = [check for check in findings.checks if check.agrees is not None]
     wrong = [check for check in tested if not check.agrees]
     yield f"\n{len(tested)} comparisons with formulas, {len(wrong)} disagree"
-    yield from (paragraph(f"DISAGREES {check}", "  ") for check in wrong[:_SHOWN_MAX])
+    yield from (paragraph(f"DISAGREES {check}", "  ") for check in wrong[:_MAX_SHOWN])
     for claim in findings.claims:
-        held = {True: "HOLDS", False: "DOES NOT HOLD", None: "OPEN, more --trials would tell"}[
+        held = {True: "HOLDS", False: "DOES NOT HOLD", None: "UNDECIDED, increase --trials"}[
             claim.holds
         ]
         yield paragraph(f"{held}: {claim.text}", "  ")
 
 
 def report_text(report: Report, results: Sequence[Result]) -> str:
-    """One report: for each cell what was measured without the layer and with it, and what the
-    formula says.
-    """
+    """Format a report as a table of baseline, protected and predicted results for each cell."""
     rows: list[tuple[str, ...]] = []
     for result in results:
         right = result.share("baseline_success")

@@ -1,7 +1,6 @@
-"""What is simulated: how agents fail, how verifiers err and what the protocol may do about it; and
-the draws of one trial.
+"""The simulation model: error rates of agents and verifiers, and the random draws of a trial.
 
-`benchmarks/README.md` explains every knob; `formulas.py` has the formulas that belong to them.
+`benchmarks/README.md` explains each parameter, and `formulas.py` has the matching predictions.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.limits import Limits
 
 __all__ = [
+    "MAX_TRIALS",
     "OUTPUT_TEXTS",
-    "TRIALS_MAX",
     "TRUTH",
     "FaultConfig",
     "Kind",
@@ -36,17 +35,15 @@ ERROR_DIST: Mapping[ErrorType, float] = {
     ErrorType.CONTRADICTION: 0.15,
     ErrorType.SCOPE_CREEP: 0.10,
 }
-"""The classes of faults and their shares."""
+"""The default share of each error type among faults."""
 
-STEPS_MAX, ATTEMPTS_MAX = 4_096, 255  # what the counters of the random draws have room for
-VERIFIERS_MAX = 16
-_ROLLBACKS_MAX = Limits().max_rollbacks
+MAX_STEPS, MAX_ATTEMPTS = 4_096, 255  # Limited by the bit fields in the index of a random draw.
+MAX_VERIFIERS = 16
+_MAX_ROLLBACKS = Limits().max_rollbacks
 
 
 class Outcome(str, Enum):
-    """How a trial ended: all that it shipped is right; something that it shipped is wrong; it
-    shipped nothing.
-    """
+    """The outcome of a trial: a correct result, an undetected wrong result, or no result."""
 
     SUCCESS = "success"
     SILENT_CORRUPTION = "silent_corruption"
@@ -57,28 +54,32 @@ def check_share(name: str, value: float, *, below_one: bool = False) -> None:
     """Raise InvalidConfig unless `value` is a probability."""
     if not (0 <= value < 1 if below_one else 0 <= value <= 1):
         raise InvalidConfig(
-            f"{name}={value!r} must be a share from 0 to {'just under 1' if below_one else '1'}"
+            f"{name} must be at least 0 and {'less than 1' if below_one else 'at most 1'}, got "
+            f"{value!r}."
         )
 
 
 def check_count(name: str, value: int, least: int, most: int) -> None:
-    """Raise InvalidConfig unless `value` is a whole number in the range."""
+    """Raise InvalidConfig unless `value` is an integer from `least` to `most`."""
     if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
-        raise InvalidConfig(f"{name}={value!r} must be a whole number from {least:,} to {most:,}")
+        raise InvalidConfig(f"{name} must be an integer from {least:,} to {most:,}, got {value!r}.")
 
 
 @dataclass(frozen=True, slots=True)
 class FaultConfig:
-    """How agents fail.
+    """The error model of the simulated agents.
 
-    Attempt `a` of a step is wrong with probability `p_fail * retry_improvement ** a`: hints help by
-    assumption, 1 means that they do not. `retry_correlation` is the correlation of faults within
-    one step of one trial: its own error rate is drawn from a beta distribution around `p_fail`. A
-    share `repeats` of steps returns at every attempt what it returned at first, right or wrong.
-
-    Steps come in blocks of `upstream_distance` + 1. With probability `upstream` the right-looking
-    output of a block's first step hides a flaw that its own verifier cannot see, and that makes
-    every output of the block's last step wrong.
+    Attributes:
+        p_fail: The probability that a first attempt is wrong.
+        error_dist: The share of each error type among wrong outputs.
+        retry_improvement: The assumed effect of hints. Attempt `a` is wrong with probability
+            `p_fail * retry_improvement ** a`, so 1 means that hints do not help.
+        retry_correlation: The correlation between faults of one step in one trial. The step's error
+            rate is drawn from a beta distribution around `p_fail`.
+        repeats: The share of steps that return their first output on every attempt.
+        upstream: The probability that the first output of a block has a hidden flaw. Its own
+            verifier cannot see the flaw, which makes every output of the block's last step wrong.
+        upstream_distance: The distance from the first to the last step of a block.
     """
 
     p_fail: float = 0.10
@@ -93,35 +94,42 @@ class FaultConfig:
         for name in ("p_fail", "retry_improvement", "repeats", "upstream"):
             check_share(name, getattr(self, name))
         check_share("retry_correlation", self.retry_correlation, below_one=True)
-        check_count("upstream_distance", self.upstream_distance, 1, STEPS_MAX - 1)
+        check_count("upstream_distance", self.upstream_distance, 1, MAX_STEPS - 1)
         if not self.error_dist or ErrorType.NONE in self.error_dist:
-            raise InvalidConfig("error_dist must name at least one class, and not NONE")
+            raise InvalidConfig(
+                "error_dist must contain at least one error type, and must not contain NONE."
+            )
         if not all(weight >= 0 for weight in self.error_dist.values()) or not math.isclose(
             sum(self.error_dist.values()), 1.0
         ):
             raise InvalidConfig(
-                "the shares of error_dist must add up to 1, not to "
-                f"{sum(self.error_dist.values())!r}"
+                "error_dist must have non-negative shares that add up to 1, got a sum of "
+                f"{sum(self.error_dist.values())!r}."
             )
         if self.upstream and (self.retry_correlation or self.repeats):
             raise InvalidConfig(
-                "upstream faults are simulated alone: leave out retry_correlation and repeats"
+                "upstream cannot be combined with retry_correlation or repeats. Set those to 0."
             )
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One pipeline of `n_steps` steps, its agents, its verifiers, and the protocol's settings.
+    """A simulated pipeline, with the error rates of its agents and verifiers and its retry limits.
 
-    `verifiers` judge every output one after the other, each with `recall` = P(flag | wrong) and
-    `fpr` = P(flag | right); it is rejected when `reject_at` of them flag it (1 = any veto).
-    `verifier_correlation` is that of their errors about one output. A generation costs 1, a verdict
-    `verify_cost_ratio`.
-
-    For upstream faults: a rejection at a block's last step blames its first with probability
-    `blame_accuracy` where that is flawed, `false_blame` where it is not; judged again, a bad one
-    falls with probability `recheck_recall`, a good one with `fpr`. `max_rollback_depth=0` switches
-    deep rollback off.
+    Attributes:
+        recall: The probability that a verifier flags a wrong output.
+        fpr: The probability that a verifier flags a correct output.
+        verify_cost_ratio: The cost of a verdict relative to that of a generation.
+        verifiers: The number of verifiers, which check each output in turn.
+        reject_at: The number of flags that reject an output.
+        verifier_correlation: The correlation between the verifiers' errors on one output.
+        max_rollback_depth: How many steps a run may roll back. 0 disables rollbacks to earlier
+            steps.
+        blame_accuracy: The probability that a rejection at a block's last step blames the first
+            step when that step is flawed.
+        false_blame: The same probability when the first step is not flawed.
+        recheck_recall: The probability that a recheck rejects a bad output. A good output is
+            rejected with probability `fpr`.
     """
 
     n_steps: int = 10
@@ -143,40 +151,41 @@ class Scenario:
         for name in ("recall", "fpr", "blame_accuracy", "false_blame", "recheck_recall"):
             check_share(name, getattr(self, name))
         check_share("verifier_correlation", self.verifier_correlation, below_one=True)
-        check_count("n_steps", self.n_steps, 1, STEPS_MAX)
-        check_count("verifiers", self.verifiers, 1, VERIFIERS_MAX)
+        check_count("n_steps", self.n_steps, 1, MAX_STEPS)
+        check_count("verifiers", self.verifiers, 1, MAX_VERIFIERS)
         check_count("reject_at", self.reject_at, 1, self.verifiers)
-        check_count("max_rollback_depth", self.max_rollback_depth, 0, STEPS_MAX)
-        # A rolled back step keeps counting its attempts, and loses one number more.
+        check_count("max_rollback_depth", self.max_rollback_depth, 0, MAX_STEPS)
+        # Attempt numbers continue across rollbacks, and each rollback skips one number.
         check_count(
             "max_retries",
             self.max_retries,
             0,
-            ATTEMPTS_MAX // (_ROLLBACKS_MAX + 1) - 2 if self.fault.upstream else ATTEMPTS_MAX - 1,
+            MAX_ATTEMPTS // (_MAX_ROLLBACKS + 1) - 2 if self.fault.upstream else MAX_ATTEMPTS - 1,
         )
         if not 0 <= self.verify_cost_ratio < math.inf:
             raise InvalidConfig(
-                f"verify_cost_ratio={self.verify_cost_ratio!r} must be a number from 0 up"
+                "verify_cost_ratio must be a finite, non-negative number, got "
+                f"{self.verify_cost_ratio!r}."
             )
 
     @property
     def max_rollbacks(self) -> int:
-        """Deep rollbacks that one run may make."""
-        return _ROLLBACKS_MAX if self.max_rollback_depth >= self.fault.upstream_distance else 0
+        """The maximum number of rollbacks to earlier steps in one run."""
+        return _MAX_ROLLBACKS if self.max_rollback_depth >= self.fault.upstream_distance else 0
 
     @property
     def blocks(self) -> int:
-        """How many blocks may hide a flaw in their first step."""
+        """The number of blocks whose first step can have a hidden flaw."""
         return self.n_steps // (self.fault.upstream_distance + 1) if self.fault.upstream else 0
 
     @property
     def right_unprotected(self) -> float:
-        """The probability that all first attempts are right: `p^n`, and what else may go wrong."""
+        """The probability that all first attempts are correct and have no hidden flaw."""
         fault = self.fault
         return float((1 - fault.p_fail) ** self.n_steps * (1 - fault.upstream) ** self.blocks)
 
     def settings(self) -> dict[str, Any]:
-        """Everything that decides what happens, as plain data."""
+        """Return the parameters that affect the simulation, as plain data."""
         plain = asdict(self)
         plain["fault"]["error_dist"] = {
             kind.value: share for kind, share in self.fault.error_dist.items()
@@ -185,22 +194,21 @@ class Scenario:
         return plain
 
 
-# The trial model, one draw at a time: what an agent returns at an attempt, what the panel says
-# about it, whom it blames.
+# The trial model decides what an agent returns on each attempt, whether the verifiers reject it,
+# and which step they blame.
 #
-# Randomness has no stream: every draw is a hash of (seed, trial, step, attempt, purpose). So what
-# one part of a trial draws never moves what another part draws: the first attempt of a step is the
-# same one with and without protection, under every setting and in whatever order trials run. The
-# generator is SplitMix64 (Steele, Lea and Flood, 2014), read at random places: draw i of a seed is
-# mix(key + i * GAMMA).
+# Every random draw is a hash of (seed, trial, step, attempt, purpose), so no draw affects another.
+# The first attempt of a step is therefore the same with and without AgentRaft, under every setting
+# and in any order of trials. The generator is SplitMix64 (Steele, Lea and Flood, 2014) with random
+# access: draw i of a seed is mix(key + i * GAMMA).
 
-# A place is trial << 28 | step << 16 | attempt << 8 | purpose.
+# The index of a draw is trial << 28 | step << 16 | attempt << 8 | purpose.
 TRIAL: Final = 1 << 28
 STEP: Final = 1 << 16
 ATTEMPT: Final = 1 << 8
-TRIALS_MAX: Final = 1 << 36
+MAX_TRIALS: Final = 1 << 36
 
-# Purposes. Verdicts take one each per verifier.
+# The purposes of draws. Each verifier uses its own, starting at VERDICT.
 FAULT: Final = 0
 CLASS: Final = 1
 HIDDEN: Final = 2
@@ -211,34 +219,36 @@ VERDICT: Final = 32
 
 _MASK = (1 << 64) - 1
 _GAMMA, _FIRST, _SECOND = 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
-_BITS = 53  # as many as a float holds exactly, so that thresholds are exact
+_BITS = 53  # The precision of a float, so that thresholds are exact.
 _DROPPED = 64 - _BITS
 
 
 def key_of(seed: int) -> int:
-    """Where the draws of a seed begin. Raises InvalidConfig for a seed that is not from 0 to 2**64
-    - 1.
+    """Return the generator key for a seed.
+
+    Raises:
+        InvalidConfig: The seed is not an integer from 0 to 2**64 - 1.
     """
     if isinstance(seed, bool) or not isinstance(seed, int) or not 0 <= seed <= _MASK:
-        raise InvalidConfig(f"seed={seed!r} must be a whole number from 0 to 2**64 - 1")
+        raise InvalidConfig(f"seed must be an integer from 0 to 2**64 - 1, got {seed!r}.")
     return draw(seed, 1) << _DROPPED | draw(seed, 2) >> _BITS - _DROPPED
 
 
-def draw(key: int, place: int) -> int:
-    """A number from 0 to 2**53 - 1, uniform, the same for the same key and place."""
-    number = (key + place * _GAMMA) & _MASK
+def draw(key: int, draw_index: int) -> int:
+    """Return a uniform random integer below 2**53, determined by the key and the index."""
+    number = (key + draw_index * _GAMMA) & _MASK
     number = ((number ^ number >> 30) * _FIRST) & _MASK
     number = ((number ^ number >> 27) * _SECOND) & _MASK
     return (number ^ number >> 31) >> _DROPPED
 
 
 def below(share: float) -> int:
-    """How many of the 2**53 values of a draw mean yes where yes has probability `share`."""
+    """Return the threshold below which a draw falls with probability `share`."""
     return round(share * (1 << _BITS))
 
 
 class Kind(IntEnum):
-    """The truth about an output. FLAWED looks right, and makes the last step of its block wrong."""
+    """The true quality of an output. FLAWED looks correct but breaks its block's last step."""
 
     RIGHT = 0
     FLAWED = 1
@@ -248,30 +258,27 @@ class Kind(IntEnum):
 _RIGHT, _WRONG = Kind.RIGHT, Kind.WRONG
 
 OUTPUT_TEXTS = tuple(
-    tuple(f"{kind.name.lower()} {attempt}" for attempt in range(ATTEMPTS_MAX + 1)) for kind in Kind
+    tuple(f"{kind.name.lower()} {attempt}" for attempt in range(MAX_ATTEMPTS + 1)) for kind in Kind
 )
-"""[kind][attempt that it was made at]: an output. Attempts agree only where a function repeats
-itself.
-"""
+"""The simulated output texts, indexed by kind and by the attempt that produced them."""
 
 TRUTH: dict[str, Kind] = {
     text: kind for kind, row in zip(Kind, OUTPUT_TEXTS, strict=True) for text in row
 }
-"""The kind of each output."""
+"""The true kind of each output text."""
 
 
 def _fault_thresholds(scenario: Scenario) -> list[list[tuple[int, int]]]:
-    """[attempt][faults before] -> (draws below it count as a fault, draws below it are a wrong
-    output).
+    """Return the (fault, wrong output) thresholds, indexed by attempt and by earlier faults.
 
-    Faults of one step are exchangeable with mean p and correlation rho (Polya's urn, whose shares
-    are beta distributed): after j faults among a attempts the next has probability (p (1 - rho) +
-    rho j) / (1 - rho + rho a). A hint lets a share of them go right.
+    The faults of one step are exchangeable with mean p and correlation rho (Polya's urn). After j
+    faults in a attempts, the next has probability (p (1 - rho) + rho j) / (1 - rho + rho a). Hints
+    prevent some faults from producing a wrong output.
     """
     fault = scenario.fault
     p, rho = fault.p_fail, fault.retry_correlation
     rows = []
-    for attempt in range(ATTEMPTS_MAX + 1 if not rho else scenario.max_retries + 1):
+    for attempt in range(MAX_ATTEMPTS + 1 if not rho else scenario.max_retries + 1):
         chances = [
             (p * (1 - rho) + rho * before) / (1 - rho + rho * attempt)
             for before in range(attempt + 1 if rho else 1)
@@ -286,8 +293,9 @@ def _fault_thresholds(scenario: Scenario) -> list[list[tuple[int, int]]]:
 
 
 def _flag_thresholds(scenario: Scenario) -> list[list[list[int]]]:
-    """[is wrong][verifiers before][flags before] -> draws below it are a flag; the same urn as
-    between attempts.
+    """Return the thresholds for a verifier's flag, using the same urn model as for faults.
+
+    They are indexed by whether the output is wrong, by earlier verifiers and by earlier flags.
     """
     rho = scenario.verifier_correlation
     return [
@@ -303,7 +311,7 @@ def _flag_thresholds(scenario: Scenario) -> list[list[list[int]]]:
 
 
 class TrialModel:
-    """What happens to the trials of one seed under a scenario."""
+    """The deterministic random events in the trials of one scenario and seed."""
 
     def __init__(self, scenario: Scenario, seed: int) -> None:
         self.scenario = scenario
@@ -327,12 +335,12 @@ class TrialModel:
             [] if self._block or self._is_correlated else [row[0][1] for row in self._faults]
         )
 
-    def place(self, trial: int, step: int, attempt: int) -> int:
-        """Where the draws of an attempt are."""
+    def draw_index(self, trial: int, step: int, attempt: int) -> int:
+        """Return the base index of an attempt's random draws."""
         return trial * TRIAL + step * STEP + attempt * ATTEMPT
 
     def source_of(self, step: int) -> int | None:
-        """The step whose hidden flaw would spoil this one."""
+        """Return the step whose hidden flaw would make `step` wrong, or None."""
         if not self._block or step % self._block != self._block - 1:
             return None
         return step - self._block + 1
@@ -345,35 +353,33 @@ class TrialModel:
         )
 
     def right_unprotected(self, trial: int) -> bool:
-        """Whether all first attempts of a trial are right, which is what the pipeline ships without
-        protection.
-        """
+        """Return whether all first attempts of a trial are correct, as the baseline requires."""
         return all(self.output(trial, step, 0) is _RIGHT for step in range(self.scenario.n_steps))
 
     def made_at(self, trial: int, step: int, attempt: int) -> int:
-        """The attempt whose output this one returns: the first one's where the function repeats
-        itself.
-        """
+        """Return the attempt whose output is returned: 0 if the step repeats itself."""
         return (
             0
             if attempt
             and self._repeats
-            and draw(self.key, self.place(trial, step, 0) | REPEATS) < self._repeats
+            and draw(self.key, self.draw_index(trial, step, 0) | REPEATS) < self._repeats
             else attempt
         )
 
     def output(self, trial: int, step: int, attempt: int, is_spoilt: bool = False) -> Kind:
-        """What the agent makes at an attempt; `is_spoilt`: it works from an output that hides a
-        flaw.
-        """
-        place = trial * TRIAL + step * STEP + attempt * ATTEMPT
-        if self._limits:  # nothing but independent faults
-            return _WRONG if draw(self.key, place) < self._limits[attempt] else _RIGHT
+        """Return the kind of an attempt's output. `is_spoilt` means that its input is flawed."""
+        draw_index = trial * TRIAL + step * STEP + attempt * ATTEMPT
+        if self._limits:  # The fast path for independent faults.
+            return _WRONG if draw(self.key, draw_index) < self._limits[attempt] else _RIGHT
         row = self._faults[attempt]
         before = self._faults_before(trial, step, attempt) if self._is_correlated else 0
-        if draw(self.key, place | FAULT) < row[before][1] or is_spoilt:
+        if draw(self.key, draw_index | FAULT) < row[before][1] or is_spoilt:
             return Kind.WRONG
-        if self._block and self._is_source(step) and draw(self.key, place | HIDDEN) < self._hidden:
+        if (
+            self._block
+            and self._is_source(step)
+            and draw(self.key, draw_index | HIDDEN) < self._hidden
+        ):
             return Kind.FLAWED
         return Kind.RIGHT
 
@@ -381,33 +387,33 @@ class TrialModel:
         faults = 0
         for earlier in range(attempt):
             faults += (
-                draw(self.key, self.place(trial, step, earlier) | FAULT)
+                draw(self.key, self.draw_index(trial, step, earlier) | FAULT)
                 < self._faults[earlier][faults][0]
             )
         return faults
 
-    def error_class(self, place: int) -> ErrorType:
-        """What is wrong with the wrong output of the attempt at `place`."""
-        drawn = draw(self.key, place | CLASS)
+    def error_class(self, draw_index: int) -> ErrorType:
+        """Return the error type of the wrong output of the attempt at `draw_index`."""
+        drawn = draw(self.key, draw_index | CLASS)
         return next((kind for limit, kind in self._classes if drawn < limit), self._classes[-1][1])
 
-    def verdict(self, place: int, is_wrong: bool) -> tuple[bool, int]:
-        """(whether the panel rejects, how many were asked until that was settled)."""
+    def verdict(self, draw_index: int, is_wrong: bool) -> tuple[bool, int]:
+        """Return whether the panel rejects an output, and how many verifiers it called."""
         flags, key = 0, self.key
         thresholds = self._flags[is_wrong]
         for asked in range(self.verifiers):
-            if draw(key, place | VERDICT + asked) < thresholds[asked][flags]:
+            if draw(key, draw_index | VERDICT + asked) < thresholds[asked][flags]:
                 flags += 1
                 if flags == self.reject_at:
                     return True, asked + 1
             elif asked + 1 - flags == self.passes_at:
                 return False, asked + 1
-        raise AssertionError("the last verifier settles it")
+        raise AssertionError("unreachable: the last verifier always decides the verdict")
 
-    def blames(self, place: int, is_spoilt: bool) -> bool:
-        """Whether a rejection at a block's last step names its first."""
-        return draw(self.key, place | BLAME) < self._blame[is_spoilt]
+    def blames(self, draw_index: int, is_spoilt: bool) -> bool:
+        """Return whether a rejection at a block's last step blames its first step."""
+        return draw(self.key, draw_index | BLAME) < self._blame[is_spoilt]
 
-    def falls(self, place: int, is_bad: bool) -> bool:
-        """Whether the accused output of the attempt at `place` is rejected when it is judged again."""
-        return draw(self.key, place | RECHECK) < self._recheck[is_bad]
+    def fails_recheck(self, draw_index: int, is_bad: bool) -> bool:
+        """Return whether a blamed output is rejected when it is verified again."""
+        return draw(self.key, draw_index | RECHECK) < self._recheck[is_bad]

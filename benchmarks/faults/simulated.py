@@ -1,6 +1,4 @@
-"""A scenario as a real pipeline: steps and a verifier that follow the draws of a `TrialModel` in
-whatever process they run.
-"""
+"""A real pipeline and verifier that act out a `TrialModel` in any process."""
 
 from __future__ import annotations
 
@@ -20,7 +18,8 @@ from benchmarks.faults.scenario import OUTPUT_TEXTS, TRUTH, FaultConfig, Kind, S
 
 __all__ = ["SimulatedPanel", "pipeline_of", "policy_of", "task_of"]
 
-_NEVER = 1_000_000_000  # rejections in a row that open a breaker; trials must be independent
+# A failure threshold that never opens a breaker, so that trials stay independent.
+_NEVER = 1_000_000_000
 
 
 class Policy(TypedDict):
@@ -32,7 +31,7 @@ class Policy(TypedDict):
 
 
 def policy_of(scenario: Scenario) -> Policy:
-    """Return the retries and rollbacks of a scenario."""
+    """Return the retry and rollback settings of a scenario."""
     depth = scenario.max_rollback_depth if scenario.fault.upstream else 0
     return Policy(
         max_retries=scenario.max_retries, max_rollback_depth=depth, failure_threshold=_NEVER
@@ -40,9 +39,7 @@ def policy_of(scenario: Scenario) -> Policy:
 
 
 def task_of(scenario: Scenario, seed: int, trial: int) -> Task:
-    """Return the task of one trial. It carries all that its steps and verifiers need for their
-    draws.
-    """
+    """Return the task for one trial, with the scenario and the seed as its inputs."""
     settings = msgspec.json.encode(scenario.settings()).decode()
     run_id = f"{digest(settings.encode()).hex()[:16]}-{seed}-{trial}"
     return Task("simulated", {"scenario": settings, "seed": str(seed), "trial": trial}, id=run_id)
@@ -50,8 +47,9 @@ def task_of(scenario: Scenario, seed: int, trial: int) -> Task:
 
 @lru_cache(maxsize=64)
 def pipeline_of(steps: int) -> Pipeline:
-    """Return a chain of simulated agents. Each generation costs one dollar, so that the run's log
-    counts them.
+    """Return a chain of simulated agents.
+
+    Each generation costs one dollar, so that the run's cost counts the generations.
     """
     return Pipeline(
         [Step(f"step-{number}", _act) for number in range(steps)], name=f"simulated-{steps}"
@@ -84,8 +82,10 @@ async def _act(ctx: StepContext) -> str:
 
 
 class SimulatedPanel(Verifier):
-    """The panel of a scenario. A verdict costs one token for each member that was asked, and a
-    false alarm is GOAL_DRIFT.
+    """The simulated verifiers of a scenario.
+
+    A verdict costs one token for each verifier that was called. False alarms have the error type
+    GOAL_DRIFT.
     """
 
     name = "simulated-panel"
@@ -93,24 +93,27 @@ class SimulatedPanel(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         model, trial = _model_of(request.task.inputs)
         step, kind = _step_of(request.step.name), TRUTH[request.output]
-        place, source = model.place(trial, step, request.attempt), model.source_of(step)
+        draw_index, source = model.draw_index(trial, step, request.attempt), model.source_of(step)
         if request.is_suspect:
             return self._verdict(
-                ErrorType.CONTRADICTION if model.falls(place, kind is not Kind.RIGHT) else None, 1
+                ErrorType.CONTRADICTION
+                if model.fails_recheck(draw_index, kind is not Kind.RIGHT)
+                else None,
+                1,
             )
-        is_rejected, asked = model.verdict(place, kind is Kind.WRONG)
+        is_rejected, calls = model.verdict(draw_index, kind is Kind.WRONG)
         if not is_rejected:
-            return self._verdict(None, asked)
+            return self._verdict(None, calls)
         verdict = self._verdict(
-            model.error_class(place) if kind is Kind.WRONG else ErrorType.GOAL_DRIFT, asked
+            model.error_class(draw_index) if kind is Kind.WRONG else ErrorType.GOAL_DRIFT, calls
         )
         if source is not None and model.blames(
-            place, TRUTH[request.history[source][1]] is Kind.FLAWED
+            draw_index, TRUTH[request.history[source][1]] is Kind.FLAWED
         ):
             return replace(verdict, blame=f"step-{source}")
         return verdict
 
-    def _verdict(self, error: ErrorType | None, asked: int) -> VerificationResult:
+    def _verdict(self, error: ErrorType | None, calls: int) -> VerificationResult:
         if error is None:
-            return VerificationResult.ok(verifier=self.name, cost=Cost(asked))
-        return VerificationResult.fail(error, verifier=self.name, cost=Cost(asked))
+            return VerificationResult.ok(verifier=self.name, cost=Cost(calls))
+        return VerificationResult.fail(error, verifier=self.name, cost=Cost(calls))

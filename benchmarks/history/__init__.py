@@ -1,1 +1,1 @@
-"""What finished runs cost, and whether the archive keeps them through crashes."""
+"""The storage cost of finished runs, and the durability of the archive under crashes."""

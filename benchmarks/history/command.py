@@ -1,6 +1,4 @@
-"""`python -m benchmarks history`: the memory of finished runs, the cost of lists, and crashes while
-archiving.
-"""
+"""`python -m benchmarks history`: memory use, listing cost and crash safety of the archive."""
 
 from __future__ import annotations
 
@@ -12,16 +10,17 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from benchmarks.by_turns import Checkout, Probe, interleaved
-from benchmarks.figures_file import write_figures
 from benchmarks.history.kills import kill_campaign
 from benchmarks.history.lists import ListCosts, Request
 from benchmarks.history.memory import measure_memory
+from benchmarks.interleaving import Checkout, Probe, interleaved
+from benchmarks.results_file import write_results
 from benchmarks.terminal import table
 
 __all__ = ["main"]
 
-_SIZES = {"memory": (200_000, 3_000), "lists": (100_000, 2_000), "kills": (200, 10)}  # full, quick
+# The sizes for a full and a quick run.
+_SIZES = {"memory": (200_000, 3_000), "lists": (100_000, 2_000), "kills": (200, 10)}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -37,17 +36,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"benchmarks: {error}", file=sys.stderr)
             return 1
         print(_report_lists(samples))
-        write_figures(samples, options.json)
+        write_results(samples, options.json)
         return 0
     work = (
         measure_memory(count, options.memory_mb)
         if options.part == "memory"
         else kill_campaign(count, options.seed)
     )
-    figures: dict[str, Any] = asyncio.run(work)
-    print(table((options.part, ""), [(name, f"{value:,}") for name, value in figures.items()]))
-    write_figures(figures, options.json)
-    return 1 if figures["errors"] else 0
+    results: dict[str, Any] = asyncio.run(work)
+    print(table((options.part, ""), [(name, f"{value:,}") for name, value in results.items()]))
+    write_results(results, options.json)
+    return 1 if results["errors"] else 0
 
 
 def _measure_lists(runs: int, against: str | None, repetitions: int) -> dict[str, list[ListCosts]]:

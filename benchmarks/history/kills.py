@@ -1,4 +1,4 @@
-"""Kills archivers and the server with SIGKILL at random times, while archived runs are retried."""
+"""A campaign that kills archivers and the server while archived runs are being retried."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ __all__ = ["kill_campaign"]
 _RUNS_PER_ROUND = 20
 _RUNS_PER_FILE = 4
 _VICTIMS = ("archiver", "server", "both")
-_LIMITS = Limits(lease_ttl_s=0.02)  # the archivers' lock lapses, so they also race with each other
+# The archivers' lock expires quickly, so they also race with each other.
+_LIMITS = Limits(lease_ttl_s=0.02)
 
 
 def _archive(url: str, location: Path, ready: Connection) -> None:
@@ -85,7 +86,7 @@ class _Campaign:
         )
 
     async def round(self, coordinator: Coordinator) -> None:
-        """Finish some runs, start two archivers, retry some runs, and kill."""
+        """Finish some runs, start two archivers, retry some runs, and kill a process."""
         first, draw = len(self.statuses), self._random
         inputs = [
             {"fails": draw.random() < 0.2, "sentences": draw.choice((1, 100, 4_000))}
@@ -120,7 +121,7 @@ class _Campaign:
         await asyncio.sleep(self._random.uniform(0, self._window_s))
         victim, pid = self._random.choice(_VICTIMS), self.server.pid
         is_busy = any(archiver.is_alive() for archiver in archivers)
-        # So that it covers the archivers' work on any machine.
+        # Adapt the delay so that kills fall within the archivers' work on any machine.
         self._window_s *= 1.05 if is_busy else 0.8
         if victim != "archiver" and pid is not None:
             os.kill(pid, signal.SIGKILL)
@@ -128,7 +129,8 @@ class _Campaign:
             for archiver in archivers:
                 archiver.kill()
         self.seen.update({f"kills: {victim}": 1, "kills while an archiver was at work": is_busy})
-        files = (await self.store._archived.catalog.survey()).files  # which restarts the server
+        # This call also restarts the server.
+        files = (await self.store._archived.catalog.survey()).files
         self.seen["kills that left a pending file"] += any(file.is_pending for file in files)
         await asyncio.to_thread(lambda: [archiver.join() for archiver in archivers])
 
@@ -146,9 +148,7 @@ class _Campaign:
         return abs(counts["finished"] - len(self.statuses)) + abs(counts["failed"] - failed)
 
     async def errors(self) -> int:
-        """Return the number of runs that are not listed exactly once with their status, or fail
-        their audit.
-        """
+        """Count the runs that are missing, duplicated or misreported in lists, or fail an audit."""
         listed: list[tuple[str, str]] = []
         after = None
         while True:
@@ -164,7 +164,7 @@ class _Campaign:
         return wrong
 
     async def check_files(self) -> int:
-        """Archive all runs. Return the number whose current row is missing or has another status."""
+        """Archive all runs, and count those whose newest row is missing or has the wrong status."""
         store = RedisCheckpointStore(self.server.url, archive=self.location)
         for _ in range(2):  # the first call may only complete a restoration
             await store.archive_finished()
@@ -184,7 +184,8 @@ class _Campaign:
 
 async def kill_campaign(kills: int, seed: int) -> dict[str, Any]:
     """Run the campaign and return the results by name."""
-    logging.getLogger("agentraft_ray").setLevel(logging.ERROR)  # the planned failures
+    # Hide warnings about the planned failures.
+    logging.getLogger("agentraft_ray").setLevel(logging.ERROR)
     started, errors = time.monotonic(), Counter[str]()
     with tempfile.TemporaryDirectory(prefix="history-") as directory:
         campaign = _Campaign(Path(directory), seed)

@@ -18,8 +18,8 @@ import msgspec
 from agentraft_ray import RedisCheckpointStore, wrap
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.client import Client, RunFilter
-from benchmarks.by_turns import serve_turns
 from benchmarks.history.loads import chain, run_all, task_of
+from benchmarks.interleaving import serve_measurements
 from benchmarks.processes import cpu_s
 
 __all__ = ["ListCosts", "Request"]
@@ -30,9 +30,7 @@ class Request(msgspec.Struct):
 
 
 class ListCosts(msgspec.Struct):
-    """CPU seconds of the client and the server. Each measurement has a new client, so no cache
-    helps.
-    """
+    """The CPU seconds of client and server for each query, measured with an empty cache."""
 
     list_by_status: float
     list_by_pipeline: float
@@ -80,7 +78,7 @@ async def _serve(server: EmbeddedServer, runs: int, *, archives: bool) -> None:
         works = [*(partial(_search, wanted) for wanted in filters), partial(_totals, runs)]
         return ListCosts(*[await _cost(server, work) for work in works])
 
-    await serve_turns(Request, measure)
+    await serve_measurements(Request, measure)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Executes more runs than an embedded server has memory for, with the default archive."""
+"""A measurement that executes more runs than fit in memory, relying on the default archive."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _AUDITED_RUNS = 200
 
 
 async def measure_memory(runs: int, memory_mb: int) -> dict[str, Any]:
-    """Execute runs with a 20 KB document and ten outputs of 2 KB, and return the results by name."""
+    """Execute runs with a 20 KB input and ten 2 KB outputs, and return metrics by name."""
     os.environ["AGENTRAFT_EMBEDDED_MEMORY_MB"] = str(memory_mb)
     with tempfile.TemporaryDirectory(prefix="history-") as directory:
         store = RedisCheckpointStore.embedded(directory)
@@ -71,7 +71,7 @@ async def _measure(
 
 
 def _bytes_of_keys(server: Any) -> int:
-    """Return the memory that deleting all keys frees, including their share of the server's tables."""
+    """Delete all keys and return the bytes freed, including hash table overhead."""
     server.config_set("appendonly", "no")
     before = server.info("memory")["used_memory"]
     server.execute_command("FLUSHALL", "SYNC")

@@ -1,1 +1,1 @@
-"""How much CPU does a default cluster use while it has nothing to do?"""
+"""The CPU usage of an idle cluster with default settings."""

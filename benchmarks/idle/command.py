@@ -6,9 +6,9 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-from benchmarks.by_turns import Checkout, Probe, interleaved
-from benchmarks.figures_file import write_figures
 from benchmarks.idle.probe import BASELINE, RAY, IdleSample, Request, idle_cluster, measure
+from benchmarks.interleaving import Checkout, Probe, interleaved
+from benchmarks.results_file import write_results
 from benchmarks.terminal import table
 
 __all__ = ["main", "report"]
@@ -28,7 +28,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"benchmarks: {error}", file=sys.stderr)
         return 1
     print(report(samples))
-    write_figures(samples, options.json)
+    write_results(samples, options.json)
     return 0
 
 
@@ -46,9 +46,7 @@ def _measure_both(other: str, repetitions: int, seconds: float) -> dict[str, lis
 
 
 def report(samples: dict[str, list[IdleSample]]) -> str:
-    """Return a table of CPU seconds per minute, with one column per checkout and the ratio if there
-    are two.
-    """
+    """Format CPU seconds per minute as a table, with a column per checkout and their ratio."""
     columns = [_per_minute(side) for side in samples.values()]
     rows = []
     for kind in dict.fromkeys(kind for column in columns for kind in column):

@@ -1,6 +1,4 @@
-"""Launch a default cluster, complete one run, and measure its CPU time while it is idle. Runs once
-per version.
-"""
+"""A subprocess that launches a default cluster and measures its CPU time while idle."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ import ray
 from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import Cluster
-from benchmarks.by_turns import serve_turns
+from benchmarks.interleaving import serve_measurements
 from benchmarks.processes import CpuMeter
 
 __all__ = ["BASELINE", "RAY", "IdleSample", "Request", "idle_cluster", "measure"]
@@ -47,7 +45,7 @@ class IdleSample(msgspec.Struct, frozen=True):
 
 
 class _EmptyActor:
-    """An actor without any work. Its CPU time is the least that one of our actors could use."""
+    """An actor that does nothing, as a lower bound for the CPU time of any actor."""
 
     async def pid(self) -> int:
         return os.getpid()
@@ -59,8 +57,9 @@ async def _greet(ctx: StepContext) -> str:
 
 @contextmanager
 def idle_cluster() -> Iterator[CpuMeter]:
-    """Launch a default cluster and return a meter for its processes. One run first starts the parts
-    that start on demand.
+    """Launch a default cluster and yield a CPU meter for its processes.
+
+    One warm-up run starts the components that are created on demand.
     """
     with (
         tempfile.TemporaryDirectory(prefix="idle-") as work,
@@ -89,14 +88,14 @@ def measure(meter: CpuMeter, seconds: float) -> IdleSample:
     """Wait for `seconds` and return the CPU time that was used meanwhile."""
     before, started, driver_before = meter.read(), time.monotonic(), time.process_time()
     time.sleep(seconds)
-    # Without the cost of reading the meter.
+    # Exclude the cost of reading the meter.
     driver_s, elapsed = time.process_time() - driver_before, time.monotonic() - started
     return IdleSample(elapsed, meter.used(before, meter.read()) | {"driver": driver_s})
 
 
 async def _serve() -> None:
     with idle_cluster() as meter:
-        await serve_turns(
+        await serve_measurements(
             Request, lambda request: asyncio.to_thread(measure, meter, request.seconds)
         )
 

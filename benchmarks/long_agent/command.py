@@ -1,6 +1,4 @@
-"""`python -m benchmarks long-agent`: the CPU time per turn that AgentRaft adds to a short and a
-long agent, and the size of the log.
-"""
+"""`python -m benchmarks long-agent`: CPU overhead and log size for short and long agents."""
 
 from __future__ import annotations
 
@@ -35,8 +33,9 @@ _REPETITIONS = 9
 
 
 class Measurement(msgspec.Struct):
-    """The samples for one length of an agent. Times are CPU milliseconds per turn, and equal
-    positions were measured back to back.
+    """The samples for an agent with a given number of turns.
+
+    Times are CPU milliseconds per turn. Samples at the same index were measured back to back.
     """
 
     turns: int
@@ -59,8 +58,9 @@ class Comparison(msgspec.Struct):
 
     @property
     def growth(self) -> float | None:
-        """The median added time of the long agent divided by that of the short one, or None if
-        noise hides the latter.
+        """The long agent's median overhead per turn divided by the short agent's.
+
+        It is None if the short agent's overhead is lost in noise.
         """
         short, long = (statistics.median(one.added_ms) for one in (self.short, self.long))
         return long / short if short > 0 else None
@@ -74,8 +74,9 @@ class Report(msgspec.Struct):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark. Return 1 if a target is missed, and otherwise 0. A quick run is too short
-    to check the targets.
+    """Run the benchmark. Return 1 if a target is missed, otherwise 0.
+
+    A quick run is too short to check the targets.
     """
     parser = _parser()
     options = parser.parse_args(arguments)
@@ -138,8 +139,9 @@ def shortfalls(comparison: Comparison) -> Iterator[str]:
 
 
 async def _compare(framework: str, turns: Sequence[int], repetitions: int, url: str) -> Comparison:
-    """Interleave all four combinations of length and side, so that a change in the machine's speed
-    affects each of them.
+    """Measure a short and a long agent, each with and without AgentRaft.
+
+    The four series are interleaved, so that changes in machine load affect them equally.
     """
     comparison = Comparison(framework, *map(Measurement, turns))
     async with AsyncExitStack() as stack:

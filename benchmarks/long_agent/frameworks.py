@@ -1,6 +1,4 @@
-"""The same agent in each framework. Its model runs in this process and requests one page per turn
-until it has read enough.
-"""
+"""The same agent in each framework, with a scripted model that reads one page per turn."""
 
 # ruff: noqa: PLC0415 - each framework takes seconds to import, and only the selected ones need to be installed
 
@@ -24,7 +22,7 @@ _INPUT_TOKENS, _OUTPUT_TOKENS = 100, 10
 
 
 class Contestants(NamedTuple):
-    """An agent in its bare framework, as a function that returns its answer, and as a step."""
+    """An agent in two forms: a function that runs it without AgentRaft, and a step."""
 
     bare: Callable[[], Awaitable[Any]]
     step: StepFunction
@@ -106,9 +104,9 @@ def _openai_agents(turns: int) -> Contestants:
         async def get_response(
             self,
             system_instructions: Any,
-            input: Any,
+            input: Any,  # noqa: A002
             *_: Any,
-            **__: Any,  # noqa: A002
+            **__: Any,
         ) -> ModelResponse:
             usage = Usage(requests=1, input_tokens=_INPUT_TOKENS, output_tokens=_OUTPUT_TOKENS)
             return ModelResponse([respond(len(input) // 2)], usage, None)

@@ -1,1 +1,1 @@
-"""Does a run of a million dependent steps end without an error, although workers and verifiers err?"""
+"""A run of a million dependent steps that must stay correct although workers and verifiers err."""

@@ -1,5 +1,6 @@
-"""`python -m benchmarks million`: Towers of Hanoi as one run of up to a million dependent steps on
-a live cluster, audited by its log.
+"""`python -m benchmarks million`: solve Towers of Hanoi in one run, then audit its log.
+
+The run has up to a million dependent steps and executes on a local cluster.
 """
 
 from __future__ import annotations
@@ -50,14 +51,19 @@ __all__ = ["Audit", "Findings", "Game", "audit", "lines", "main", "play", "short
 _PAGE = 5_000
 _TENTHS = 10
 _REMEMBERED = 100
-_NAMED_MAX = 5
+_MAX_LISTED = 5
 
 
 class Audit(msgspec.Struct):
-    """What a log shows. `wrong_moves` differ from the solution; `errors_shipped` = outputs that are
-    not right for the position they were made from, so one of them makes all moves after it wrong.
-    `samples` and `verdicts` are all that the run was billed for, rejected ones included. `bytes_at`
-    = stored bytes after each tenth of the commits.
+    """The totals from auditing a run's log.
+
+    Attributes:
+        wrong_moves: The committed moves that differ from the solution.
+        errors_shipped: The committed outputs that are wrong for their input position. One such
+            error makes all later moves wrong.
+        samples: All billed samples, including rejected ones.
+        verdicts: All billed verdicts.
+        bytes_at: The size of the log after each tenth of the commits.
     """
 
     outcome: str = "not finished"
@@ -80,7 +86,7 @@ class Audit(msgspec.Struct):
 
     @property
     def is_sound(self) -> bool:
-        """Whether the run has succeeded without a wrong move."""
+        """Whether the run succeeded without a wrong or repeated move."""
         return self.outcome == "succeeded" and not (
             self.wrong_moves or self.errors_shipped or self.committed_again
         )
@@ -91,23 +97,24 @@ class Audit(msgspec.Struct):
 
 
 async def audit(store: RunStore, run: str, discs: int) -> Audit:
-    """Read the whole log, a page at a time. The fold on the way checks the hash chain, and that
-    each commit carries a passing certificate for exactly itself. Raises LogCorrupted where that
-    does not hold.
+    """Read a run's log page by page and check every move.
+
+    Raises:
+        LogCorrupted: The hash chain is broken, or a commit lacks a matching, passing certificate.
     """
-    judge, state = _Judge(discs), RunState(run)
+    auditor, state = _Auditor(discs), RunState(run)
     while True:
         page = await store.read(run, state.index, _PAGE)
         for stored in page:
             record = decode_record(stored)
             state.apply(record, stored)
-            judge.take(record, len(stored))
+            auditor.take(record, len(stored))
         if len(page) < _PAGE:
             break
-    found, meta = judge.found, await store.meta(run)
+    found, meta = auditor.found, await store.meta(run)
     if meta is None or (meta.index, meta.head) != (state.index, state.head):
         raise LogCorrupted(
-            f"run {run}: its log does not end in the head that the store holds",
+            f"the log of run {run} does not end at the stored head",
             run_id=run,
             index=state.index,
         )
@@ -116,19 +123,19 @@ async def audit(store: RunStore, run: str, discs: int) -> Audit:
     return found
 
 
-class _Judge:
-    """Takes the records of a run one after the other."""
+class _Auditor:
+    """An incremental checker of a run's records."""
 
     def __init__(self, discs: int) -> None:
         self.found = Audit()
         self._discs = discs
         self._steps = moves_of(discs)
-        # After the newest steps; as far back as a rollback may reach.
+        # The positions after the latest steps, as far back as a rollback can reach.
         self._pegs: dict[int, str] = {}
-        self._standing = 0
+        self._committed_steps = 0
 
     def take(self, record: Record, size: int) -> None:
-        """Judge the next record, of `size` stored bytes."""
+        """Check the next record, which takes `size` bytes in the store."""
         found = self.found
         found.records += 1
         found.bytes += size
@@ -147,7 +154,7 @@ class _Judge:
                 found.claims += 1
             case RolledBack(removed=removed):
                 found.rolled_back += len(removed)
-                self._standing -= len(removed)
+                self._committed_steps -= len(removed)
             case RunFinished(outcome=outcome, error=error):
                 found.outcome, found.error = outcome, error.message if error is not None else ""
             case _:
@@ -157,38 +164,43 @@ class _Judge:
         found, step = self.found, record.certificate.step
         output: Any = decode_output(record.output.data or b"")
         found.commits += 1
-        found.committed_again += step < self._standing
-        self._standing = step + 1
+        found.committed_again += step < self._committed_steps
+        self._committed_steps = step + 1
         if output["move"] != list(solution_move(step + 1, self._discs)):
             found.wrong_moves += 1
         if output != self._right(step):
             found.errors_shipped += 1
-            if len(found.first_wrong) < _NAMED_MAX:
+            if len(found.first_wrong) < _MAX_LISTED:
                 found.first_wrong.append(step + 1)
         self._pegs[step] = output["pegs"]
         self._pegs.pop(step - _REMEMBERED, None)
-        if self._standing * _TENTHS // self._steps > len(found.bytes_at):
+        if self._committed_steps * _TENTHS // self._steps > len(found.bytes_at):
             found.bytes_at.append(found.bytes)
 
     def _right(self, step: int) -> dict[str, Any]:
-        """The right output of a step, from the position that is in the log before it."""
+        """Return the correct output of a step, given the logged position before it."""
         return right_output(self._pegs[step - 1] if step else start(self._discs), step + 1)
 
 
 RUN = "hanoi"
 _DISCS, _QUICK_DISCS = 12, 8
-_LINEAR_WITHIN = 0.02  # of the bytes per step, between the first half of the log and the second
-# That an owner of the run writes besides its steps: its claim, and attempts that it recovers.
+# The allowed relative difference in bytes per step between the halves of the log.
+_LINEAR_WITHIN = 0.02
+# The extra bytes that each owner writes: its claim and the attempts that it recovers.
 _SESSION_BYTES = 1_024
-_MEMORY_GROWS_MIB = 16.0  # of the coordinator between a tenth of the run and its end
-_LOOKS_BACK = 64  # records: more than there ever are between two commits
-_LOOK_S = 0.2
+_MAX_GROWTH_MIB = 16.0  # The allowed growth of the coordinator after the first tenth of the run.
+_TAIL_RECORDS = 64  # More records than ever lie between two commits.
+_SAMPLE_INTERVAL_S = 0.2
 _POLL_S = 0.02
-_RECOVERY_S_MAX = 300.0
+_RECOVERY_TIMEOUT_S = 300.0
 
 
 class Game(msgspec.Struct, frozen=True):
-    """`k` = how far a vote must be ahead; of `members` verifiers `needed` must pass."""
+    """The settings of a game.
+
+    `k` is the winning margin of a vote, and `needed` of the `members` verifiers must pass each
+    move.
+    """
 
     discs: int
     rates: Rates
@@ -198,28 +210,31 @@ class Game(msgspec.Struct, frozen=True):
 
     @property
     def steps(self) -> int:
-        """One a move."""
+        """The number of steps, one per move."""
         return moves_of(self.discs)
 
     @property
     def pipeline(self) -> str:
-        """Where every process finds the pipeline."""
+        """The import path of the pipeline."""
         return f"benchmarks.million.work:hanoi_{self.discs}_{self.k}"
 
     @property
     def verifier(self) -> str:
-        """Where every process finds the verifiers."""
+        """The import path of the verifier."""
         return f"benchmarks.million.work:panel_{self.members}_{self.needed}"
 
     def task(self) -> Task:
-        """What the run is given: the rates of error, as its inputs."""
+        """Return the task, whose inputs are the error rates."""
         return Task("Move the tower to the last peg.", msgspec.structs.asdict(self.rates), id=RUN)
 
 
 class Findings(msgspec.Struct):
-    """What a run did, as seen from outside and in its log. `memory` = (steps, MiB of the
-    coordinator) at times; `killed_at` = steps after which the coordinator was killed, and
-    `recovery_s` until the next commit; both None where it was not.
+    """The measurements and the audit of one game.
+
+    Attributes:
+        memory: Samples of the committed steps and the coordinator's memory in MiB.
+        killed_at: The number of steps after which the coordinator was killed, or None.
+        recovery_s: The seconds from the kill to the next commit, or None.
     """
 
     game: Game
@@ -231,7 +246,7 @@ class Findings(msgspec.Struct):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The program; 0 when the game went as it must, 1 otherwise."""
+    """Run the benchmark. Return 0 if all requirements hold, otherwise 1."""
     options = _parser().parse_args(arguments)
     rates = Rates(**{field: getattr(options, field) for field in Rates.__struct_fields__})
     game = Game(options.discs or (_QUICK_DISCS if options.quick else _DISCS), rates)
@@ -245,7 +260,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             workers=options.workers,
             kill_at=options.kill,
             progress=progress,
-            look_s=_LOOK_S,
+            look_s=_SAMPLE_INTERVAL_S,
         )
     short = shortfalls(found)
     for text in (*_machine_lines(machine), *lines(found), *(f"NOT MET: {text}" for text in short)):
@@ -267,11 +282,12 @@ def play(
     *,
     workers: int = 2,
     kill_at: float | None = None,
-    progress: Callable[[int, int], None] = lambda made, total: None,  # noqa: ARG005
+    progress: Callable[[int, int], None] = lambda done, total: None,  # noqa: ARG005
     look_s: float = 1.0,
 ) -> Findings:
-    """One run on a Ray cluster of this machine, its coordinator killed after the share `kill_at` of
-    the steps; then judged by its log.
+    """Run one game on a local Ray cluster and audit its log.
+
+    If `kill_at` is set, the coordinator is killed after that fraction of the steps.
     """
     server = EmbeddedServer(directory)
     with Cluster.launch(
@@ -283,23 +299,23 @@ def play(
         log_to_driver=False,
     ) as cluster:
         coordinator = wrap(game.pipeline, verifier=game.verifier, cluster=cluster)
-        watch, began = _Watch(cluster, server), time.monotonic()
+        watch, started = _Watch(cluster, server), time.monotonic()
         run = cluster.submit(coordinator, game.task())
         while True:
             try:
                 run.result(timeout_s=look_s)
                 break
             except TimeoutError:
-                progress(watch.look(), game.steps)
+                progress(watch.sample(), game.steps)
                 if (
                     kill_at is not None
                     and watch.killed_at is None
                     and watch.steps() >= kill_at * game.steps
                 ):
                     watch.kill()
-        seconds = time.monotonic() - began
-        watch.look()
-    with server:  # the cluster was its last user
+        seconds = time.monotonic() - started
+        watch.sample()
+    with server:  # The server stopped with the cluster, and the audit needs it.
         return Findings(
             game,
             asyncio.run(_audit(server, game.discs)),
@@ -319,9 +335,7 @@ async def _audit(server: EmbeddedServer, discs: int) -> Audit:
 
 
 class _Watch:
-    """Looks at the run from outside: how far its log has come, and what memory its coordinator
-    takes.
-    """
+    """An external monitor of the run's progress and of its coordinator's memory."""
 
     def __init__(self, cluster: Cluster, server: EmbeddedServer) -> None:
         self.memory: list[tuple[int, float]] = []
@@ -335,19 +349,17 @@ class _Watch:
         self._steps = 0
 
     def steps(self) -> int:
-        """How many steps are committed, by the last records of the log; as before while the server
-        is away.
-        """
+        """Return the number of committed steps, or the last known number during an outage."""
         with contextlib.suppress(redis.RedisError):
-            for stored in self._client.lrange(Keys("agentraft").run(RUN).log, -_LOOKS_BACK, -1):
+            for stored in self._client.lrange(Keys("agentraft").run(RUN).log, -_TAIL_RECORDS, -1):
                 assert isinstance(stored, bytes)
                 record = decode_record(stored)
                 if isinstance(record, StepCommitted):
                     self._steps = max(self._steps, record.certificate.step + 1)
         return self._steps
 
-    def look(self) -> int:
-        """Note the memory; how many steps are committed."""
+    def sample(self) -> int:
+        """Sample the coordinator's memory and return the number of committed steps."""
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, IndexError):
             self.memory.append((self.steps(), rss_bytes(self._coordinator) / 2**20))
         return self._steps
@@ -356,8 +368,9 @@ class _Watch:
         """Kill the coordinator, and wait until the run resumes."""
         self.killed_at, killed = self._steps, time.monotonic()
         os.kill(self._coordinator, signal.SIGKILL)
-        before = self.steps()  # what it had sent may have arrived after the last look
-        while time.monotonic() - killed < _RECOVERY_S_MAX:
+        # The coordinator's last writes may have arrived since the previous poll.
+        before = self.steps()
+        while time.monotonic() - killed < _RECOVERY_TIMEOUT_S:
             time.sleep(_POLL_S)
             if self.steps() > before:
                 self.recovery_s = time.monotonic() - killed
@@ -366,14 +379,14 @@ class _Watch:
 
 
 def _pid_of_coordinator(cluster: Cluster) -> int:
-    deadline = time.monotonic() + _RECOVERY_S_MAX
+    deadline = time.monotonic() + _RECOVERY_TIMEOUT_S
     while time.monotonic() < deadline:
         with contextlib.suppress(AgentRaftError):
-            for name, figures in cluster.stats().items():
+            for name, actor_stats in cluster.stats().items():
                 if "/coordinator/" in name:
-                    return int(figures["pid"])
+                    return int(actor_stats["pid"])
         time.sleep(_POLL_S)
-    raise RuntimeError("the coordinator did not come back")
+    raise RuntimeError("the coordinator did not restart in time")
 
 
 def _machine_lines(machine: Machine) -> Iterator[str]:
@@ -384,7 +397,7 @@ def _machine_lines(machine: Machine) -> Iterator[str]:
 
 
 def lines(found: Findings) -> Iterator[str]:
-    """Everything that was found, beside what the rates of error let one expect."""
+    """Yield the lines of the report, with the values expected from the error rates."""
     game, audited = found.game, found.audit
     rates, steps, commits = game.rates, game.steps, max(1, audited.commits)
     yield f"{steps:,} dependent steps as one run: {audited.outcome}"
@@ -410,7 +423,7 @@ def lines(found: Findings) -> Iterator[str]:
     )
     if found.killed_at is not None:
         after = (
-            "it never went on"
+            "the run never resumed"
             if found.recovery_s is None
             else f"the next commit {found.recovery_s:.1f} s later"
         )
@@ -432,8 +445,9 @@ def lines(found: Findings) -> Iterator[str]:
 
 
 def _halves(bytes_at: Sequence[int], steps: int) -> tuple[float, float] | None:
-    """Bytes per step from the first tenth to the fifth, and from there to the end; None for a log
-    that is too short.
+    """Return the bytes per step from 10 % to 50 % of the run and from 50 % to its end.
+
+    Return None if the log is too short.
     """
     if len(bytes_at) < 10:
         return None
@@ -441,13 +455,13 @@ def _halves(bytes_at: Sequence[int], steps: int) -> tuple[float, float] | None:
 
 
 def _memory_at(found: Findings, share: float) -> float | None:
-    """At the first look at which so many steps were committed; of all steps, at the last look."""
-    there = [mib for steps, mib in found.memory if steps >= share * found.game.steps]
-    return there[0] if there else found.memory[-1][1] if found.memory else None
+    """Return the coordinator's MiB when `share` of the steps was reached, or its last sample."""
+    reached = [mib for steps, mib in found.memory if steps >= share * found.game.steps]
+    return reached[0] if reached else found.memory[-1][1] if found.memory else None
 
 
 def shortfalls(found: Findings) -> list[str]:
-    """What did not hold; empty for a game that went as it must."""
+    """Return one line for each failed requirement, or an empty list if the game passed."""
     audited, steps = found.audit, found.game.steps
     short = []
     if audited.outcome != "succeeded":
@@ -478,7 +492,7 @@ def shortfalls(found: Findings) -> list[str]:
         found.killed_at is None
         and first is not None
         and last is not None
-        and last - first > _MEMORY_GROWS_MIB
+        and last - first > _MAX_GROWTH_MIB
     ):
         short.append(f"the coordinator grew from {first:.0f} to {last:.0f} MiB")
     if found.killed_at is not None and found.recovery_s is None:
@@ -491,15 +505,18 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks million",
         description=(
-            "Does a run of a million dependent steps end without an error, although workers and "
-            "verifiers err? Towers of Hanoi as one run of 2^N - 1 steps through a live cluster. "
-            "Samples vote, first to be ahead by 3, and two of three verifiers must pass the "
-            "winner. Afterwards every move in the log is checked against the known solution. The "
-            "anchor is MAKER (arXiv 2511.09030), which has done 20 discs without an error by "
-            "voting."
+            "Check that a run of a million dependent steps stays correct although workers and "
+            "verifiers err. Towers of Hanoi runs as 2^N - 1 steps on a local cluster. Samples "
+            "vote until one answer leads by 3, and two of three verifiers must pass the winner. "
+            "Every logged move is then checked against the known solution. For comparison, MAKER "
+            "(arXiv 2511.09030) solved 20 discs without an error by voting."
         ),
     )
-    parser.add_argument("--discs", type=int, help=f"default {_DISCS}; 20 are 1,048,575 steps")
+    parser.add_argument(
+        "--discs",
+        type=int,
+        help=f"number of discs (default {_DISCS}); 20 discs take 1,048,575 steps",
+    )
     parser.add_argument("--quick", action="store_true", help=f"{_QUICK_DISCS} discs")
     parser.add_argument(
         "--kill",
@@ -507,14 +524,14 @@ def _parser() -> argparse.ArgumentParser:
         nargs="?",
         const=0.5,
         metavar="SHARE",
-        help="kill -9 the coordinator there (default: halfway)",
+        help="kill -9 the coordinator after this share of the steps (default: 0.5)",
     )
     parser.add_argument("--workers", type=int, default=2, help="worker processes (default 2)")
     parser.add_argument(
         "--directory",
-        help="where the run's own directory goes (default: the system's temporary one)",
+        help="parent of the data directory (default: the system's temporary directory)",
     )
-    parser.add_argument("--json", metavar="FILE", help="write the findings there")
+    parser.add_argument("--json", metavar="FILE", help="write the findings to FILE")
     for field, what in _RATES.items():
         value = getattr(usual, field)
         parser.add_argument(
@@ -527,13 +544,13 @@ def _parser() -> argparse.ArgumentParser:
 
 
 _RATES = {
-    "seed": "of all errors",
+    "seed": "random seed for all errors",
     "wrong": "share of wrong samples",
-    "agree": "how likely a wrong sample gives its step's favourite wrong answer",
-    "malformed": "share of samples that are no answer",
+    "agree": "probability that a wrong sample gives the step's most common wrong answer",
+    "malformed": "share of samples that contain no answer",
     "burst_share": "share of the steps that lie in bursts of errors",
-    "burst_steps": "length of a burst",
+    "burst_steps": "number of steps in a burst",
     "burst_wrong": "share of wrong samples in a burst, all of which agree",
-    "recall": "how likely a verifier finds what is wrong",
-    "false_alarm": "how likely it takes right for wrong",
+    "recall": "probability that a verifier rejects a wrong output",
+    "false_alarm": "probability that a verifier rejects a correct output",
 }

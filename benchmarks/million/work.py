@@ -1,12 +1,13 @@
-"""Towers of Hanoi as one run: the puzzle, errors at known rates, and the pipeline and verifiers,
-which every process imports by name.
+"""Towers of Hanoi as a pipeline whose workers and verifiers err at known rates.
 
-`benchmarks.million.work:hanoi_20_3` = 20 discs, votes that need 3 ahead;
-`benchmarks.million.work:panel_3_2` = 3 verifiers, 2 must pass. A position is one character a disc,
-the smallest first: the peg, "0", "1" or "2", that it is on. All discs go from peg 0 to peg 2.
-Errors are drawn by hashing what they are about: the same attempt errs alike wherever and however
-often it runs. A sample is billed one token and a verifier's verdict one dollar, so that the log
-itself tells how many of each there were.
+Every process imports the pipeline and verifiers by name. For example, `hanoi_20_3` has 20 discs and
+a vote margin of 3, and `panel_3_2` has 3 verifiers, of which 2 must pass.
+
+A position is a string with the peg ("0", "1" or "2") of each disc, smallest disc first. All discs
+must move from peg 0 to peg 2.
+
+Errors are derived from a hash of the attempt, so an attempt behaves the same wherever and however
+often it runs. A sample costs one token and a verdict costs one dollar, so the log counts both.
 """
 
 from __future__ import annotations
@@ -46,13 +47,13 @@ __all__ = [
 ]
 
 MOVE = "move"
-SAMPLES_MAX = 64
+MAX_SAMPLES = 64
 _DOLLAR = Cost(usd=1.0)
-_PASS = 0.9  # the confidence of whatever a verifier says, well above where a tier would hand on
+_PASS = 0.9  # The confidence of every verdict, high enough that no tier escalates.
 
 
 class Move(NamedTuple):
-    """The disc (0 is the smallest) that goes from one peg to another."""
+    """A move of one disc between two pegs. Disc 0 is the smallest."""
 
     disc: int
     source: int
@@ -60,22 +61,26 @@ class Move(NamedTuple):
 
 
 def moves_of(discs: int) -> int:
-    """How many moves the puzzle takes: the steps of its pipeline."""
+    """Return the number of moves in the shortest solution."""
     return (1 << discs) - 1
 
 
 def start(discs: int) -> str:
-    """All discs on peg 0."""
+    """Return the starting position, with all discs on peg 0."""
     return "0" * discs
 
 
 def next_move(pegs: str, number: int) -> Move:
-    """Move `number` (from 1 up) by the rule that needs nothing but the pegs: every other move is
-    the smallest disc's, always the same way round; the others are the only ones that leave it where
-    it is. Raises ValueError where there is no such move.
+    """Return move `number` (starting at 1), computed from the current position.
+
+    Odd moves advance the smallest disc, always in the same direction. Even moves make the only
+    legal move of another disc.
 
     >>> next_move("000", 1), next_move("200", 2)
     (Move(disc=0, source=0, target=2), Move(disc=1, source=0, target=1))
+
+    Raises:
+        ValueError: The position has no such move.
     """
     if number % 2:
         source = int(pegs[0])
@@ -92,7 +97,7 @@ def next_move(pegs: str, number: int) -> Move:
 
 
 def is_legal(pegs: str, move: Move) -> bool:
-    """Whether the disc lies on top of the peg it is said to be on, and may be put on the other."""
+    """Return whether the disc is on top of its source peg and may be placed on the target."""
     below = pegs[: move.disc]
     return (
         move.source != move.target
@@ -102,32 +107,35 @@ def is_legal(pegs: str, move: Move) -> bool:
 
 
 def after(pegs: str, move: Move) -> str:
-    """The position after a move, legal or not."""
+    """Return the position after a move, without checking that the move is legal."""
     return f"{pegs[: move.disc]}{move.target}{pegs[move.disc + 1 :]}"
 
 
 def solution_move(number: int, discs: int) -> Move:
-    """Move `number` (from 1 up) of the shortest solution, in closed form from the binary digits of
-    the number alone.
+    """Return move `number` (starting at 1) of the shortest solution, in closed form.
 
-    >>> [solution_move(number, 2) for number in (1, 2, 3)]
-    [Move(disc=0, source=0, target=1), Move(disc=1, source=0, target=2), Move(disc=0, source=1, target=2)]
+    >>> [tuple(solution_move(number, 2)) for number in (1, 2, 3)]
+    [(0, 0, 1), (1, 0, 2), (0, 1, 2)]
     """
     disc = (number & -number).bit_length() - 1
     source, target = (number & (number - 1)) % 3, ((number | (number - 1)) + 1) % 3
-    # The textbook form ends on peg 2 for an odd number of discs and on peg 1 for an even one:
-    # there, the two change places.
+    # The textbook formula ends on peg 1 for an even number of discs, so swap pegs 1 and 2 then.
     return Move(disc, source, target) if discs % 2 else Move(disc, -source % 3, -target % 3)
 
 
 class Rates(msgspec.Struct, frozen=True):
-    """How often who errs; it travels as the task's inputs.
+    """The error rates of workers and verifiers, passed as the task's inputs.
 
-    A sample is wrong with probability `wrong`, in a burst with `burst_wrong`; a share `burst_share`
-    of the run, in pieces of `burst_steps` steps, is burst. Of two wrong samples of a step each
-    gives that step's favourite wrong answer with probability `agree` (in a burst always).
-    `malformed` = a sample that is no answer at all. A verifier finds what is wrong with probability
-    `recall`, and takes right for wrong with probability `false_alarm`.
+    Attributes:
+        wrong: The probability that a sample is wrong.
+        agree: The probability that a wrong sample gives the step's most common wrong answer. In a
+            burst it always does.
+        malformed: The probability that a sample contains no answer.
+        burst_share: The share of steps that lie in bursts of errors.
+        burst_steps: The number of steps in a burst.
+        burst_wrong: The probability that a sample in a burst is wrong.
+        recall: The probability that a verifier rejects a wrong output.
+        false_alarm: The probability that a verifier rejects a correct output.
     """
 
     seed: int = 1
@@ -141,16 +149,17 @@ class Rates(msgspec.Struct, frozen=True):
     false_alarm: float = 0.005
 
     def is_burst(self, number: int) -> bool:
-        """Whether step `number` lies in a burst."""
+        """Return whether step `number` lies in a burst of errors."""
         return chance(self.seed, "burst", number // self.burst_steps) < self.burst_share
 
     def wrong_at(self, number: int) -> float:
-        """How likely a sample of step `number` is wrong."""
+        """Return the probability that a sample of step `number` is wrong."""
         return self.burst_wrong if self.is_burst(number) else self.wrong
 
     def vote_errs(self, k: int, *, burst: bool) -> float:
-        """How likely the vote of one step ends wrong, were all its wrong samples alike: the
-        gambler's ruin, 1 / (1 + (q/p)^k).
+        """Return the probability that a vote picks the wrong answer if all wrong samples agree.
+
+        This is the gambler's ruin formula, 1 / (1 + (q/p)^k).
         """
         wrong = self.burst_wrong if burst else self.wrong
         return (
@@ -158,9 +167,7 @@ class Rates(msgspec.Struct, frozen=True):
         )
 
     def panel_errs(self, members: int, needed: int, *, on_wrong: bool) -> float:
-        """How likely a panel passes a wrong output, or (`on_wrong=False`) does not pass a right
-        one.
-        """
+        """Return the probability that a panel errs on a wrong output, or on a correct one."""
         passes = 1.0 - self.recall if on_wrong else 1.0 - self.false_alarm
         passed = sum(
             math.comb(members, n) * passes**n * (1 - passes) ** (members - n)
@@ -169,16 +176,15 @@ class Rates(msgspec.Struct, frozen=True):
         return passed if on_wrong else 1.0 - passed
 
     def expected_wrong(self, steps: int, k: int, members: int, needed: int) -> float:
-        """How many wrong outputs are to be expected in the log of so many steps, at the most: every
-        wrong vote is counted as one that all wrong samples agreed on.
+        """Return an upper bound on the expected number of wrong outputs in `steps` steps.
+
+        The bound assumes that all wrong samples of a step agree.
         """
         wrong_votes = sum(share * self.vote_errs(k, burst=burst) for share, burst in self._parts())
         return steps * wrong_votes * self.panel_errs(members, needed, on_wrong=True)
 
     def expected_samples(self, k: int) -> float:
-        """Samples per step: those of a walk that ends k ahead or k behind, over the share that is
-        an answer at all.
-        """
+        """Return the expected samples per step for vote margin `k`, including malformed ones."""
         return sum(share * self._walk(k, burst=burst) for share, burst in self._parts()) / (
             1.0 - self.malformed
         )
@@ -194,26 +200,26 @@ class Rates(msgspec.Struct, frozen=True):
         return (1.0 - self.burst_share, False), (self.burst_share, True)
 
 
-def chance(*what: Any) -> float:
-    """A number in [0, 1) that looks random and is always the same for the same `what`."""
-    text = "/".join(map(str, what)).encode()
+def chance(*parts: Any) -> float:
+    """Hash the arguments to a pseudorandom number in [0, 1)."""
+    text = "/".join(map(str, parts)).encode()
     return int.from_bytes(hashlib.blake2b(text, digest_size=7).digest(), "big") / 2**56
 
 
 def output_of(move: Move, pegs: str) -> dict[str, Any]:
-    """What a step returns: the move, and the position after it."""
+    """Return a step's output: the move and the resulting position."""
     return {"move": list(move), "pegs": pegs}
 
 
 def right_output(pegs: str, number: int) -> dict[str, Any]:
-    """The right answer of step `number` from the position that it is given."""
+    """Return the correct output of step `number` for the given position."""
     move = next_move(pegs, number)
     return output_of(move, after(pegs, move))
 
 
 @cache
 def rates_in(**inputs: Any) -> Rates:
-    """The rates that a task carries."""
+    """Return the error rates from a task's inputs."""
     return Rates(**inputs)
 
 
@@ -225,14 +231,14 @@ def __getattr__(name: str) -> Any:
         or not all(number.isdigit() for number in numbers)
     ):
         raise AttributeError(name)
-    made = _pipeline if kind == "hanoi" else _panel
-    return made(*map(int, numbers))
+    build = _pipeline if kind == "hanoi" else _panel
+    return build(*map(int, numbers))
 
 
 @cache
 def _pipeline(discs: int, k: int) -> Pipeline:
     async def move(ctx: StepContext) -> dict[str, Any]:
-        """One answer of a worker that is told the position and which move it is."""
+        """Return one sample of the next move, which is wrong at the configured rate."""
         number = _number(ctx.step_name)
         ctx.spend(tokens=1)
         pegs = start(discs) if number == 1 else ctx.outputs[f"{MOVE}[{number - 2}]"]["pegs"]
@@ -243,7 +249,7 @@ def _pipeline(discs: int, k: int) -> Pipeline:
         move,
         goal="Make the next move",
         criticality=Criticality.LOW,
-        vote=Vote(margin=k, max_samples=SAMPLES_MAX),
+        vote=Vote(margin=k, max_samples=MAX_SAMPLES),
     )
     return Pipeline.repeat(step, moves_of(discs), name=f"hanoi{discs}")
 
@@ -255,7 +261,7 @@ def _number(step_name: str) -> int:
 def _answer(rates: Rates, ctx: StepContext, number: int, pegs: str) -> dict[str, Any]:
     draw = chance(rates.seed, ctx.run_id, "sample", number, ctx.lineage, ctx.attempt, ctx.sample)
     if draw < rates.malformed:
-        raise ValueError("the reply holds no move")
+        raise ValueError("the reply contains no move")
     if draw >= rates.malformed + rates.wrong_at(number):
         return right_output(pegs, number)
     agrees = (
@@ -267,8 +273,10 @@ def _answer(rates: Rates, ctx: StepContext, number: int, pegs: str) -> dict[str,
 
 
 def _wrong_output(pegs: str, number: int, which: int) -> dict[str, Any]:
-    """The step's favourite wrong answer (0: the right disc goes to the wrong peg), or another one
-    (a disc is said to be elsewhere).
+    """Return a wrong output for a step.
+
+    If `which` is 0, the correct disc moves to the wrong peg, which is the most common error.
+    Otherwise the position misplaces one disc.
     """
     move = next_move(pegs, number)
     if not which:
@@ -280,7 +288,7 @@ def _wrong_output(pegs: str, number: int, which: int) -> dict[str, Any]:
 
 
 class NoisyVerifier(Verifier):
-    """Knows the right answer, and says what is so only as often as the task's rates let it."""
+    """A verifier that knows the correct answer but errs at the rates in the task's inputs."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -313,9 +321,7 @@ class NoisyVerifier(Verifier):
 
 @cache
 def _panel(members: int, needed: int) -> Verifier:
-    """A quorum, and another one of other verifiers for second opinions: what was rejected once is
-    not judged by the same again.
-    """
+    """Return a quorum of verifiers, backed by an independent quorum for second opinions."""
 
     def quorum(name: str) -> QuorumVerifier:
         return QuorumVerifier(

@@ -1,1 +1,1 @@
-"""What does a verified, durable step cost under realistic loads, here and in other systems?"""
+"""The cost of a verified, durable step under realistic loads, in AgentRaft and other systems."""

@@ -15,12 +15,12 @@ import msgspec
 
 from agentraft_ray.extras import require_extra
 from benchmarks import environments
-from benchmarks.by_turns import Checkout, Probe, interleaved
-from benchmarks.figures_file import write_figures
+from benchmarks.interleaving import Checkout, Probe, interleaved
 from benchmarks.machine import describe_machine
 from benchmarks.performance.loads import LOADS
 from benchmarks.performance.probe import Request, Sample
 from benchmarks.performance.systems import OURS, PEERS
+from benchmarks.results_file import write_results
 from benchmarks.terminal import heading, paragraph, table
 
 __all__ = ["main", "report"]
@@ -68,7 +68,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     print(f"\nload at the end: {os.getloadavg()[0]:.1f}")
     if options.json:
-        write_figures({"machine": machine, "systems": systems, "results": results}, options.json)
+        write_results({"machine": machine, "systems": systems, "results": results}, options.json)
     return 0
 
 
@@ -76,7 +76,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _probes(options: argparse.Namespace) -> Iterator[dict[str, Probe]]:
     """Start a probe for each system, one after another."""
     peers = list(PEERS) if options.peers == [] else options.peers or []
-    peers_python = environments.python_of(environments.PEERS.place)
+    peers_python = environments.python_of(environments.PEERS.path)
     if peers and not peers_python.exists():
         raise FileNotFoundError("--peers needs the environment .venv-peers. Run `make peers-env`.")
     with ExitStack() as stack:

@@ -88,7 +88,7 @@ _TEXT = "".join(
 
 
 class Load(NamedTuple):
-    """A load.
+    """A workload for the performance benchmark.
 
     Attributes:
         summary: A description for reports.

@@ -60,7 +60,7 @@ async def _runner(**deployment: Any) -> AsyncIterator[Callable[[str, str], Await
 
 
 def _store_role(directory: Path) -> dict[str, list[int]]:
-    """Return the role of the embedded server, which is not a descendant of its users."""
+    """Return the embedded server's process id by role, since it is not a child of this process."""
     pid = EmbeddedServer(directory).pid
     assert pid is not None
     return {"store": [pid]}

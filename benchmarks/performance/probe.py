@@ -1,5 +1,6 @@
-"""The process that measures one system: ``python -m benchmarks.performance.probe SYSTEM
-DIRECTORY``.
+"""The subprocess that measures one system.
+
+Usage: `python -m benchmarks.performance.probe SYSTEM DIRECTORY`
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import TypeVar
 import msgspec
 from pydantic_core import to_jsonable_python
 
-from benchmarks.by_turns import serve_turns
+from benchmarks.interleaving import serve_measurements
 from benchmarks.performance.loads import LOADS, STEPS
 from benchmarks.performance.systems import SYSTEMS, System
 from benchmarks.processes import CpuMeter
@@ -27,7 +28,7 @@ T = TypeVar("T")
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A measurement. `concurrency` runs are kept in progress until `seconds` have passed."""
+    """A request to keep `concurrency` runs of a load in progress for `seconds`."""
 
     load: str
     concurrency: int
@@ -97,8 +98,9 @@ async def measure(system: System, request: Request) -> Sample:
 
 
 async def _metered(meter: CpuMeter, work: Awaitable[T]) -> tuple[T, float, dict[str, float]]:
-    """Return the result of `work`, its wall time and the CPU seconds by role, without the meter's
-    own cost.
+    """Await `work` and return its result, its wall time and the CPU seconds by role.
+
+    The cost of reading the meter is excluded.
     """
     before, started, program_before = meter.read(), time.perf_counter(), time.process_time()
     result = await work
@@ -111,7 +113,9 @@ async def _serve(name: str, directory: Path) -> None:
     async with getattr(importlib.import_module(f"benchmarks.performance.{module}"), function)(
         directory
     ) as system:
-        await serve_turns(Request, lambda request: measure(system, request), system.description)
+        await serve_measurements(
+            Request, lambda request: measure(system, request), system.description
+        )
 
 
 if __name__ == "__main__":

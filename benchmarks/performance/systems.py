@@ -1,4 +1,4 @@
-"""The systems that can be measured, and the servers that they need. All servers listen on loopback."""
+"""The systems that can be measured, and the servers that they need on loopback."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def find_program(name: str) -> str:
     Raises:
         FileNotFoundError: It is not installed.
     """
-    peers = PEERS_ENVIRONMENT.place
+    peers = PEERS_ENVIRONMENT.path
     folders = [
         *peers.glob("node_modules/@restatedev/*/bin"),
         peers / "temporal/bin",

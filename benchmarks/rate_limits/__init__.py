@@ -1,1 +1,1 @@
-"""Does a rate limit hold across the workers of a cluster, and is it used in full?"""
+"""A check that a rate limit holds across the workers of a cluster and is fully used."""

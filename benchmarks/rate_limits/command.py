@@ -17,19 +17,20 @@ import msgspec
 from agentraft_ray import Coordinator, RateLimit, RulesVerifier, Task, wrap
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
-from benchmarks.figures_file import write_figures
+from benchmarks.results_file import write_results
 from benchmarks.terminal import table
 
 __all__ = ["main", "per_minute"]
 
 _MINUTE_S = 60.0
-_MIN_SHARE = 0.9  # of the limit, in every minute under full load
-_REJECTED_SHARE = 0.05  # of the requests get a 429, which the client retries by itself
+_MIN_SHARE = 0.9  # The share of the limit that must be used in every minute under full load.
+# The share of requests that get a 429, which the client retries automatically.
+_REJECTED_SHARE = 0.05
 _ROWS_IN_FLIGHT = 200
 _INTERACTIVE_EVERY_S = 3.0
 
 
-class Figures(msgspec.Struct):
+class Measurement(msgspec.Struct):
     """The result of one measurement. `most` and `fewest` are requests in a sliding minute."""
 
     limit: int
@@ -77,11 +78,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             rows,
         )
     )
-    write_figures(found, options.json)
+    write_results(found, options.json)
     return int(not _MIN_SHARE * found.limit <= found.fewest <= found.most <= found.limit)
 
 
-async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Figures:
+async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Measurement:
     arrivals: list[float] = []
     statuses: list[int] = []
     chance = random.Random(0)
@@ -107,12 +108,12 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Fig
     rows: list[float] = []
     interactive: list[float] = []
     async with ModelServer(script, keep_asked=False) as server:
-        # Ids as a batch has them.
+        # These ids have the form of a batch's run ids.
         batch = [repeat("batch.", 0.0, rows) for _ in range(_ROWS_IN_FLIGHT)]
         await asyncio.gather(*batch, repeat("chat-", _INTERACTIVE_EVERY_S, interactive))
     most, fewest = per_minute(arrivals, arrivals[0] + seconds)
     medians = statistics.median(rows), statistics.median(interactive)
-    return Figures(
+    return Measurement(
         options.limit,
         options.workers,
         len(arrivals),
@@ -125,9 +126,7 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Fig
 
 
 def per_minute(arrivals: Sequence[float], loaded_until: float) -> tuple[int, int]:
-    """Return the most requests in any minute, and the fewest in any minute that ends under full
-    load.
-    """
+    """Return the highest request count in any minute, and the lowest under full load."""
     ends = [bisect.bisect_left(arrivals, start + _MINUTE_S) for start in arrivals]
     loaded = [
         end - index - 1

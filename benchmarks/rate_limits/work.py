@@ -1,6 +1,4 @@
-"""The pipeline that workers import: one request through the OpenAI client, with its default
-retries.
-"""
+"""A pipeline that makes one request through the OpenAI client, with its default retries."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ async def complete(url: str, prompt: str) -> str:
 
 
 async def answer(ctx: StepContext) -> str:
-    """Answer the task with one limited call."""
+    """Answer the task with one rate-limited model call."""
     return await ctx.call(
         complete, ctx.task.inputs["url"], ctx.task.goal, kind="model", rate_limit="openai"
     )

@@ -1,1 +1,1 @@
-"""Does any process of a cluster keep growing under a steady load?"""
+"""A soak test that looks for memory growth in a cluster under steady load."""

@@ -19,8 +19,8 @@ import msgspec
 from agentraft_ray import RulesVerifier, wrap
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import Cluster
-from benchmarks.figures_file import write_figures
 from benchmarks.processes import descendants, rss_bytes
+from benchmarks.results_file import write_results
 from benchmarks.soak.load import task
 from benchmarks.terminal import table
 
@@ -33,7 +33,7 @@ _WARM_UP_RUNS = 20_000  # until the bounded tables of recent run ids are full
 _RAY = "Ray: "
 _MAX_RUNS_PER_BATCH = 200
 _MIB = 2**20
-# From one quarter to the next; allocators take memory in steps of up to this size.
+# The allowed growth per quarter, because allocators take memory in steps of up to this size.
 _FLAT_BYTES = _MIB
 
 
@@ -78,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     found = trends(samples)
     print(_report(found))
-    write_figures(samples, options.json)
+    write_results(samples, options.json)
     return int(
         any(trend.status == "growing" for name, trend in found.items() if not name.startswith(_RAY))
     )
@@ -154,7 +154,7 @@ def _resident(cluster: Cluster, directory: Path) -> dict[str, int]:
         names[server] = "embedded server"
     found: Counter[str] = Counter()
     for pid in {*names, *descendants(os.getpid())}:
-        with contextlib.suppress(OSError):  # it has ended
+        with contextlib.suppress(OSError):  # The process has exited.
             found[names.get(pid) or _RAY + Path(f"/proc/{pid}/comm").read_text().strip()] += (
                 rss_bytes(pid)
             )

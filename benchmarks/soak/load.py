@@ -1,4 +1,4 @@
-"""The pipeline of the soak: recorded calls, a thread, a rejection, a typed output and a child run."""
+"""The soak workload: recorded calls, a thread, a rejection, a typed output and a child run."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def extract(ctx: StepContext) -> list[Clause]:
 
 
 async def summarize(ctx: StepContext) -> str:
-    """Be the only step of the child run."""
+    """Return the summary that is the child run's only output."""
     return f"A summary for {ctx.run_id}."
 
 

@@ -1,1 +1,1 @@
-"""How well and how fast are outputs judged?"""
+"""The accuracy and speed of verifiers."""

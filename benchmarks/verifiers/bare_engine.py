@@ -1,8 +1,7 @@
-"""The bare vLLM engine, called offline: ``python -m benchmarks.verifiers.bare_engine`` with a
-request as JSON on standard input.
+"""A subprocess that measures the throughput of the offline vLLM engine without AgentRaft.
 
-A program of its own, so that nothing of it is shared with what is measured beside it. Prints its
-figures as JSON on its last line.
+It runs separately so that it shares nothing with the other measurements. It reads a JSON request
+from standard input and prints its result as JSON on the last line.
 """
 
 from __future__ import annotations
@@ -18,26 +17,26 @@ _WARM_UP_TEXTS = 64
 
 
 def main() -> int:
-    """Load the model and score all texts at once, some times over; texts per second."""
-    asked = json.load(sys.stdin)
+    """Load the model, classify all texts in several rounds, and print the texts per second."""
+    request = json.load(sys.stdin)
     from vllm import LLM  # noqa: PLC0415 - heavy, and not before the arguments were read
 
-    llm = LLM(model=asked["model"], **asked["options"])
-    took = []
-    for number in range(asked["rounds"] + 1):
-        texts = asked["texts"][: None if number else _WARM_UP_TEXTS]
-        began = time.perf_counter()
+    llm = LLM(model=request["model"], **request["options"])
+    durations = []
+    for number in range(request["rounds"] + 1):
+        texts = request["texts"][: None if number else _WARM_UP_TEXTS]
+        started = time.perf_counter()
         llm.classify(
             texts,
             use_tqdm=False,
-            tokenization_kwargs={"truncation": True, "max_length": asked["max_prompt_tokens"]},
+            tokenization_kwargs={"truncation": True, "max_length": request["max_prompt_tokens"]},
         )
-        took.append(time.perf_counter() - began)
-    print(json.dumps(len(asked["texts"]) * asked["rounds"] / sum(took[1:])), flush=True)
+        durations.append(time.perf_counter() - started)
+    print(json.dumps(len(request["texts"]) * request["rounds"] / sum(durations[1:])), flush=True)
     llm.llm_engine.engine_core.shutdown()
     return 0
 
 
 if __name__ == "__main__":
-    # An interpreter that tidies up after vLLM can end in an abort of one of its threads.
+    # Skip interpreter shutdown, during which one of vLLM's threads can abort the process.
     os._exit(main())

@@ -1,4 +1,4 @@
-"""`python -m benchmarks verifiers`: how well are outputs judged, and how fast?"""
+"""`python -m benchmarks verifiers`: measure the accuracy and speed of verifiers."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
 from benchmarks.environments import ROOT, VLLM, python_of
-from benchmarks.figures_file import write_figures
 from benchmarks.intervals import grouped
+from benchmarks.results_file import write_results
 from benchmarks.terminal import heading, paragraph, table
 from benchmarks.verifiers.hosted import model_server, package_alone, verifier_of
 from benchmarks.verifiers.load import Load, load_of
@@ -30,7 +30,8 @@ __all__ = ["main", "text_of"]
 
 _PROVIDERS = ("openai", "anthropic", "bedrock", "gemini")
 _IN_FLIGHT = (1, 16, 256)
-# With a wrong value; with a wrong statement: those that no judge was made with.
+# The numbers of pairs with a wrong value and with a wrong statement. No verifier was developed with
+# these pairs.
 _PAIRS, _QUICK_PAIRS = (40, 120), (4, 4)
 _QUICK_ROWS = 20
 _BUILT_IN: dict[str, Callable[[], Verifier]] = {
@@ -49,43 +50,48 @@ _FLOOR = "openai's package alone"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The program; 0 when it could measure, 1 when something failed, 2 for invalid arguments or
-    without vLLM.
+    """Run the benchmark and return its exit code.
+
+    The code is 1 if a measurement fails, and 2 if the arguments are invalid or vLLM is missing.
     """
-    said = list(sys.argv[2:] if arguments is None else arguments)
-    options = _parser().parse_args(said)
+    args = list(sys.argv[2:] if arguments is None else arguments)
+    options = _parser().parse_args(args)
     seconds = 0.5 if options.quick else options.seconds
-    figures: Sequence[object]
+    results: Sequence[object]
     try:
         if options.served:
             if importlib.util.find_spec("vllm") is None:
-                return _in_its_environment(said)
+                return _rerun_with_vllm(args)
             from benchmarks.verifiers.served import served_loads  # noqa: PLC0415 - needs vLLM
 
-            figures = loads = list(_told(served_loads(options.model, options.in_flight, seconds)))
+            results = loads = list(
+                _with_progress(served_loads(options.model, options.in_flight, seconds))
+            )
             print(
                 text_of(
-                    "A model of your own, served by vLLM",
-                    "The bare engine gets all texts at once.",
+                    "A self-hosted model, served by vLLM",
+                    "The bare engine receives all texts in one batch.",
                     loads,
                 )
             )
         elif options.hosted:
-            figures = loads = asyncio.run(_hosted(options.providers, options.in_flight, seconds))
+            results = loads = asyncio.run(_hosted(options.providers, options.in_flight, seconds))
             what = (
-                "The model answers at once: all of this is the provider's package, and what the "
-                "verifier adds to it."
+                "The fake model responds immediately, so all time is spent in the provider's SDK "
+                "and in the verifier."
             )
             print(text_of("Models behind a provider's API", what, loads))
         elif options.data:
             _labelled_outputs(options)
             return 0
         else:
-            figures = _judges(_verifiers(options), *(_QUICK_PAIRS if options.quick else _PAIRS))
+            results = _measure_pairs(
+                _verifiers(options), *(_QUICK_PAIRS if options.quick else _PAIRS)
+            )
     except (AgentRaftError, RuntimeError, OSError) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return 2 if isinstance(error, InvalidConfig) else 1
-    write_figures(figures, options.json)
+    write_results(results, options.json)
     return 0
 
 
@@ -112,7 +118,7 @@ def _labelled_outputs(options: argparse.Namespace) -> None:
         for name, verifier in _verifiers(options).items()
     }
     if options.json:
-        write_figures(verdicts, options.json)
+        write_results(verdicts, options.json)
     print(paragraph(_LEGEND.format(part=options.part)))
     for text in tables(verdicts, options.part):
         print(text)
@@ -148,25 +154,26 @@ def _selected_rows(options: argparse.Namespace) -> list[Row]:
     return [row for part in parts.values() for row in part[:max_rows]]
 
 
-def _judges(judges: Mapping[str, Verifier], values_max: int, words_max: int) -> list[Judged]:
+def _measure_pairs(judges: Mapping[str, Verifier], max_values: int, max_words: int) -> list[Judged]:
     """Run the verifiers on the invented pairs, and print the results."""
-    of_values, of_words = values(values_max), words(words_max)
+    of_values, of_words = values(max_values), words(max_words)
     found = []
     for name, judge in judges.items():
         print(f"{name} ...", file=sys.stderr, flush=True)
         found.append(judged(name, judge, of_values, of_words))
     what = (
-        "So many outputs are not passed: with a wrong value, with right values and a wrong "
-        "statement (words), and right ones (alarms). AUROC of both kinds, ms of a verdict. Last: "
-        "runs of ten steps that ship an error, where a tenth of all outputs is wrong, half of "
-        "them in either way, and what is caught is made anew."
+        "The first three columns count outputs that were not passed: those with a wrong value, "
+        "those with a wrong statement (words), and correct ones (alarms). Next are the AUROC for "
+        "both kinds of error and the ms per verdict. The last column is the share of ten-step "
+        "runs that deliver an error, if a tenth of all outputs are wrong (half of each kind) and "
+        "rejected outputs are retried."
     )
-    print(heading("What judges catch", what))
+    print(heading("Errors caught by each verifier", what))
     print(table_of(found))
     print(
         heading(
             "Wrong statements alone",
-            "No judge was made with these documents. In brackets: 95% intervals.",
+            "No verifier was developed with these documents. Brackets show 95% intervals.",
         )
     )
     print(table_of_twins(found))
@@ -187,7 +194,7 @@ async def _hosted(providers: Sequence[str], in_flight: Sequence[int], seconds: f
     return loads
 
 
-def _told(loads: Iterable[Load]) -> Iterator[Load]:
+def _with_progress(loads: Iterable[Load]) -> Iterator[Load]:
     for load in loads:
         print(
             f"{load.way}, {load.in_flight} in flight: {load.per_s:,.1f} verdicts/s",
@@ -198,7 +205,7 @@ def _told(loads: Iterable[Load]) -> Iterator[Load]:
 
 
 def text_of(title: str, what: str, loads: Sequence[Load]) -> str:
-    """The table for people."""
+    """Format throughput and latency measurements as a table."""
     rows = []
     for load in loads:
         times = [f"{ms:,.{int(ms < 100)}f} ms" if ms else "-" for ms in (load.p50_ms, load.p99_ms)]
@@ -217,13 +224,13 @@ def text_of(title: str, what: str, loads: Sequence[Load]) -> str:
     )
 
 
-def _in_its_environment(words: Sequence[str]) -> int:
-    """Run again where vLLM is."""
-    python = python_of(VLLM.place)
+def _rerun_with_vllm(words: Sequence[str]) -> int:
+    """Run this benchmark again in the vLLM environment, and return its exit code."""
+    python = python_of(VLLM.path)
     if not python.exists():
         print(
-            "vLLM is not installed here: `make vllm-env` makes an environment, in which this then "
-            "runs",
+            "vLLM is not installed. Run `make vllm-env`, and this command will use that "
+            "environment.",
             file=sys.stderr,
         )
         return 2
@@ -267,7 +274,9 @@ def _parser() -> argparse.ArgumentParser:
         help=f"run only some, or none, of {', '.join(_BUILT_IN)}",
     )
     parser.add_argument(
-        "--quick", action="store_true", help="a few documents, and half a second of each load"
+        "--quick",
+        action="store_true",
+        help="use a few documents, and run each load for half a second",
     )
     parser.add_argument(
         "--in-flight",
@@ -275,31 +284,35 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=_IN_FLIGHT,
         metavar="N",
-        help="verdicts at a time (default 1 16 256)",
+        help="numbers of concurrent verifications (default 1 16 256)",
     )
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each load (default 3)")
+    parser.add_argument(
+        "--seconds", type=float, default=3.0, help="duration of each load (default 3)"
+    )
     parser.add_argument(
         "--providers",
         nargs="+",
         choices=_PROVIDERS,
         default=_PROVIDERS,
         metavar="NAME",
-        help=f"some of: {', '.join(_PROVIDERS)}",
+        help=f"providers to measure: {', '.join(_PROVIDERS)}",
     )
     parser.add_argument(
         "--verifier",
         action="append",
         default=[],
         metavar="MODULE:NAME",
-        help="another judge for the table",
+        help="also measure this verifier",
     )
     parser.add_argument(
         "--hosted",
         action="store_true",
-        help="what `LLMVerifier` adds to a provider's package, against a local server",
+        help="measure the overhead of `LLMVerifier` over a provider's SDK, against a local server",
     )
     parser.add_argument(
-        "--served", action="store_true", help="the speed of a model of your own; needs vLLM"
+        "--served",
+        action="store_true",
+        help="measure the speed of a self-hosted model; requires vLLM",
     )
     parser.add_argument(
         "--model",
@@ -309,6 +322,6 @@ def _parser() -> argparse.ArgumentParser:
         ),
     )
     parser.add_argument(
-        "--json", metavar="FILE", help="write the figures to this file; with --data, every verdict"
+        "--json", metavar="FILE", help="write the results to FILE; with --data, write every verdict"
     )
     return parser

@@ -1,7 +1,8 @@
-"""Fit the weights of `FaithfulnessVerifier`'s first stage, and print them for
-``agentraft_ray/verifier/_lexical.py``.
+"""Fit the weights of the first stage of `FaithfulnessVerifier`.
 
     python -m benchmarks.verifiers.fit_faithfulness DIR
+
+The weights are printed as code for ``agentraft_ray/verifier/_lexical.py``.
 
 DIR holds labelled outputs in the format of ``python -m benchmarks verifiers --data``. The fit uses
 the documents whose id has a SHA-256 with an even first byte, and is measured on the others. It
@@ -38,8 +39,9 @@ _RECORD, _VALUE = map(Features._fields.index, ("from_record", "unknown_value"))
 
 
 class Output(NamedTuple):
-    """A labelled output with one row of `features` per sentence. `marked` is 1 or 0 for each
-    sentence, or NaN if that is unknown.
+    """A labelled output with one row of `features` per sentence.
+
+    For each sentence, `marked` is 1 if it was labelled wrong, 0 if not, and NaN if that is unknown.
     """
 
     set: str
@@ -74,7 +76,7 @@ def output_of(row: dict[str, Any]) -> Output:
 
 
 def fit(outputs: Sequence[Output]) -> tuple[np.ndarray, float]:
-    """Return the weights and the bias."""
+    """Fit the model by maximum likelihood, and return its weights and bias."""
     sets = sorted({output.set for output in outputs})
     owner = np.repeat(np.arange(len(outputs)), [len(output.marked) for output in outputs])
     in_set = np.array([[output.set == name for name in sets] for output in outputs])
@@ -140,7 +142,7 @@ def _read(folder: Path) -> list[Output]:
 
 
 def main() -> None:
-    """Run the program."""
+    """Fit the weights, and print them with the AUROC on held-out outputs."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

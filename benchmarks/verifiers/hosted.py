@@ -1,6 +1,4 @@
-"""What `LLMVerifier` adds to a provider's own package, against a local server that speaks the
-providers' formats and answers at once.
-"""
+"""The overhead of `LLMVerifier` over a provider's SDK, measured against a local fake server."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from typing import Any
 from agentraft_ray import LLMVerifier, Step, Task, VerifyInput
 from agentraft_ray._providers import ProviderLimits
 from agentraft_ray.verifier import DEFAULT_MODELS
-from agentraft_ray.verifier._prompt import CONTEXT_CHARS_MAX, SYSTEM, question, user_prompt
+from agentraft_ray.verifier._prompt import MAX_CONTEXT_CHARS, SYSTEM, question, user_prompt
 
 __all__ = ["Verdict", "model_server", "package_alone", "verifier_of"]
 
@@ -29,7 +27,7 @@ _REQUEST = VerifyInput(
 
 @contextmanager
 def model_server() -> Iterator[str]:
-    """The address of a model server in a process of its own."""
+    """Start a fake model server in a subprocess and yield its address."""
     command = [sys.executable, "-m", "agentraft_ray.testing.model_server", "--delay", "0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as started:  # noqa: S603 - our own arguments, no shell
         assert started.stdout is not None
@@ -41,10 +39,10 @@ def model_server() -> Iterator[str]:
 
 @asynccontextmanager
 async def package_alone(address: str) -> AsyncIterator[Verdict]:
-    """OpenAI's own package, without this library: the same request over the same connection."""
+    """Yield a function that sends the verifier's request directly with the OpenAI SDK."""
     import openai  # noqa: PLC0415 - an extra
 
-    user = user_prompt(question(_REQUEST, CONTEXT_CHARS_MAX), _OUTPUT, 1, 1)
+    user = user_prompt(question(_REQUEST, MAX_CONTEXT_CHARS), _OUTPUT, 1, 1)
     messages: Any = [{"role": "system", "content": SYSTEM}, {"role": "user", "content": user}]
     async with openai.AsyncOpenAI(
         api_key=_KEY, base_url=f"{address}/v1", max_retries=0, timeout=_TIMEOUT_S
@@ -60,13 +58,11 @@ async def package_alone(address: str) -> AsyncIterator[Verdict]:
 
 
 def verifier_of(provider: str, address: str) -> Verdict:
-    """A verdict through `LLMVerifier` over the model server; the provider's rate limiter admits
-    every request.
-    """
-    # The first wave connects all at once.
+    """Return a function that gets one verdict from `LLMVerifier` through the fake server."""
+    # The first wave of requests opens all connections concurrently.
     limits = ProviderLimits(max_connections=256, connect_timeout_s=_TIMEOUT_S)
     key = None if provider == "bedrock" else _KEY
-    if provider == "bedrock":  # which sends keys over HTTPS only, and signs with credentials else
+    if provider == "bedrock":  # Bedrock sends API keys only over HTTPS, so use credentials.
         os.environ |= {"AWS_ACCESS_KEY_ID": "AKIABENCHMARK", "AWS_SECRET_ACCESS_KEY": _KEY}
     base_url = address + ("/v1" if provider == "openai" else "")
     made = LLMVerifier(

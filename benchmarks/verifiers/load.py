@@ -1,4 +1,4 @@
-"""So many verdicts at a time, for a while: how many a second, and how long each takes."""
+"""A load generator that measures the throughput and latency of concurrent verifications."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _WARM_UP_S = 0.5
 
 
 class Load(msgspec.Struct, frozen=True):
-    """One way to a verdict, with `in_flight` at a time. CPU is that of this process, per verdict."""
+    """The throughput and latency of one setup with `in_flight` concurrent requests.
+
+    `cpu_us` is this process's CPU time per verdict, in microseconds.
+    """
 
     way: str
     in_flight: int
@@ -28,11 +31,11 @@ class Load(msgspec.Struct, frozen=True):
 async def load_of(
     way: str, verdict: Callable[[], Awaitable[object]], in_flight: int, seconds: float
 ) -> Load:
-    """Ask over and over, `in_flight` at a time."""
-    await _ask(verdict, in_flight, min(_WARM_UP_S, seconds))
-    cpu, began = time.process_time(), time.perf_counter()
-    latencies = sorted(await _ask(verdict, in_flight, seconds))
-    wall_s, cpu_s, count = time.perf_counter() - began, time.process_time() - cpu, len(latencies)
+    """Keep `in_flight` requests running for `seconds`, after a warm-up, and return the metrics."""
+    await _run_load(verdict, in_flight, min(_WARM_UP_S, seconds))
+    cpu, started = time.process_time(), time.perf_counter()
+    latencies = sorted(await _run_load(verdict, in_flight, seconds))
+    wall_s, cpu_s, count = time.perf_counter() - started, time.process_time() - cpu, len(latencies)
     p99 = latencies[min(count - 1, int(0.99 * count))]
     return Load(
         way,
@@ -44,7 +47,7 @@ async def load_of(
     )
 
 
-async def _ask(
+async def _run_load(
     verdict: Callable[[], Awaitable[object]], in_flight: int, seconds: float
 ) -> list[float]:
     latencies: list[float] = []
@@ -52,9 +55,9 @@ async def _ask(
 
     async def one() -> None:
         while time.perf_counter() < ends_at:
-            began = time.perf_counter()
+            started = time.perf_counter()
             await verdict()
-            latencies.append(time.perf_counter() - began)
+            latencies.append(time.perf_counter() - started)
 
     await asyncio.gather(*(one() for _ in range(in_flight)))
     return latencies

@@ -1,4 +1,4 @@
-"""Loads model outputs with human labels, and records the verdicts of a verifier on them."""
+"""Loading of human-labelled model outputs, and recording of a verifier's verdicts on them."""
 
 from __future__ import annotations
 
@@ -53,8 +53,10 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The verdict on one row. `rank` is for AUROC. `spoiled_kind` is the verdict on a copy with a
-    wrong calculation, if one was made.
+    """The verdict on one row.
+
+    `rank` is the score used for AUROC. `spoiled_kind` is the verdict on a copy of the output with a
+    corrupted calculation, if there is one.
     """
 
     id: str
@@ -70,15 +72,16 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def rank_of(verdict: VerificationResult) -> float:
-    """Return the score for AUROC. A fault or an abstention without a score ranks between passes and
-    rejections.
+    """Return a verdict's score for AUROC.
+
+    A fault or an abstention without a score ranks between passes and rejections.
     """
     score = score_of(verdict)
     return 0.5 if verdict.kind not in GIVEN and score == MAX_SCORE else score
 
 
 def is_tuning(group: str) -> bool:
-    """Return whether a source document is in the tuning part. The others are in the reporting part."""
+    """Return whether a source document is in the tuning split instead of the reporting split."""
     return hashlib.sha256(group.encode()).digest()[0] % 2 == 0
 
 
@@ -111,8 +114,9 @@ def _read(file: Path) -> Iterator[Row]:
 
 
 def spoil_calculation(output: str, seed: str) -> str | None:
-    """Change the result of the last written calculation by 5 to 30 %, there and wherever it is
-    repeated. Return None without one.
+    """Change the result of the last calculation by 5 to 30 %, including its later repetitions.
+
+    Return None if the output contains no calculation.
     """
     matches = list(_CALCULATION.finditer(output))
     if not matches:
@@ -133,8 +137,9 @@ def spoil_calculation(output: str, seed: str) -> str | None:
 
 
 async def verify_rows(name: str, verifier: Verifier, rows: Sequence[Row]) -> list[Verdict]:
-    """Verify the rows one at a time. The verifier sees the set as the step's name, and never the
-    label.
+    """Verify the rows one at a time.
+
+    The verifier sees the row's set as the step's name, and never sees the label.
 
     Raises:
         RuntimeError: The verifier fails on a trivial output, for example because its model cannot

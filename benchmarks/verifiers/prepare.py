@@ -1,6 +1,4 @@
-"""`python -m benchmarks.verifiers.prepare`: converts RAGTruth, and selects the outputs that a model
-may be trained on.
-"""
+"""`python -m benchmarks.verifiers.prepare`: convert RAGTruth or select outputs for training."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ _OVERVIEW = (
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run one of the two commands."""
+    """Run the `ragtruth` or `tuning` command."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.verifiers.prepare")
     commands = parser.add_subparsers(dest="command", required=True)
     ragtruth = commands.add_parser(

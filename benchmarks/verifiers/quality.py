@@ -1,6 +1,4 @@
-"""What does a judge catch, what does it cost, and what does a pipeline gain with it? All judges see
-the same outputs.
-"""
+"""The recall, false alarms and latency of verifiers on pairs of correct and wrong outputs."""
 
 from __future__ import annotations
 
@@ -24,23 +22,28 @@ from benchmarks.verifiers.outputs import rank_of
 __all__ = ["Judged", "Pair", "judged", "table_of", "table_of_twins", "values", "words"]
 
 _DATA = Path(__file__).resolve().parents[1] / "data"
-_EVERY = 4  # of the documents: they are sorted by their kinds
+_EVERY = 4  # Take every fourth document, because the documents are sorted by kind.
 _STEPS, _WRONG = 10, 0.1
 
 
 class Pair(NamedTuple):
-    """Two outputs for the same sources."""
+    """A correct and a wrong output for the same sources."""
 
     right: VerifyInput
     wrong: VerifyInput
 
 
 class Judged(msgspec.Struct, frozen=True):
-    """What a judge made of outputs with a wrong value and of such with a wrong statement, and of
-    right ones; what it does not pass is caught. `alarms` are of all right outputs, `alarms_words`
-    of the twins of those with a wrong statement. `orders_*` = how often it took a right output for
-    better than a wrong one (AUROC). `ms` = of wall time for a verdict, the mean without the first
-    one.
+    """The results of one verifier. Any verdict other than a pass counts as a detection.
+
+    Attributes:
+        values: The detections among outputs with a wrong value.
+        words: The detections among outputs with a wrong statement.
+        alarms: The false alarms among all correct outputs.
+        orders_values: The AUROC on the pairs with a wrong value.
+        orders_words: The AUROC on the pairs with a wrong statement.
+        ms: The mean wall time of a verdict in milliseconds, excluding the first.
+        alarms_words: The false alarms among the correct twins of wrong statements.
     """
 
     judge: str
@@ -54,18 +57,19 @@ class Judged(msgspec.Struct, frozen=True):
 
     @property
     def ships_errors(self) -> float:
-        """How many runs of ten steps end with an error in them, where a tenth of all outputs is
-        wrong and rejected ones are made anew.
+        """The expected share of ten-step runs that deliver an error.
+
+        This assumes that a tenth of all outputs are wrong and that rejected outputs are retried.
         """
         missed = 1 - ((self.values.rate or 0.0) + (self.words.rate or 0.0)) / 2
         right, wrong = (1 - _WRONG) * (1 - (self.alarms.rate or 0.0)), _WRONG * missed
         return 1 - (right / (right + wrong)) ** _STEPS if right else 0.0
 
 
-def values(pairs_max: int) -> list[Pair]:
-    """Documents of many kinds and languages, in which a value is wrong."""
+def values(max_pairs: int) -> list[Pair]:
+    """Return pairs in which one value is wrong, from documents of many kinds and languages."""
     documents = tomllib.loads((_DATA / "documents.toml").read_text(encoding="utf-8"))["documents"]
-    chosen = documents[::_EVERY][:pairs_max]
+    chosen = documents[::_EVERY][:max_pairs]
     return [
         _pair(one["task"], one["source"], right, right.replace(old, new))
         for one in chosen
@@ -73,13 +77,11 @@ def values(pairs_max: int) -> list[Pair]:
     ]
 
 
-def words(pairs_max: int) -> list[Pair]:
-    """Documents in which the values are right, and what is said about them is wrong. The newest
-    come first.
-    """
+def words(max_pairs: int) -> list[Pair]:
+    """Return pairs with correct values but a wrong statement, newest first."""
     twins = json.loads((_DATA / "twins.json").read_text(encoding="utf-8"))
     return [
-        _pair(one["task"], one["sources"], one["right"], one["wrong"]) for one in twins[:pairs_max]
+        _pair(one["task"], one["sources"], one["right"], one["wrong"]) for one in twins[:max_pairs]
     ]
 
 
@@ -91,22 +93,22 @@ def _pair(task: str, sources: object, *outputs: str) -> Pair:
 def judged(
     name: str, verifier: Verifier, of_values: Sequence[Pair], of_words: Sequence[Pair]
 ) -> Judged:
-    """Ask about all of them, one after the other."""
+    """Verify both outputs of every pair, one at a time, and return the verifier's results."""
     taken: list[float] = []
 
     async def verdicts_about(pairs: Sequence[Pair]) -> list[list[VerificationResult]]:
         found: list[list[VerificationResult]] = [[], []]
         for pair in pairs:
             for side, request in zip(found, pair, strict=True):
-                began = time.perf_counter()
+                started = time.perf_counter()
                 side.append(await ask(verifier, request))
-                taken.append(time.perf_counter() - began)
+                taken.append(time.perf_counter() - started)
         return found
 
-    async def all_of_them() -> tuple[list[list[VerificationResult]], ...]:
+    async def verify_all() -> tuple[list[list[VerificationResult]], ...]:
         return await verdicts_about(of_values), await verdicts_about(of_words)
 
-    (right, wrong_values), (also_right, wrong_words) = asyncio.run(all_of_them())
+    (right, wrong_values), (also_right, wrong_words) = asyncio.run(verify_all())
     caught, also_caught, alarms, alarms_words = (
         Proportion(sum(not one.passed for one in some), len(some))
         for some in (wrong_values, wrong_words, right + also_right, also_right)
@@ -124,7 +126,7 @@ def _auroc(right: Sequence[VerificationResult], wrong: Sequence[VerificationResu
 
 
 def table_of(found: Sequence[Judged]) -> str:
-    """One line for each judge, and one for none."""
+    """Format a table with one row per verifier and a baseline row without a verifier."""
     nothing = Proportion(0, 1)
     rows = [
         [
@@ -152,7 +154,7 @@ def table_of(found: Sequence[Judged]) -> str:
 
 
 def table_of_twins(found: Sequence[Judged]) -> str:
-    """Recall and false alarms on wrong statements and their right twins, with intervals."""
+    """Format the recall and false alarms on wrong statements and their correct twins."""
     return table(
         ("", "caught", "false alarms"),
         [[one.judge, str(one.words), str(one.alarms_words)] for one in found],

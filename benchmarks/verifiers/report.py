@@ -1,6 +1,4 @@
-"""Turns verdicts on labelled outputs into one table per set. Thresholds come from the tuning part
-alone.
-"""
+"""Tables of a verifier's accuracy on each labelled set, with thresholds from the tuning split."""
 
 from __future__ import annotations
 
@@ -24,8 +22,9 @@ _Decision = Callable[[Verdict], bool]
 
 
 class Thresholds(NamedTuple):
-    """The scores above which the outputs of one set are stopped. None if the tuning part does not
-    yield one.
+    """The scores above which the outputs of one set are stopped.
+
+    A threshold is None if the tuning split does not yield one.
 
     Attributes:
         by_document: The conformal threshold if the outputs about one document are one group. This
@@ -62,8 +61,9 @@ def thresholds_of(verdicts: Iterable[Verdict]) -> Thresholds:
 
 
 def tables(verdicts: Mapping[str, Sequence[Verdict]], part: str) -> Iterator[str]:
-    """Yield a table for each set, for each family of sets (``name-*``) and for all sets, with one
-    column per verifier.
+    """Yield a table for each set, each family of sets (`name-*`) and all sets together.
+
+    Each table has one column per verifier.
     """
     by_set = {name: grouped((one.set, one) for one in some) for name, some in verdicts.items()}
     thresholds = {

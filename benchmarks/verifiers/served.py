@@ -1,6 +1,4 @@
-"""Verdicts of a model of one's own, by `VLLMVerifier`: beside the bare engine, on a local server
-and in an engine actor.
-"""
+"""The speed of `VLLMVerifier` on a local server and in an actor, compared with plain vLLM."""
 
 from __future__ import annotations
 
@@ -30,10 +28,10 @@ from benchmarks.verifiers.load import Load, load_of
 __all__ = ["served_loads"]
 
 _TEXTS = 512
-_BARE_S_MAX = 1_200
+_BARE_TIMEOUT_S = 1_200
 _KV_BYTES = 256 * 1024**2
 _BARE_ENVIRONMENT = {
-    # With a process of its own for the scheduler it leaves one core to that: half of two.
+    # A separate scheduler process would take one of the machine's two cores.
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     "VLLM_LOGGING_LEVEL": "ERROR",
     "VLLM_NO_USAGE_STATS": "1",
@@ -43,8 +41,9 @@ _CITIES = "Oslo Lima Accra Turin Osaka Quito Leeds Split".split()
 
 
 def served_loads(model: str | None, in_flight: Sequence[int], seconds: float) -> Iterator[Load]:
-    """One engine at a time: the bare one, ours in this process, ours in an actor of a local
-    cluster. None = the environment's model.
+    """Yield measurements of plain vLLM, then of a local server, then of an actor on a cluster.
+
+    If `model` is None, the model is read from the environment.
     """
     verifier = VLLMVerifier(model, pass_threshold=0.0, kv_bytes=_KV_BYTES, eager=True)
     cases = [_case(number) for number in range(_TEXTS)]
@@ -57,32 +56,37 @@ def served_loads(model: str | None, in_flight: Sequence[int], seconds: float) ->
 
 
 def _case(number: int) -> VerifyInput:
-    """A message that was turned into a record, every fifth time wrongly."""
+    """Return a request to verify a record extracted from a message. Every fifth record is wrong."""
     count, city = 2 + number % 39, _CITIES[number % len(_CITIES)]
-    asked = (
+    payload = (
         f"Message: Ann wrote that the {count} lamps of last week must be sent to {city}."
         + " It is a present." * (number % 3)
     )
-    said = json.dumps(
+    record = json.dumps(
         {"who": "Ann", "item": "lamps", "count": count + (number % 5 == 0), "to": city}
     )
     return VerifyInput(
-        Task("Turn the message into a record.", {"request": asked}),
+        Task("Turn the message into a record.", {"request": payload}),
         Step("record", str, "A record as JSON"),
-        said,
+        record,
     )
 
 
 def _bare_per_s(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> float:
-    """Texts per second of `vllm.LLM.classify`, all handed over at once."""
+    """Return the texts per second of `vllm.LLM.classify` when given all texts in one call."""
     (settings,) = verifier.engines()
     options = {
-        "runner": "pooling", "convert": "classify", "max_model_len": settings.max_prompt_tokens, "seed": 0,
+        "runner": "pooling",
+        "convert": "classify",
+        "max_model_len": settings.max_prompt_tokens,
+        "seed": 0,
         "dtype": dtype_of(settings, servable_path(settings)),
-        "enforce_eager": settings.eager, "kv_cache_memory_bytes": settings.kv_bytes, "disable_log_stats": True,
-    }  # fmt: skip
+        "enforce_eager": settings.eager,
+        "kv_cache_memory_bytes": settings.kv_bytes,
+        "disable_log_stats": True,
+    }
     texts = [text for case in cases for text in classifier_texts(case, settings.max_prompt_tokens)]
-    asked = {
+    payload = {
         "model": str(servable_path(settings)),
         "texts": texts,
         "max_prompt_tokens": settings.max_prompt_tokens,
@@ -91,9 +95,14 @@ def _bare_per_s(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> float:
     }
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.verifiers.bare_engine"],
-        input=json.dumps(asked), capture_output=True, text=True, timeout=_BARE_S_MAX, cwd=ROOT, env={**_BARE_ENVIRONMENT, **os.environ},
+        input=json.dumps(payload),
+        capture_output=True,
+        text=True,
+        timeout=_BARE_TIMEOUT_S,
+        cwd=ROOT,
+        env={**_BARE_ENVIRONMENT, **os.environ},
         check=False,
-    )  # fmt: skip
+    )
     if done.returncode:
         raise RuntimeError(f"the bare engine failed: {done.stderr[-2_000:]}")
     return float(json.loads(done.stdout.splitlines()[-1]))
@@ -122,9 +131,7 @@ async def _in_process(
     verifier: VLLMVerifier, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float
 ) -> list[Load]:
     await verifier.start()
-    return await _loads(
-        "a server of this process", verifier, local_engines(), cases, counts, seconds
-    )
+    return await _loads("a local server", verifier, local_engines(), cases, counts, seconds)
 
 
 def _on_cluster(
@@ -146,7 +153,7 @@ def _on_cluster(
             "log_to_driver": False,
         }
         with Cluster.launch(**settings) as cluster:
-            # Which starts its engine.
+            # Wrapping the pipeline starts the verifier's engine.
             wrap(Pipeline([Step("judged", str)]), verifier=verifier, cluster=cluster)
             engines, (status,) = Router(RayPeer), cluster.fleet.status().models
             engines.update(

@@ -1,3 +1,1 @@
-"""An audit of real files as a verified pipeline: extract, cross-check, draft, review, publish. See
-``--help``.
-"""
+"""A verified pipeline that audits real files: extract, cross-check, draft, review and publish."""

@@ -1,6 +1,4 @@
-"""The checks of each step's output before it commits: recounts, completeness, and grounding in the
-files themselves.
-"""
+"""Verifiers for each audit step, which check counts, completeness and quotations."""
 
 from __future__ import annotations
 
@@ -32,13 +30,12 @@ from examples.audit_documents.steps import facts_in, read_text, shard_of
 __all__ = ["audit_verifier"]
 
 _NAME = re.compile(r"`([^`]+)`")
-_NAMED = 3  # documents or claims that a hint names
+_MAX_LISTED = 3  # The number of documents or claims that a hint lists.
 
 
 def audit_verifier() -> Verifier:
-    """Rules first, then the check that belongs to the step."""
-    # A document may well quote a traceback, so that error signatures say nothing about the step
-    # here.
+    """Return a verifier that applies generic rules first and then the step's own check."""
+    # A document can quote a traceback, so an error signature does not mean that the step failed.
     rules = RulesVerifier(forbid_error_signatures=False)
     draft = QuorumVerifier(
         [CompletenessVerifier(required=list(SECTIONS)), Recounted(), Grounded()], rule="veto"
@@ -55,14 +52,15 @@ def audit_verifier() -> Verifier:
 
 
 class ByStep(Verifier):
-    """Hands the output to the verifier of its step; `extract_3` belongs to `extract`."""
+    """A verifier that dispatches by step name. `extract_3` uses the verifier for `extract`."""
 
     def __init__(self, checks: Mapping[str, Verifier]) -> None:
         self._checks = dict(checks)
 
     @property
     def identity(self) -> str:
-        return f"by-step({', '.join(f'{name}: {check.identity}' for name, check in self._checks.items())})"
+        checks = ", ".join(f"{name}: {check.identity}" for name, check in self._checks.items())
+        return f"by-step({checks})"
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         kind = request.step.name
@@ -72,23 +70,21 @@ class ByStep(Verifier):
 
 
 class FileCheck(Verifier):
-    """A check that reads files or computes for a while: it runs in a thread, off the event loop."""
+    """A base class for blocking checks, which run in a thread to keep the event loop free."""
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         return await asyncio.to_thread(self.check, request)
 
     def check(self, request: VerifyInput) -> VerificationResult:
-        """The verdict; may block."""
+        """Return the verdict. This method may block."""
         raise NotImplementedError
 
     def passed(self, reasoning: str) -> VerificationResult:
-        """A pass that says what was checked."""
+        """Return a passing verdict that states what was checked."""
         return VerificationResult.ok(reasoning=reasoning, verifier=self.name)
 
     def rejected(self, kind: ErrorType, what: str, blame: str | None = None) -> VerificationResult:
-        """A rejection whose hint begins with the correction text of its class, so that a retry
-        knows what to change.
-        """
+        """Return a rejection whose hint starts with the standard correction for its error type."""
         hint = f"{CORRECTION_HINTS[kind]} ({what})"
         return VerificationResult.fail(
             kind,
@@ -102,7 +98,7 @@ class FileCheck(Verifier):
 
 
 class SameCorpus(FileCheck):
-    """The documents are still those that the task was made for."""
+    """A check that the documents have not changed since the task was created."""
 
     def check(self, request: VerifyInput) -> VerificationResult:
         if request.output["digest"] != request.task.inputs["corpus"]:
@@ -114,14 +110,14 @@ class SameCorpus(FileCheck):
 
 
 class EveryTextRead(FileCheck):
-    """Every document of the shard is there, unchanged, and those that are text were read."""
+    """A check that every document of the shard is listed and every text file was read."""
 
     def check(self, request: VerifyInput) -> VerificationResult:
         shard = int(request.step.name.rpartition("_")[2])
         listed = shard_of(_output(request, "survey"), shard, request.task.inputs["shards"])
         facts: dict[str, Facts] = {one["name"]: one for one in request.output}
         absent = [one["name"] for one in listed if one["name"] not in facts]
-        # A file that holds text in some encoding counts as text, whatever the step made of it.
+        # A file in any text encoding counts as text, even if the step could not decode it.
         unread = [one for one in listed if one["name"] in facts and facts[one["name"]]["unread"]]
         skipped = [one["name"] for one in unread if _is_text(one["path"])]
         if absent or skipped:
@@ -132,7 +128,7 @@ class EveryTextRead(FileCheck):
 
 
 class ComparedAgain(FileCheck):
-    """The findings and counts come out the same when they are computed a second time."""
+    """A check that recomputes the findings and counts and compares them with the output."""
 
     def check(self, request: VerifyInput) -> VerificationResult:
         all_facts = facts_in(dict(request.history))
@@ -149,7 +145,7 @@ class ComparedAgain(FileCheck):
 
 
 class Recounted(FileCheck):
-    """Every count that a claim carries is what the facts give."""
+    """A check that every count in a claim matches the extracted facts."""
 
     def check(self, request: VerifyInput) -> VerificationResult:
         counts = _counts(request)
@@ -167,16 +163,13 @@ class Recounted(FileCheck):
 
 
 class Grounded(FileCheck):
-    """Every quotation appears in the document that the claim names, and every number of a claim is
-    its count or quoted.
-    """
+    """A check that every quotation is in its source, and every number is counted or quoted."""
 
     def check(self, request: VerifyInput) -> VerificationResult:
-        # Long documents take seconds to index; a loop of its own keeps that off the one that runs
-        # everything else.
-        return asyncio.run(self._judge(request))
+        # Indexing a long document takes seconds, so use a separate event loop in this thread.
+        return asyncio.run(self._check_grounding(request))
 
-    async def _judge(self, request: VerifyInput) -> VerificationResult:
+    async def _check_grounding(self, request: VerifyInput) -> VerificationResult:
         claims = _claims(request)
         paths = {one["name"]: one["path"] for one in _output(request, "survey")["documents"]}
         quotes: dict[str, list[str]] = defaultdict(list)
@@ -188,15 +181,14 @@ class Grounded(FileCheck):
             document = read_text(paths[source]) if source in paths else None
             verifier = GroundingVerifier(sources=[document or ""])
             wrong += _unfounded(await verifier.verify(replace(request, output="\n".join(texts))))
-            # An audit quotes in full.
+            # An audit must quote in full.
             wrong += [f"cut quotation: {text}" for text in texts if " ... " in text]
         for claim in claims:
             allowed = [f"{name} {count}" for name, count in claim["counts"].items()]
             allowed += [quote["text"] for quote in claim["quotes"]]
             allowed += [name for name in _NAME.findall(claim["text"]) if name in paths]
             if claim["text"]:
-                # The words between the figures are the writer's own, so that names in them need no
-                # source.
+                # The wording around the numbers is the writer's own, so names in it need no source.
                 verifier = GroundingVerifier(sources=allowed, names=False)
                 wrong += _unfounded(await verifier.verify(replace(request, output=claim["text"])))
         if wrong:
@@ -205,16 +197,14 @@ class Grounded(FileCheck):
 
 
 class NoProblemsLeft(FileCheck):
-    """The review looked at every claim and found nothing; if it did find something, the draft is
-    the suspect.
-    """
+    """A check that the review covered every claim. Problems that it found blame the draft."""
 
     def check(self, request: VerifyInput) -> VerificationResult:
         claims = sum(len(claims) for claims in _output(request, "draft").values())
         if request.output["checked"]["claims"] != claims:
             return self.rejected(
                 ErrorType.INCOMPLETE,
-                f"the draft makes {claims} claims, all of them have to be reviewed",
+                f"the review must cover all {claims} claims of the draft",
             )
         if request.output["problems"]:
             return self.rejected(
@@ -224,18 +214,20 @@ class NoProblemsLeft(FileCheck):
 
 
 class ReadBack(FileCheck):
-    """The file holds exactly the reviewed draft."""
+    """A check that the published file contains exactly the reviewed draft."""
 
     def check(self, request: VerifyInput) -> VerificationResult:
         path = Path(request.output["path"])
         if not path.is_file():
-            return self.rejected(ErrorType.INCOMPLETE, f"there is no file {path}")
+            return self.rejected(ErrorType.INCOMPLETE, f"{path} does not exist")
         if hashlib.sha256(path.read_bytes()).hexdigest() != request.output["sha256"]:
             return self.rejected(
-                ErrorType.CONTRADICTION, f"{path} does not hold what was published"
+                ErrorType.CONTRADICTION, f"{path} does not contain the published report"
             )
         if str(path) != report.path_in(request.task.inputs["out"]):
-            return self.rejected(ErrorType.SCOPE_CREEP, f"{path} is not the report's place")
+            return self.rejected(
+                ErrorType.SCOPE_CREEP, f"{path} is not the requested path of the report"
+            )
         return self.passed(f"{path} read back")
 
 
@@ -260,10 +252,10 @@ def _counts(request: VerifyInput) -> dict[str, int]:
 def _is_text(path: str) -> bool:
     data = corpus.read_bytes(path)
     return (
-        data is not None and len(data) <= corpus.DOCUMENT_BYTES_MAX and not corpus.is_binary(data)
+        data is not None and len(data) <= corpus.MAX_DOCUMENT_BYTES and not corpus.is_binary(data)
     )
 
 
 def _some(items: list[str]) -> str:
-    more = f" and {len(items) - _NAMED} more" if len(items) > _NAMED else ""
-    return "; ".join(items[:_NAMED]) + more
+    more = f" and {len(items) - _MAX_LISTED} more" if len(items) > _MAX_LISTED else ""
+    return "; ".join(items[:_MAX_LISTED]) + more

@@ -1,6 +1,4 @@
-"""Which files are audited, and how their bytes become text. Nothing here knows about steps,
-verifiers or reports.
-"""
+"""Discovery and decoding of the files to audit."""
 
 from __future__ import annotations
 
@@ -16,8 +14,8 @@ from pathlib import Path
 from agentraft_ray.checkpoint.directories import default_directory
 
 __all__ = [
-    "DOCUMENTS_MAX",
-    "DOCUMENT_BYTES_MAX",
+    "MAX_DOCUMENTS",
+    "MAX_DOCUMENT_BYTES",
     "Document",
     "NoDocuments",
     "collect",
@@ -28,8 +26,8 @@ __all__ = [
 ]
 
 # The list of all documents is one step's output and has to stay well below 8 MiB.
-DOCUMENTS_MAX = 10_000
-DOCUMENT_BYTES_MAX = 1024 * 1024  # longer files are listed, not read: they are data, not documents
+MAX_DOCUMENTS = 10_000
+MAX_DOCUMENT_BYTES = 1024 * 1024  # Larger files are treated as data, and are listed but not read.
 
 _PROJECT = Path(__file__).resolve().parents[2]
 _PROJECT_FILES = (
@@ -48,14 +46,12 @@ _PROBE_BYTES = 8192
 
 
 class NoDocuments(Exception):
-    """There is nothing to audit, or too much of it; the message says what to do."""
+    """The directory is missing, is empty or has too many files to audit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A file under the name that the report uses; `sha256` is over what is read of it, and its
-    size.
-    """
+    """A file to audit. `name` is used in the report, and `sha256` covers its content and size."""
 
     name: str
     path: str
@@ -64,13 +60,17 @@ class Document:
 
 
 def collect(directory: str | None, *, without: str | None = None) -> list[Document]:
-    """All documents, sorted by name: those under `directory`, by default the project's docs and the
-    installed packages' papers.
+    """Return the documents under `directory`, sorted by name.
 
-    Hidden files, links and the file `without` (an earlier report) are left out. Raises NoDocuments.
+    Without a directory, return the project's documentation and the metadata and licence files of
+    the installed packages. Hidden files, links and the file `without` (an earlier report) are
+    skipped.
+
+    Raises:
+        NoDocuments: The directory is missing, is empty or has too many files.
     """
     if directory is not None and not Path(directory).is_dir():
-        raise NoDocuments(f"{directory} is not a directory; name one that holds text documents")
+        raise NoDocuments(f"{directory} is not a directory. Pass a directory of text documents.")
     found = (
         _project_and_packages()
         if directory is None
@@ -78,21 +78,21 @@ def collect(directory: str | None, *, without: str | None = None) -> list[Docume
     )
     documents: dict[str, Document] = {}
     for name, path in found:
-        if len(documents) == DOCUMENTS_MAX:
+        if len(documents) == MAX_DOCUMENTS:
             raise NoDocuments(
-                f"{directory} holds more than {DOCUMENTS_MAX:,} files; name a smaller directory"
+                f"{directory} contains more than {MAX_DOCUMENTS:,} files. Pass a smaller directory."
             )
         documents.setdefault(name, _document(name, path))
     if not documents:
         raise NoDocuments(
-            f"{directory} holds no files (hidden files and links do not count); name another "
-            "directory"
+            f"{directory} contains no files, apart from hidden files and links. Pass another "
+            "directory."
         )
     return [documents[name] for name in sorted(documents)]
 
 
 def corpus_digest(documents: list[Document]) -> str:
-    """One hex digest over the names and contents of all documents."""
+    """Return a SHA-256 hex digest of the names and contents of all documents."""
     state = hashlib.sha256()
     for document in documents:
         state.update(f"{document.name}\0{document.sha256}\n".encode("utf-8", "surrogateescape"))
@@ -100,27 +100,24 @@ def corpus_digest(documents: list[Document]) -> str:
 
 
 def read_bytes(path: str) -> bytes | None:
-    """The bytes of a file, one more than DOCUMENT_BYTES_MAX at the most; None where it cannot be
-    opened.
-    """
+    """Return up to `MAX_DOCUMENT_BYTES + 1` bytes of a file, or None if it cannot be read."""
     try:
         with Path(path).open("rb") as file:
-            return file.read(DOCUMENT_BYTES_MAX + 1)
+            return file.read(MAX_DOCUMENT_BYTES + 1)
     except OSError:
         return None
 
 
 def is_binary(data: bytes) -> bool:
-    """Whether bytes are no text in any common encoding: control characters that no text has, and no
-    UTF-16 mark.
-    """
+    """Return whether the data has non-text control characters and no UTF-16 byte order mark."""
     probe = data[:_PROBE_BYTES]
     return not data.startswith(_UTF16_MARKS) and len(probe.translate(None, _CONTROLS)) < len(probe)
 
 
 def decode(data: bytes, *, tolerant: bool) -> str | None:
-    """The text of a file, or None. UTF-8 only, unless `tolerant`: then also UTF-16 with a mark, and
-    Windows-1252.
+    """Decode a file as UTF-8, or return None if that fails.
+
+    With `tolerant`, also accept UTF-16 with a byte order mark, Windows-1252 and Latin-1.
     """
     if data.startswith(_UTF16_MARKS):
         encodings: tuple[str, ...] = ("utf-16",) if tolerant else ()
@@ -159,8 +156,8 @@ def _below(top: Path, root: Path, without: str | None) -> Iterator[tuple[str, Pa
                 and not path.is_symlink()
                 and path.resolve() not in left_out
             ):
-                # A name that is not UTF-8 cannot be stored or printed: the file is listed under an
-                # escaped name, unread.
+                # A name that is not UTF-8 cannot be stored or printed, so the file is listed under
+                # an escaped name and is not read.
                 yield _printable(path.relative_to(root).as_posix()), Path(_printable(str(path)))
 
 
@@ -175,14 +172,13 @@ def _project_and_packages() -> Iterator[tuple[str, Path]]:
             yield from ((f"project/{name}", file) for name, file in _below(path, _PROJECT, None))
         elif path.is_file():
             yield f"project/{entry}", path
-    # Of this environment alone, whatever else a process has on its path: every worker must find the
-    # same.
+    # Search only this environment, not all of sys.path, so that every worker finds the same files.
     for distribution in importlib.metadata.distributions(
         path=sorted({sysconfig.get_path("purelib"), sysconfig.get_path("platlib")})
     ):
         package = f"packages/{distribution.metadata['Name']}-{distribution.version}"
         for file in distribution.files or ():
-            # Some packages carry other packages' papers deeper inside; those are not theirs.
+            # Skip the metadata of vendored packages, which lies in deeper folders.
             inner = "/".join(file.parts[1:]) if file.parts[0].endswith(".dist-info") else ""
             path = Path(str(file.locate()))
             if (

@@ -1,7 +1,6 @@
-"""Comparing documents with each other: what contradicts, what is missing, and the counts that the
-report may state.
+"""Comparison of documents, to find contradictions and omissions and to compute totals.
 
-Pure functions of the extracted facts, so that a verifier can compute them a second time.
+These are pure functions of the extracted facts, so that a verifier can recompute them.
 """
 
 from __future__ import annotations
@@ -20,28 +19,30 @@ __all__ = ["FINDINGS", "Finding", "Quote", "counts_of", "cross_check", "packages
 FINDINGS = {
     "licence_mismatch": "Declared licence and licence text differ",
     "declarations_differ": "A package declares two different licences",
-    "no_licence_text": "No licence text among the package's papers",
-    "no_licence_declared": "No licence that could be recognised is declared",
+    "no_licence_text": "The package has no licence text",
+    "no_licence_declared": "The package declares no recognised licence",
     "two_versions": "One package in two versions",
-    "labels_differ": "The same label has different figures in different documents",
-    "broken_link": "A link leads to no file",
-    "same_text": "Several files hold the same text",
+    "labels_differ": "The same label has different values in different documents",
+    "broken_link": "A link points to a missing file",
+    "same_text": "Several files contain the same text",
 }
-_GROUPS_MAX = 200  # findings of one kind; a directory that has more has one problem, not many
-_LABEL_DOCUMENTS_MAX = 8  # a label in more documents is a field of a form, and is meant to differ
+# The limit on findings of one kind. More than this usually have a single cause.
+_MAX_FINDINGS_PER_KIND = 200
+# A label in more documents than this is a form field, which is expected to vary.
+_MAX_LABEL_DOCUMENTS = 8
 _EMPTY_LABELS = frozenset({"copyright", "default", "example", "note", "status"})
 _FIGURE_VALUE = re.compile(r"(\d[\d,.]*)\s?[A-Za-z%\u20ac$\u00a3]{0,12}\.?")
 
 
 class Quote(TypedDict):
-    """Words that appear in `source` exactly as given, white space apart."""
+    """Text that appears verbatim in `source`, apart from whitespace."""
 
     text: str
     source: str
 
 
 class Finding(TypedDict):
-    """One thing that a reader should look at, with the words that show it; `subject` may be ""."""
+    """A problem for the reader to check, with supporting quotations. `subject` may be empty."""
 
     kind: str
     subject: str
@@ -50,7 +51,7 @@ class Finding(TypedDict):
 
 
 def counts_of(all_facts: list[Facts], findings: list[Finding]) -> dict[str, int]:
-    """Every count that the report may state, by the name that its claims use."""
+    """Return every count that the report may state, by name."""
     read = [one for one in all_facts if not one["unread"]]
     counts = {
         "documents": len(all_facts),
@@ -75,7 +76,7 @@ def counts_of(all_facts: list[Facts], findings: list[Finding]) -> dict[str, int]
 
 
 def packages_of(all_facts: list[Facts]) -> dict[str, tuple[Facts, list[Facts]]]:
-    """Folder -> (the package's metadata, the licence texts below that folder)."""
+    """Return each package's metadata and licence texts, by folder."""
     packages: dict[str, tuple[Facts, list[Facts]]] = {
         posixpath.dirname(one["name"]): (one, [])
         for one in all_facts
@@ -93,7 +94,7 @@ def packages_of(all_facts: list[Facts]) -> dict[str, tuple[Facts, list[Facts]]]:
 
 
 def cross_check(all_facts: list[Facts]) -> list[Finding]:
-    """All findings, grouped by kind in the order of FINDINGS, each kind sorted by subject."""
+    """Return all findings, grouped by kind in the order of FINDINGS and sorted by subject."""
     found = [
         *_licence_findings(all_facts),
         *_two_versions(all_facts),
@@ -104,7 +105,7 @@ def cross_check(all_facts: list[Facts]) -> list[Finding]:
     by_kind: dict[str, list[Finding]] = defaultdict(list)
     for finding in sorted(found, key=lambda one: (one["subject"], one["documents"])):
         by_kind[finding["kind"]].append(finding)
-    return [finding for kind in FINDINGS for finding in by_kind[kind][:_GROUPS_MAX]]
+    return [finding for kind in FINDINGS for finding in by_kind[kind][:_MAX_FINDINGS_PER_KIND]]
 
 
 def _licence_shares(read: list[Facts]) -> dict[str, int]:
@@ -124,8 +125,8 @@ def _licence_findings(all_facts: list[Facts]) -> Iterator[Finding]:
         documents = [metadata["name"], *(text["name"] for text in texts)]
         quotes = [
             Quote(text=one, source=metadata["name"])
-            for said in metadata["declared"].values()
-            for one in said
+            for stated in metadata["declared"].values()
+            for one in stated
         ][:3]
         if declared and in_texts and not declared & in_texts:
             quotes += [
@@ -142,13 +143,13 @@ def _licence_findings(all_facts: list[Facts]) -> Iterator[Finding]:
 
 
 def _declarations(metadata: Facts) -> Iterator[Finding]:
-    said = {
+    stated = {
         words: set(declared_ids(words.rpartition("::")[2]))
         for field in ("License-Expression", "License", "Classifier")
         for words in metadata["declared"][field]
     }
-    known = [words for words, ids in said.items() if ids]
-    if len(known) > 1 and not set.intersection(*(said[words] for words in known)):
+    known = [words for words, ids in stated.items() if ids]
+    if len(known) > 1 and not set.intersection(*(stated[words] for words in known)):
         quotes = [Quote(text=words, source=metadata["name"]) for words in known]
         subject = metadata["package"]["name"]
         yield Finding(
@@ -176,24 +177,25 @@ def _two_versions(all_facts: list[Facts]) -> Iterator[Finding]:
 
 
 def _labels(all_facts: list[Facts]) -> Iterator[Finding]:
-    """The same label with two figures in two documents; a label that varies within one document is
-    a heading of a list.
+    """Yield labels that have different numbers in different documents.
+
+    A label that varies within one document is treated as a list heading and ignored.
     """
-    said: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+    stated: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     lines: dict[tuple[str, str], str] = {}
     for one in all_facts:
         for label in one["labels"]:
             if figure := _FIGURE_VALUE.fullmatch(label["value"]):
                 key = " ".join(label["label"].lower().split())
-                said[key][one["name"]].add(figure[1].replace(",", "").rstrip("."))
+                stated[key][one["name"]].add(figure[1].replace(",", "").rstrip("."))
                 lines[key, one["name"]] = label["line"]
-    for key, by_document in said.items():
+    for key, by_document in stated.items():
         single = {
             name: next(iter(figures)) for name, figures in by_document.items() if len(figures) == 1
         }
         if (
             key not in _EMPTY_LABELS
-            and len(by_document) <= _LABEL_DOCUMENTS_MAX
+            and len(by_document) <= _MAX_LABEL_DOCUMENTS
             and len(set(single.values())) > 1
         ):
             documents = sorted(single)
@@ -204,7 +206,7 @@ def _labels(all_facts: list[Facts]) -> Iterator[Finding]:
 def _same_text(all_facts: list[Facts]) -> Iterator[Finding]:
     same: dict[str, list[str]] = defaultdict(list)
     for one in all_facts:
-        # Licence texts are meant to be copies; that is no finding.
+        # Licence texts are expected to be identical, so they are not reported.
         if one["kind"] == "text" and not one["unread"] and one["size_bytes"]:
             same[one["sha256"]].append(one["name"])
     for names in same.values():

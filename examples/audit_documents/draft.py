@@ -1,10 +1,8 @@
-"""Writing the report as claims: each carries the counts that it states and the words that it
-quotes, with their source.
+"""Drafting of the report as claims that carry their own counts and sourced quotations.
 
-There are two ways to write. `BRIEF` is how a hurried reader likes it: big figures rounded, long
-quotations cut, nothing after a page. On small inputs it is right and short; on real ones it rounds
-and cuts, which the verifiers notice. `CAREFUL` does none of it. A retry gives up the habit that its
-hint objects to.
+There are two styles. `BRIEF` rounds large numbers, shortens long quotations and stops after a page.
+That is correct for small inputs, but on real ones the verifiers reject it. `CAREFUL` takes none of
+these shortcuts. A retry drops the shortcut that its hint names.
 """
 
 from __future__ import annotations
@@ -32,12 +30,12 @@ __all__ = [
 
 SECTIONS = ("Summary", "Documents", "Figures", "Quotations", "Licences", "Findings", "Not read")
 _SHOWN = {"Documents": 30, "Figures": 25, "Quotations": 10, "Not read": 50}
-_FINDINGS_SHOWN = 12  # of a kind
-_DOCUMENTS_NAMED = 3  # in one finding
+_FINDINGS_SHOWN = 12  # Per kind of finding.
+_DOCUMENTS_NAMED = 3  # Per finding.
 
 
 class Claim(TypedDict):
-    """One line of the report. Every number in `text` is one of `counts` or appears in `quotes`."""
+    """One line of the report. Every number in `text` is in `counts` or appears in `quotes`."""
 
     text: str
     counts: dict[str, int]
@@ -45,11 +43,12 @@ class Claim(TypedDict):
 
 
 Draft = dict[str, list[Claim]]
-"""Heading -> claims, in the order of SECTIONS; a section is never empty, "None." is a claim too."""
+"""The claims by heading, in the order of SECTIONS. An empty section has the claim "None."
+"""
 
 
 class Material(TypedDict):
-    """What the writer works from, already bounded: made by the cross-check."""
+    """The size-limited input for the draft, produced by the cross-check step."""
 
     counts: dict[str, int]
     documents: list[Facts]
@@ -61,8 +60,12 @@ class Material(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class Style:
-    """How to write: figures over `round_from` are rounded, quotations cut at `quote_chars`, the
-    report ends at `report_chars`.
+    """The shortcuts that a draft takes. None disables a shortcut.
+
+    Attributes:
+        round_from: Numbers of this size or more are rounded.
+        quote_chars: Longer quotations are shortened.
+        report_chars: The report stops at this length.
     """
 
     round_from: int | None = None
@@ -75,8 +78,10 @@ BRIEF = Style(round_from=10_000, quote_chars=160, report_chars=6_000)
 
 
 def style_for(attempt: int, hint: ErrorType) -> Style:
-    """Brief at first; the retry drops the habit that the verdict objects to; from the second retry
-    on all of them.
+    """Return the style for an attempt.
+
+    The first attempt is brief, the first retry drops the shortcut that was rejected, and later
+    retries drop all shortcuts.
     """
     if attempt == 0:
         return BRIEF
@@ -90,7 +95,7 @@ def style_for(attempt: int, hint: ErrorType) -> Style:
 def material_of(
     all_facts: list[Facts], findings: list[Finding], counts: dict[str, int]
 ) -> Material:
-    """The most telling part of the facts, bounded, with the counts that concern it."""
+    """Select a limited number of the most informative facts, with their counts."""
     read = [one for one in all_facts if not one["unread"]]
     texts = [one for one in read if one["kind"] in ("text", "metadata")]
     documents = sorted(
@@ -112,7 +117,7 @@ def material_of(
 
 
 def write(material: Material, style: Style) -> Draft:
-    """The report in `style`, in the order of SECTIONS."""
+    """Write the report in the given style, with its sections in the order of SECTIONS."""
     counts = material["counts"]
     writers = {
         "Summary": _summary(counts, style),
@@ -142,7 +147,7 @@ def _claim(
     return Claim(text=text, counts=counts or {}, quotes=quotes or [])
 
 
-def _say(count: int, style: Style) -> str:
+def _format_count(count: int, style: Style) -> str:
     if style.round_from is None or count < style.round_from:
         return f"{count:,}"
     digits = len(str(count)) - 2
@@ -165,7 +170,7 @@ def _cut(quote: Quote, style: Style) -> Quote:
 
 
 def _best(groups: list[tuple[Facts, list[Statement]]], limit: int) -> list[Quote]:
-    """The weightiest statements; each further one of the same document counts for less."""
+    """Return the highest-weighted statements, with a penalty for several from one document."""
     ranked = sorted(
         (-one["weight"] + rank, facts["kind"] != "text", facts["name"], one["text"])
         for facts, statements in groups
@@ -179,8 +184,11 @@ def _best(groups: list[tuple[Facts, list[Statement]]], limit: int) -> list[Quote
 
 def _summary(counts: dict[str, int], style: Style) -> list[Claim]:
     def line(text: str, *names: str) -> Claim:
-        said = [f"{_say(counts[name], style)} {_noun(counts[name], name[:-1])}" for name in names]
-        return _claim(text.format(*said), {name: counts[name] for name in names})
+        phrases = [
+            f"{_format_count(counts[name], style)} {_noun(counts[name], name[:-1])}"
+            for name in names
+        ]
+        return _claim(text.format(*phrases), {name: counts[name] for name in names})
 
     return [
         line("{}, among them {}.", "documents", "unread documents"),
@@ -197,7 +205,7 @@ def _document(facts: Facts, counts: dict[str, int], style: Style) -> Claim:
         for text in (facts["opening"] or facts["title"],)
         if text
     ]
-    text = f"`{facts['name']}`, {_say(counts[name], style)} {_noun(counts[name], 'word')}"
+    text = f"`{facts['name']}`, {_format_count(counts[name], style)} {_noun(counts[name], 'word')}"
     return _claim(text, {name: counts[name]}, [_cut(one, style) for one in quotes])
 
 
@@ -205,7 +213,7 @@ def _licences(counts: dict[str, int], style: Style) -> Iterator[Claim]:
     for name, count in counts.items():
         if name.startswith("packages under "):
             yield _claim(
-                f"{name.removeprefix('packages under ')}: {_say(count, style)} "
+                f"{name.removeprefix('packages under ')}: {_format_count(count, style)} "
                 f"{_noun(count, 'package')}",
                 {name: count},
             )
@@ -217,8 +225,10 @@ def _findings(findings: list[Finding], counts: dict[str, int], style: Style) -> 
         if not group:
             continue
         total = f"findings: {kind}"
-        more = ", the first ones here" if len(group) > _FINDINGS_SHOWN else ""
-        yield _claim(f"**{title}**: {_say(counts[total], style)}{more}.", {total: counts[total]})
+        more = ", of which the first are shown" if len(group) > _FINDINGS_SHOWN else ""
+        yield _claim(
+            f"**{title}**: {_format_count(counts[total], style)}{more}.", {total: counts[total]}
+        )
         for one in group[:_FINDINGS_SHOWN]:
             where = ", ".join(f"`{name}`" for name in one["documents"][:_DOCUMENTS_NAMED])
             others = " and others" if len(one["documents"]) > _DOCUMENTS_NAMED else ""

@@ -1,8 +1,7 @@
-"""What one document says, as plain data: headings, statements with figures, quotations, labels,
-links, licences, metadata.
+"""Extraction of headings, numbers, quotations, labels, links and licences from one document.
 
-Every statement is kept word for word (white space apart), because later steps quote it and a
-verifier looks it up again.
+Statements are kept verbatim, apart from whitespace, because later steps quote them and a verifier
+looks them up in the source.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from examples.audit_documents.licences import declared_ids, licence_ids
 
 __all__ = ["Facts", "Label", "Statement", "facts_of", "kind_of", "unread", "word_count"]
 
-# Of one kind and document, so that a shard's output stays far below the store's limit.
-STATEMENTS_MAX = 4
-LABELS_MAX = 24
-LINKS_MAX = 40
+# These limits apply per document, and keep a shard's output far below the store's limit.
+MAX_STATEMENTS = 4
+MAX_LABELS = 24
+MAX_LINKS = 40
 STATEMENT_CHARS = range(30, 320)
-_LINE_CHARS_MAX = 4_000
+_MAX_LINE_CHARS = 4_000
 _LICENCE_CHARS = 80
 
 _FENCE = re.compile(r"^\s*(```|~~~)")
@@ -36,7 +35,7 @@ _VERSION = re.compile(
     r"(?:\b[A-Z][\w/-]*|\bv|\bversions?|[#(]) ?\d[\w.]*\+?(?:(?:,| and| or)+ \d[\w.]*\+?)*|"
     r"\d+\.\d+\.\d+\S*"
 )
-_TELLING = re.compile(
+_INFORMATIVE = re.compile(
     r"\d\s?%|\d,\d{3}|\d\s?(?:times|x\b|ms\b|seconds|minutes|hours|days|years|[kmg]i?b\b|steps|"
     r"runs)",
     re.IGNORECASE,
@@ -46,7 +45,7 @@ _PLAIN = re.compile(r"[^\"\u201c\u201d\u00ab\u00bb<>|\[\]{}`*_\\=]+")
 
 
 class Statement(TypedDict):
-    """A sentence of a document, verbatim, and how telling it is (0 to 3)."""
+    """A verbatim sentence from a document, with a weight from 0 to 3 for how informative it is."""
 
     text: str
     weight: int
@@ -61,7 +60,7 @@ class Label(TypedDict):
 
 
 class Facts(TypedDict):
-    """All that later steps know of a document. `unread` is why it was not read, or ""."""
+    """The data extracted from a document. `unread` is the reason it was skipped, or ""."""
 
     name: str
     kind: str
@@ -82,7 +81,7 @@ class Facts(TypedDict):
 
 
 def kind_of(name: str, text: str) -> str:
-    """metadata, licence, notice (of authors and third parties) or text."""
+    """Classify a document as "metadata", "licence", "notice" or "text"."""
     base = name.rsplit("/", 1)[-1].upper()
     if base in ("METADATA", "PKG-INFO") and "metadata-version:" in text[:2000].lower():
         return "metadata"
@@ -92,17 +91,17 @@ def kind_of(name: str, text: str) -> str:
 
 
 def word_count(text: str) -> int:
-    """Words between white space."""
+    """Return the number of whitespace-separated words."""
     return len(text.split())
 
 
 def unread(name: str, size_bytes: int, sha256: str, why: str) -> Facts:
-    """The facts of a document that was not read."""
+    """Return the facts for a document that was skipped for the reason `why`."""
     return _facts(name, size_bytes, sha256, why)
 
 
 def facts_of(name: str, text: str, size_bytes: int, sha256: str, *, path: str) -> Facts:
-    """The facts of a document whose text is known; `path` is where its relative links start."""
+    """Extract the facts from a document's text. Relative links are resolved against `path`."""
     facts = _facts(name, size_bytes, sha256, "")
     facts["kind"], facts["words"] = kind_of(name, text), word_count(text)
     prose = text
@@ -112,7 +111,7 @@ def facts_of(name: str, text: str, size_bytes: int, sha256: str, *, path: str) -
         facts["licences"] = licence_ids(text)
     lines = _lines_without_code(prose)
     facts["headings"] = [found[1][:120] for line in lines if (found := _HEADING.match(line))][
-        :LABELS_MAX
+        :MAX_LABELS
     ]
     facts["title"] = facts["title"] or _title(lines)
     if facts["kind"] in ("text", "metadata"):
@@ -151,16 +150,20 @@ def _read_metadata(facts: Facts, text: str) -> str:
     classifiers = [
         str(one) for one in headers.get_all("Classifier") or () if str(one).startswith("License ::")
     ]
-    # Some packages paste the whole licence text here; its first words say which one it is. Words,
-    # not parts of them: they are quoted.
+    # Some packages paste the whole licence text here, and its first words identify it. Cut at a
+    # word boundary, because the text is quoted.
     licence = shorten(get["License"], _LICENCE_CHARS, placeholder="")
     facts["declared"] = {
         "License-Expression": [get["License-Expression"]] if get["License-Expression"] else [],
         "License": [licence] if licence else [],
         "Classifier": classifiers,
     }
-    said = [get["License-Expression"], licence, *(one.rpartition("::")[2] for one in classifiers)]
-    facts["licences"] = sorted({found for one in said for found in declared_ids(one)})
+    declarations = [
+        get["License-Expression"],
+        licence,
+        *(one.rpartition("::")[2] for one in classifiers),
+    ]
+    facts["licences"] = sorted({found for one in declarations for found in declared_ids(one)})
     body = headers.get_payload()
     return body if isinstance(body, str) else ""
 
@@ -174,13 +177,13 @@ def _read_prose(facts: Facts, lines: list[str]) -> None:
         for one in whole
         if _FIGURE.search(_VERSION.sub("", one))
     ]
-    facts["figures"] = sorted(figures, key=lambda one: -one["weight"])[:STATEMENTS_MAX]
+    facts["figures"] = sorted(figures, key=lambda one: -one["weight"])[:MAX_STATEMENTS]
     quotations = dict.fromkeys(
         found for paragraph in _paragraphs(lines) for found in _QUOTATION.findall(paragraph)
     )
     facts["quotations"] = [
         Statement(text=one, weight=1) for one in quotations if _PLAIN.fullmatch(one)
-    ][:STATEMENTS_MAX]
+    ][:MAX_STATEMENTS]
     if facts["kind"] == "text":
         found = [
             (match[1], match[2].strip(), line.strip())
@@ -189,18 +192,16 @@ def _read_prose(facts: Facts, lines: list[str]) -> None:
         ]
         facts["labels"] = [
             Label(label=label, value=value, line=line) for label, value, line in found
-        ][:LABELS_MAX]
+        ][:MAX_LABELS]
 
 
 def _broken_links(lines: list[str], folder: Path) -> list[str]:
-    """Relative links that lead to nothing on disk. One that starts at a root or names a scheme
-    cannot be judged here.
-    """
+    """Return the relative links whose targets do not exist. Absolute links are not checked."""
     targets = dict.fromkeys(
         target.partition("#")[0] for line in lines for target in _LINK.findall(line)
     )
     relative = [one for one in targets if one and ":" not in one and not one.startswith("/")]
-    return [one for one in relative if not (folder / unquote(one)).exists()][:LINKS_MAX]
+    return [one for one in relative if not (folder / unquote(one)).exists()][:MAX_LINKS]
 
 
 def _is_whole(sentence: str) -> bool:
@@ -213,7 +214,7 @@ def _is_whole(sentence: str) -> bool:
 
 
 def _weight(sentence: str) -> int:
-    return min(3, len(_TELLING.findall(sentence)))
+    return min(3, len(_INFORMATIVE.findall(sentence)))
 
 
 def _title(lines: list[str]) -> str:
@@ -229,14 +230,12 @@ def _lines_without_code(text: str) -> list[str]:
         if _FENCE.match(line):
             fenced = not fenced
         elif not fenced:
-            lines.append(line[:_LINE_CHARS_MAX])
+            lines.append(line[:_MAX_LINE_CHARS])
     return lines
 
 
 def _paragraphs(lines: list[str]) -> list[str]:
-    """Runs of plain lines joined by a blank; a heading, list item, table row or blank line begins a
-    new one.
-    """
+    """Join lines into paragraphs, breaking at headings, list items, table rows and blank lines."""
     paragraphs: list[list[str]] = [[]]
     for line in lines:
         words = line.strip()

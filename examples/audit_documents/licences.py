@@ -1,6 +1,4 @@
-"""Recognising licences: from the words of a licence text, and from what a package declares. Ids are
-SPDX ids.
-"""
+"""Detection of SPDX licence ids in licence texts and package metadata."""
 
 from __future__ import annotations
 
@@ -8,7 +6,7 @@ import re
 
 __all__ = ["declared_ids", "licence_ids"]
 
-# A licence is recognised by phrases that all must occur, unless one of the others does.
+# Each entry has an id, the phrases that must all occur, and the phrases that must not occur.
 _PHRASES: tuple[tuple[str, tuple[str, ...], tuple[str, ...]], ...] = (
     ("Apache-2.0", ("apache license", "version 2.0"), ()),
     (
@@ -69,7 +67,7 @@ _PHRASES: tuple[tuple[str, tuple[str, ...], tuple[str, ...]], ...] = (
     ),
 )
 
-# What people write into metadata, after lower-casing and dropping "license" and "licence".
+# Common spellings in metadata, in lowercase and without "license" or "licence".
 _SPELLINGS = {
     "apache": "Apache-2.0",
     "apache 2": "Apache-2.0",
@@ -92,20 +90,19 @@ _IDS = {name.lower(): name for name, _, _ in _PHRASES}
 
 
 def licence_ids(text: str) -> list[str]:
-    """SPDX ids of the licences whose wording appears in `text`, in the order of our table; empty
-    where none is known.
-    """
+    """Return the SPDX ids of the known licences whose wording appears in `text`."""
     words = " ".join(text.replace("\u2019", "'").replace('"', "'").lower().split())
     return [
         name
         for name, needed, forbidden in _PHRASES
-        if _says(words, needed) and not any(one in words for one in forbidden)
+        if _contains_all(words, needed) and not any(one in words for one in forbidden)
     ]
 
 
 def declared_ids(declaration: str) -> list[str]:
-    """SPDX ids in a declaration (an expression, a classifier's tail, free text). Bare "BSD" may be
-    any BSD licence: no id.
+    """Return the SPDX ids in a licence expression, a classifier or free text.
+
+    A plain "BSD" is ambiguous and yields no id.
     """
     found = []
     for part in re.split(r"\s+(?:and|or|with)\s+|[()]*/|;", declaration, flags=re.IGNORECASE):
@@ -118,5 +115,5 @@ def declared_ids(declaration: str) -> list[str]:
     return found
 
 
-def _says(words: str, phrases: tuple[str, ...]) -> bool:
+def _contains_all(words: str, phrases: tuple[str, ...]) -> bool:
     return all(phrase in words for phrase in phrases)

@@ -1,4 +1,4 @@
-"""The audit as a pipeline and a task: the graph of steps, the size of its shards, the id of a run."""
+"""The audit's pipeline and task, including its sharding and its run id."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from examples.audit_documents import corpus, report, steps
 
 __all__ = ["Audit", "audit_of"]
 
-AUDIT_VERSION = "1"  # part of the run id: change it when a step changes its meaning
-# At the most, so that a shard's facts stay far below the store's limit for one output.
+AUDIT_VERSION = "1"  # Part of the run id. Change it when the behavior of a step changes.
+# The maximum size of a shard, which keeps its facts far below the store's limit for one output.
 _SHARD_DOCUMENTS = 250
 _SHARDS_WANTED = 4
-_SHARD_DOCUMENTS_MIN = 20  # fewer are not worth a step of their own
+_MIN_SHARD_DOCUMENTS = 20  # Smaller shards are not worth a separate step.
 
 
 @dataclass(frozen=True, slots=True)
 class Audit:
-    """A pipeline and the task for one directory as it is now."""
+    """The pipeline and task that audit the current contents of one directory."""
 
     pipeline: Pipeline
     task: Task
     documents: int
 
     def again(self, generation: int) -> Audit:
-        """The same audit as another run; generation 0 has the plain id."""
+        """Return this audit with `generation` appended to its run id, unless it is 0."""
         plain = self.task.id.partition(".")[0]
         return replace(
             self, task=replace(self.task, id=f"{plain}.{generation}" if generation else plain)
@@ -36,11 +36,13 @@ class Audit:
 
 
 def audit_of(directory: str | None, out: str | None = None) -> Audit:
-    """The audit of `directory` (None: the project and its packages) with its report in the folder
-    `out`.
+    """Return the audit of `directory`, which writes its report to the folder `out`.
 
-    The run id follows from the documents' names and contents, so that the same audit is the same
-    run. Raises NoDocuments.
+    Without a directory, it audits the project and its installed packages. The run id is derived
+    from the documents' names and contents, so repeating an audit resumes the same run.
+
+    Raises:
+        NoDocuments: The directory is missing, is empty or has too many files.
     """
     where = None if directory is None else str(Path(directory).resolve())
     documents = corpus.collect(where, without=out and report.path_in(out))
@@ -88,5 +90,5 @@ def _pipeline(shards: int) -> Pipeline:
 
 
 def _shards(documents: int) -> int:
-    wanted = min(_SHARDS_WANTED, documents // _SHARD_DOCUMENTS_MIN)
+    wanted = min(_SHARDS_WANTED, documents // _MIN_SHARD_DOCUMENTS)
     return max(1, wanted, -(-documents // _SHARD_DOCUMENTS))

@@ -1,4 +1,4 @@
-"""From a draft to a Markdown file: rendering, and writing it whole or not at all."""
+"""Rendering of a draft as Markdown, and atomic writing of the report."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ _MARKDOWN = re.compile(r"([\\*_\[\]<>#])")
 
 
 def path_in(folder: str) -> str:
-    """The path of the report of a run whose task names `folder`."""
+    """Return the path of the report in `folder`."""
     return str(Path(folder) / _REPORT_NAME)
 
 
 def render(draft: Draft, run_id: str) -> str:
-    """The report as Markdown; the same draft always gives the same bytes."""
+    """Render a draft as Markdown. The same draft always produces the same bytes."""
     lines = ["# Audit of the documents", ""]
     for heading, claims in draft.items():
         lines += [f"## {heading}", "", *(line for claim in claims for line in _lines(claim)), ""]
     lines += [
         "---",
         (
-            f"Written by run `{run_id}`. Every count was taken twice, every quotation was looked "
-            "up in its source."
+            f"Written by run `{run_id}`. Every count was computed twice, and every quotation was "
+            "checked against its source."
         ),
         "",
     ]
@@ -36,10 +36,9 @@ def render(draft: Draft, run_id: str) -> str:
 
 
 def publish(folder: str, text: str, key: str) -> str:
-    """Write the report into `folder` and return its path. A crash leaves the old file or the new
-    one, never a half.
+    """Write the report atomically into `folder` and return its path.
 
-    `key` names the writing: a repeat under the same key finds the same file and changes nothing.
+    `key` names the temporary file. Publishing the same text again leaves the file untouched.
     """
     path = Path(path_in(folder))
     data = text.encode()

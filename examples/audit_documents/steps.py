@@ -28,7 +28,7 @@ __all__ = [
 
 
 class Listed(TypedDict):
-    """A document as the survey saw it."""
+    """A document as listed by the survey step."""
 
     name: str
     path: str
@@ -37,35 +37,35 @@ class Listed(TypedDict):
 
 
 class Survey(TypedDict):
-    """Which documents this run is about."""
+    """The documents of a run, and a digest of their contents."""
 
     digest: str
     documents: list[Listed]
 
 
 class CrossCheck(TypedDict):
-    """What the comparison found, and what the writer works from."""
+    """The findings of the cross-check, and the material for the draft."""
 
     findings: list[Finding]
     material: Material
 
 
 class Review(TypedDict):
-    """The second look at the draft, straight from the files: what was checked, and what is wrong."""
+    """The result of checking the draft against the files: the items checked and the problems."""
 
     checked: dict[str, int]
     problems: list[str]
 
 
 class Published(TypedDict):
-    """Where the report is."""
+    """The path and digest of the published report."""
 
     path: str
     sha256: str
 
 
 def survey(ctx: StepContext) -> Survey:
-    """List the documents again and see that they are those that the task names."""
+    """List the documents and compute their digest, which the verifier compares with the task's."""
     documents = corpus.collect(
         ctx.task.inputs["directory"], without=report.path_in(ctx.task.inputs["out"])
     )
@@ -77,8 +77,9 @@ def survey(ctx: StepContext) -> Survey:
 
 
 def extract(ctx: StepContext) -> list[Facts]:
-    """The facts of every document of one shard. UTF-8 is tried alone at first; a retry looks for
-    other encodings too.
+    """Extract the facts from every document of one shard.
+
+    The first attempt reads only UTF-8. A retry also tries other encodings.
     """
     shard = int(ctx.step_name.rpartition("_")[2])
     return [
@@ -97,14 +98,12 @@ def compare(ctx: StepContext) -> CrossCheck:
 
 
 def draft(ctx: StepContext) -> Draft:
-    """Write the report, the way that the last verdict leaves open."""
+    """Write the report, avoiding the shortcut that the previous verdict rejected."""
     return write(ctx.outputs["cross_check"]["material"], style_for(ctx.attempt, class_of(ctx.hint)))
 
 
 def review(ctx: StepContext) -> Review:
-    """Look at the draft with fresh eyes: recount from the files and find every quotation in its
-    source.
-    """
+    """Check the draft against the files by recounting and by looking up every quotation."""
     listed: list[Listed] = ctx.outputs["survey"]["documents"]
     claims = [claim for claims in ctx.outputs["draft"].values() for claim in claims]
     quotes = [quote for claim in claims for quote in claim["quotes"]]
@@ -126,13 +125,13 @@ def review(ctx: StepContext) -> Review:
     stated = {name: count for claim in claims for name, count in claim["counts"].items()}
     differing = [(name, count) for name, count in recounted.items() if stated.get(name) != count]
     problems = [
-        f"the report states {stated.get(name)} {name}, the files hold {count}"
+        f"the report states {stated.get(name)} {name}, but the files contain {count}"
         for name, count in differing
     ]
     missing = [
         quote for quote in quotes if " ".join(quote["text"].split()) not in quoted[quote["source"]]
     ]
-    problems += [f"{quote['source']} does not say: {quote['text'][:80]}" for quote in missing]
+    problems += [f"{quote['source']} does not contain: {quote['text'][:80]}" for quote in missing]
     return Review(
         checked={"claims": len(claims), "counts": len(stated), "quotations": len(quotes)},
         problems=problems,
@@ -147,9 +146,7 @@ def publish(ctx: StepContext) -> Published:
 
 
 def class_of(hint: str | None) -> ErrorType:
-    """The class of a typed hint, by which correction text it opens with. NONE where there is no
-    hint.
-    """
+    """Return the error type whose standard correction starts the hint, or NONE."""
     opening = _opening(hint or "")
     return next(
         (kind for kind, text in CORRECTION_HINTS.items() if _opening(text) == opening),
@@ -158,20 +155,20 @@ def class_of(hint: str | None) -> ErrorType:
 
 
 def shard_of(survey: Survey, shard: int, shards: int) -> list[Listed]:
-    """Every `shards`-th document, so that big folders spread over all shards."""
+    """Return every `shards`-th document, so that large folders are spread over all shards."""
     return survey["documents"][shard::shards]
 
 
 def facts_in(outputs: Mapping[str, Any]) -> list[Facts]:
-    """The facts of all extract steps among `outputs`, sorted by document name."""
+    """Return the facts from all extract steps, sorted by document name."""
     found = [one for name in outputs if name.startswith("extract_") for one in outputs[name]]
     return sorted(found, key=lambda one: str(one["name"]))
 
 
 def read_text(path: str) -> str | None:
-    """The text of a file in whatever encoding, or None where it is none."""
+    """Return a file's text in any supported encoding, or None if it is not a text document."""
     data = corpus.read_bytes(path)
-    if data is None or corpus.is_binary(data) or len(data) > corpus.DOCUMENT_BYTES_MAX:
+    if data is None or corpus.is_binary(data) or len(data) > corpus.MAX_DOCUMENT_BYTES:
         return None
     return corpus.decode(data, tolerant=True)
 
@@ -185,7 +182,7 @@ def _facts(listed: Listed, *, tolerant: bool) -> Facts:
     data = corpus.read_bytes(listed["path"])
     if data is None:
         return unread(*known, "cannot be opened")
-    if len(data) > corpus.DOCUMENT_BYTES_MAX:
+    if len(data) > corpus.MAX_DOCUMENT_BYTES:
         return unread(*known, "too long to be a document")
     if corpus.is_binary(data):
         return unread(*known, "not a text file")

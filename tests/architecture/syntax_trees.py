@@ -9,5 +9,5 @@ from pathlib import Path
 
 @cache
 def tree_of(file: Path) -> ast.Module:
-    """Tests share it: do not change it."""
+    """Return a file's cached syntax tree, which callers must not modify."""
     return ast.parse(file.read_text())

@@ -1,6 +1,4 @@
-"""Imports between files: every one is read, also those for type checkers alone and those inside
-functions.
-"""
+"""Tests of the import graph, including imports in functions and under TYPE_CHECKING."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ PACKAGE = ROOT / "agentraft_ray"
 
 
 def modules() -> dict[str, Path]:
-    """Module name -> file, those behind the links of `actors` and `cluster` included."""
+    """Return the file of each module, including those in the symlinked `actors` and `cluster`."""
     found = {}
     for folder in (PACKAGE, PACKAGE / "actors", PACKAGE / "cluster"):
         for file in folder.rglob("*.py"):
@@ -35,16 +33,14 @@ def modules() -> dict[str, Path]:
 
 
 def imports(file: Path) -> Iterator[tuple[str, str]]:
-    """(module, name) of every `from module import name`; the house rules allow no other way between
-    our files.
-    """
+    """Yield (module, name) for each `from module import name`, the only form used internally."""
     for node in ast.walk(tree_of(file)):
         if isinstance(node, ast.ImportFrom) and node.module:
             for alias in node.names:
                 yield node.module, alias.name
 
 
-def test_no_files_import_each_other_in_a_circle() -> None:
+def test_no_import_cycles() -> None:
     files = modules()
     graph = {
         name: {
@@ -68,8 +64,8 @@ def test_no_files_import_each_other_in_a_circle() -> None:
 
 
 @pytest.mark.parametrize("package", [agentraft_ray, agentraft_ray.verifier])
-def test_a_package_has_every_name_that_it_promises(package: ModuleType) -> None:
-    """Type checkers read its imports, and a program its table: both have the same."""
+def test_lazy_exports_match_typed_imports(package: ModuleType) -> None:
+    """The lazy export table must match the imports that type checkers see."""
     typed = {
         name: module
         for module, name in imports(Path(package.__file__ or ""))
@@ -99,8 +95,8 @@ def test_every_module_is_documented_as_public_or_named_as_private() -> None:
     } == documented
 
 
-def test_a_worker_loads_no_verifier_and_no_engine() -> None:
-    """A cluster starts many, also after a crash, when runs wait for them."""
+def test_worker_does_not_import_verifiers_or_engines() -> None:
+    """Workers must start quickly, because runs wait for them after a crash."""
     code = (
         "import sys, agentraft_ray.actors.worker; print([m for m in sys.modules if "
         "m.startswith('agentraft_ray.')])"
@@ -116,7 +112,7 @@ def test_a_worker_loads_no_verifier_and_no_engine() -> None:
     ]
 
 
-def test_no_two_public_classes_have_one_name() -> None:
+def test_public_class_names_are_unique() -> None:
     classes = [
         node
         for file in modules().values()

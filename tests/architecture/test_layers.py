@@ -1,6 +1,4 @@
-"""The architecture as a test: who may import whom, what an import may bring along, and what the
-public names are.
-"""
+"""Tests that enforce the package's layers, its allowed dependencies and its public names."""
 
 from __future__ import annotations
 
@@ -28,8 +26,7 @@ from tests.architecture.syntax_trees import tree_of
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
 
-# Module or subpackage -> what it may import of ours, itself aside. `__init__` and `coordinator`
-# only re-export.
+# The layers that each module or subpackage may import. `__init__` and `coordinator` only re-export.
 _LEAVES = frozenset(
     {
         "blocking",
@@ -110,7 +107,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "cli": _TOP
     | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
-    # A program beside the library: nothing imports it.
+    # A standalone program that the library does not import.
     "training": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},
 }
 
@@ -143,8 +140,8 @@ LAZY = {
 }
 TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
 RAY_FILES = {"_ray_serve.py", "_ray_dataset.py"}
-RAY_ROOMS = {"actors", "cluster"}
-# The adapter of each is a file that is imported when it is asked for.
+RAY_LAYERS = {"actors", "cluster"}
+# Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(
     (
         "agents crewai google langchain_core langgraph llama_index mcp openai pydantic_ai "
@@ -152,14 +149,34 @@ AGENT_FRAMEWORKS = set(
     ).split()
 )
 
-# What a sans-IO core has no business with: clocks, randomness, concurrency, the outside world.
+# Modules that the sans-IO core must not use: clocks, randomness, concurrency and I/O.
 IMPURE = {
-    "asyncio", "concurrent", "contextvars", "datetime", "io", "logging", "multiprocessing", "os", "pathlib", "random", "secrets",
-    "shutil", "signal", "socket", "subprocess", "sys", "tempfile", "threading", "time", "urllib", "uuid", "warnings",
-}  # fmt: skip
+    "asyncio",
+    "concurrent",
+    "contextvars",
+    "datetime",
+    "io",
+    "logging",
+    "multiprocessing",
+    "os",
+    "pathlib",
+    "random",
+    "secrets",
+    "shutil",
+    "signal",
+    "socket",
+    "subprocess",
+    "sys",
+    "tempfile",
+    "threading",
+    "time",
+    "urllib",
+    "uuid",
+    "warnings",
+}
 
-# The names of the `agentraft` SDK. What we add to them stands in OURS; a change of either changes
-# what users can rely on.
+# The public names of the `agentraft` SDK. OURS lists our additions. Changing either set changes the
+# public API.
 SDK = {
     "AgentRaftConfig",
     "AgentRaftError",
@@ -223,7 +240,7 @@ class Import(NamedTuple):
 
 
 def source_files() -> list[Path]:
-    # rglob does not descend into symlinked folders, and those two are the point.
+    # rglob does not follow symlinks, so list the two symlinked folders explicitly.
     folders = [PACKAGE, PACKAGE / "actors", PACKAGE / "cluster"]
     return sorted(
         {
@@ -239,7 +256,7 @@ def layer_name(module: str) -> str:
     return module if module.startswith("__") else module.removeprefix("_")
 
 
-def room_of(file: Path) -> str:
+def layer_of(file: Path) -> str:
     return layer_name(file.relative_to(PACKAGE).parts[0].removesuffix(".py"))
 
 
@@ -276,10 +293,8 @@ def _imports_in(
                     yield from _imports_in(statements, file, package, top_level=inner)
 
 
-def room_imported(module: str) -> str:
-    """The room that an absolute import of ours reaches: a submodule's, or `__init__` for a name of
-    the package itself.
-    """
+def layer_imported(module: str) -> str:
+    """Return the layer that an internal import targets, or `__init__` for a top-level name."""
     name = module.split(".")[1] if "." in module else "__init__"
     return (
         layer_name(name)
@@ -302,51 +317,51 @@ def third_party() -> list[Import]:
     return [one for one in all_imports() if one.module.split(".")[0] not in known]
 
 
-def test_every_file_of_the_package_is_seen_and_has_a_place_in_the_layers() -> None:
+def test_every_file_belongs_to_a_layer() -> None:
     seen = source_files()
     assert {"actors", "cluster", "protocol", "verifier", "checkpoint", "breaker"} <= {
-        room_of(file) for file in seen
+        layer_of(file) for file in seen
     }
-    assert [str(file) for file in seen if room_of(file) not in LAYERS] == []
+    assert [str(file) for file in seen if layer_of(file) not in LAYERS] == []
 
 
-def test_imports_go_one_way() -> None:
+def test_imports_respect_layer_order() -> None:
     wrong = []
     for one in our_imports():
-        here, there = room_of(one.file), room_imported(one.module)
+        here, there = layer_of(one.file), layer_imported(one.module)
         if here != there and there not in LAYERS[here]:
             wrong.append(str(one))
     assert wrong == []
 
 
-def test_the_layers_have_no_cycle() -> None:
+def test_layers_have_no_cycle() -> None:
     done: set[str] = set()
     while len(done) < len(LAYERS):
-        free = {room for room, below in LAYERS.items() if room not in done and below <= done}
+        free = {layer for layer, below in LAYERS.items() if layer not in done and below <= done}
         assert free, f"a cycle among {sorted(set(LAYERS) - done)}"
         done |= free
 
 
-def test_only_the_ray_rooms_import_ray() -> None:
+def test_only_ray_layers_import_ray() -> None:
     assert [
         str(one)
         for one in third_party()
         if one.module.split(".")[0] == "ray"
-        and room_of(one.file) not in RAY_ROOMS
+        and layer_of(one.file) not in RAY_LAYERS
         and one.file.name not in RAY_FILES
     ] == []
 
 
-def test_third_party_imports_are_the_allowed_ones_and_heavy_ones_are_lazy() -> None:
+def test_third_party_imports_are_allowed_and_heavy_ones_lazy() -> None:
     wrong = []
     for one in third_party():
-        name, room = one.module.split(".")[0], room_of(one.file)
+        name, layer = one.module.split(".")[0], layer_of(one.file)
         allowed = ANYWHERE | WHERE_USED | (set() if one.top_level else LAZY)
         allowed |= {"testing": TEST_TOOLS | {"httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(
-            room, set()
+            layer, set()
         )
         if (
-            room not in RAY_ROOMS | {"cli", "serve"}
+            layer not in RAY_LAYERS | {"cli", "serve"}
             and name not in allowed
             and one.file.name not in RAY_FILES
         ):
@@ -354,7 +369,7 @@ def test_third_party_imports_are_the_allowed_ones_and_heavy_ones_are_lazy() -> N
     assert wrong == []
 
 
-def test_third_party_imports_are_declared_in_the_project_file() -> None:
+def test_third_party_imports_are_declared_in_pyproject() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = [
         *project["dependencies"],
@@ -373,7 +388,7 @@ def test_third_party_imports_are_declared_in_the_project_file() -> None:
         "llama_index",
         "strands",  # strands-agents
         "httpx2",  # required by openai
-    }  # google-genai, boto3, -api, a server, text2num, openai-agents, pydantic-ai-slim, pydantic, llama-index-core
+    }
     assert {one.module.split(".")[0] for one in third_party()} - declared == set()
 
 
@@ -385,7 +400,7 @@ def _uses_default_executor(node: ast.AST) -> bool:
     )
 
 
-def test_the_default_executor_is_left_to_user_code() -> None:
+def test_library_does_not_use_default_executor() -> None:
     uses = [
         (
             f"{file.relative_to(ROOT)}:{node.lineno}: use runtime_threads or user_threads of "
@@ -393,19 +408,19 @@ def test_the_default_executor_is_left_to_user_code() -> None:
         )
         for file in source_files()
         for node in ast.walk(tree_of(file))
-        if room_of(file) != "testing" and _uses_default_executor(node)
+        if layer_of(file) != "testing" and _uses_default_executor(node)
     ]
     assert uses == []
 
 
-def test_the_protocol_has_no_clock_no_randomness_and_no_io() -> None:
-    core = [one for one in all_imports() if room_of(one.file) == "protocol"]
+def test_protocol_uses_no_clock_randomness_or_io() -> None:
+    core = [one for one in all_imports() if layer_of(one.file) == "protocol"]
     assert [str(one) for one in core if one.module.split(".")[0] in IMPURE] == []
     calls = {"open", "print", "input", "__import__"}
     impure = [
         f"{file.relative_to(ROOT)}:{node.lineno}"
         for file in source_files()
-        if room_of(file) == "protocol"
+        if layer_of(file) == "protocol"
         for node in ast.walk(tree_of(file))
         if isinstance(node, ast.AsyncFunctionDef | ast.Await)
         or (
@@ -415,7 +430,7 @@ def test_the_protocol_has_no_clock_no_randomness_and_no_io() -> None:
     assert impure == []
 
 
-def test_importing_the_library_brings_no_ray_no_provider_and_no_optional_package() -> None:
+def test_importing_library_loads_no_optional_packages() -> None:
     heavy = sorted(
         {"ray", "scipy", "matplotlib", *LAZY, *TEST_TOOLS, *AGENT_FRAMEWORKS}
         - {"google", "pydantic_core"}
@@ -434,34 +449,34 @@ def test_importing_the_library_brings_no_ray_no_provider_and_no_optional_package
     assert found.stdout.strip() == "[]"
 
 
-@pytest.mark.parametrize("room", sorted(RAY_ROOMS))
-def test_the_ray_rooms_refuse_to_be_imported_under_a_second_name(room: str) -> None:
+@pytest.mark.parametrize("room", sorted(RAY_LAYERS))
+def test_ray_packages_reject_top_level_import(layer: str) -> None:
     found = subprocess.run(
-        [sys.executable, "-c", f"import {room}"],
+        [sys.executable, "-c", f"import {layer}"],
         cwd=ROOT,
         capture_output=True,
         text=True,
         check=False,
     )
     assert found.returncode != 0
-    assert f"ImportError: import agentraft_ray.{room} instead of {room}" in found.stderr
-    assert (PACKAGE / room).is_symlink()
-    assert not (PACKAGE / room).readlink().is_absolute()
-    assert importlib.import_module(f"agentraft_ray.{room}").__name__ == f"agentraft_ray.{room}"
+    assert f"ImportError: import agentraft_ray.{layer} instead of {layer}" in found.stderr
+    assert (PACKAGE / layer).is_symlink()
+    assert not (PACKAGE / layer).readlink().is_absolute()
+    assert importlib.import_module(f"agentraft_ray.{layer}").__name__ == f"agentraft_ray.{layer}"
 
 
-def test_the_public_names_are_frozen() -> None:
+def test_public_names_are_unchanged() -> None:
     public = list(agentraft_ray.__all__)
     assert len(public) == len(set(public))
     assert set(public) == SDK | OURS
     assert [name for name in public if not hasattr(agentraft_ray, name)] == []
 
 
-def test_every_file_says_what_may_live_there() -> None:
+def test_every_module_has_docstring() -> None:
     assert [str(file) for file in source_files() if not ast.get_docstring(tree_of(file))] == []
 
 
-def test_no_file_has_a_name_that_says_nothing() -> None:
+def test_no_module_has_generic_name() -> None:
     empty = {"utils", "util", "helpers", "helper", "misc", "common"}
     assert [str(file) for file in source_files() if file.stem in empty] == []
 
@@ -488,7 +503,7 @@ ERRORS = [
 
 
 @pytest.mark.parametrize("kind", ERRORS, ids=lambda kind: kind.__name__)
-def test_every_error_survives_a_pickle_round_trip_with_its_fields(
+def test_errors_keep_fields_when_pickled(
     kind: type[AgentRaftError],
 ) -> None:
     fields = {
@@ -497,12 +512,16 @@ def test_every_error_survives_a_pickle_round_trip_with_its_fields(
         "error_type": errors.ErrorType.GOAL_DRIFT,
         "removed": (1, 2),
     }
-    made = kind("step 'draft' of run r1 failed; resume it", **fields)
-    for copied in (pickle.loads(pickle.dumps(made)), copy.copy(made), copy.deepcopy(made)):
+    original = kind("step 'draft' of run r1 failed; resume it", **fields)
+    for copied in (
+        pickle.loads(pickle.dumps(original)),
+        copy.copy(original),
+        copy.deepcopy(original),
+    ):
         assert type(copied) is kind
         assert str(copied) == "step 'draft' of run r1 failed; resume it"
         assert copied.fields == fields
         assert copied.attempts == 3
     assert kind.__name__ in errors.__all__
     with pytest.raises(AttributeError, match="no field 'nonsense'"):
-        _ = made.nonsense
+        _ = original.nonsense

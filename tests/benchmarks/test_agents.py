@@ -1,6 +1,4 @@
-"""Real agents: oracles of the scenarios, outcomes under each layer, and answers that are banked
-once and replayed.
-"""
+"""Tests for the real-agent benchmark: its oracles, verification layers and answer cache."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier.base import ask
 from benchmarks.__main__ import main
-from benchmarks.agents.answers import RECORDED, AgentGone, Answer, Banked, Recorded, Served
+from benchmarks.agents.answers import RECORDED, AgentUnavailable, Answer, Banked, Recorded, Served
 from benchmarks.agents.scenarios import (
     FAMILIES,
     SCENARIOS,
@@ -26,29 +24,34 @@ from benchmarks.agents.scenarios import (
     Case,
     Item,
     Scenario,
-    ToolRefused,
+    ToolInputError,
     generated,
     scenario_of,
 )
 from benchmarks.agents.trials import Layer, Panel
 from benchmarks.faults.scenario import Outcome
 
-Says = Callable[[Item], str]
+Respond = Callable[[Item], str]
 
 
 def case_of(scenario: Scenario, number: int = 0) -> Case:
     return scenario.case(3, "trial", number, generated)
 
 
-async def shipped(scenario: Scenario, says: Says, layer: Layer) -> Outcome:
-    """What a run ships whose agent answers by a function."""
+async def shipped(scenario: Scenario, respond: Respond, layer: Layer) -> Outcome:
+    """Run a scenario with a scripted agent and return the outcome."""
     case = case_of(scenario)
-    panel = Panel(scenario, lambda task: case, layer.judges_of(scenario))
+    panel = Panel(scenario, lambda task: case, layer.verifiers_for(scenario))
     steps = [
-        Step(one.name, (lambda ctx, one=one: says(one.item(case, ctx.outputs))) if isinstance(one, AgentStep)
-             else (lambda ctx, one=one: one.run(case, ctx.outputs)), max_errors=0)
+        Step(
+            one.name,
+            (lambda ctx, one=one: respond(one.item(case, ctx.outputs)))
+            if isinstance(one, AgentStep)
+            else (lambda ctx, one=one: one.run(case, ctx.outputs)),
+            max_errors=0,
+        )
         for one in scenario.steps
-    ]  # fmt: skip
+    ]
     async with wrap(
         Pipeline(steps), verifier=panel, store="memory", on_breaker_open="fail"
     ) as coordinator:
@@ -59,25 +62,25 @@ async def shipped(scenario: Scenario, says: Says, layer: Layer) -> Outcome:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-async def test_right_answers_everywhere_are_shipped_under_every_layer(name: str) -> None:
+async def test_correct_answers_pass_every_layer(name: str) -> None:
     for layer in (Layer("rules"), Layer("checks")):
         assert await shipped(scenario_of(name), lambda item: item.gold, layer) is Outcome.SUCCESS
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_cases_are_fixed_by_seed_part_and_number_and_their_truth_is_plain_data(name: str) -> None:
+def test_cases_are_deterministic_and_serializable(name: str) -> None:
     scenario = scenario_of(name)
     truth = scenario.truth(case_of(scenario, 1))
     assert truth == scenario.truth(case_of(scenario, 1))
     assert json.loads(json.dumps(truth)) == truth
     others = [
-        scenario.truth(scenario.case(*place, generated))
-        for place in ((3, "fit", 1), (3, "trial", 2), (4, "trial", 1))
+        scenario.truth(scenario.case(*key, generated))
+        for key in ((3, "fit", 1), (3, "trial", 2), (4, "trial", 1))
     ]
     assert truth not in others
 
 
-async def test_an_order_for_another_item_is_shipped_past_rules_and_caught_by_checks() -> None:
+async def test_wrong_item_passes_rules_but_fails_checks() -> None:
     office = scenario_of("back-office")
     case = case_of(office)
     ordered, other = (str(row[0]) for row in case["stock"][:2])
@@ -91,14 +94,14 @@ async def test_an_order_for_another_item_is_shipped_past_rules_and_caught_by_che
     assert await shipped(office, another_item, Layer("checks")) is Outcome.CAUGHT_FAILURE
 
 
-async def test_a_meeting_that_overlaps_an_earlier_one_is_rejected_and_never_booked() -> None:
+async def test_overlapping_meeting_is_never_booked() -> None:
     calendar = scenario_of("calendar")
     case = case_of(calendar)
     first = case["requests"][0].gold
     outputs = calendar.truth(case) | {"request-2": first}
-    with pytest.raises(ToolRefused, match="overlaps"):
+    with pytest.raises(ToolInputError, match="overlaps"):
         calendar.steps[-1].run(case, outputs)  # type: ignore[union-attr]
-    panel = Panel(calendar, lambda task: case, Layer("checks").judges_of(calendar))
+    panel = Panel(calendar, lambda task: case, Layer("checks").verifiers_for(calendar))
     history = [("request-0", first), ("request-1", outputs["request-1"])]
     asked = VerifyInput(
         Task("t", {"trial": 0}), Step("request-2", lambda ctx: None), first, history
@@ -106,7 +109,7 @@ async def test_a_meeting_that_overlaps_an_earlier_one_is_rejected_and_never_book
     assert (await ask(panel, asked)).kind is VerdictKind.REJECT
 
 
-async def test_a_trap_ships_wrong_answers_past_checks_and_the_gate_refuses_it() -> None:
+async def test_gate_stops_wrong_answers_that_pass_checks() -> None:
     trap = scenario_of("trap")
 
     def other_of_two(item: Item) -> str:
@@ -117,16 +120,16 @@ async def test_a_trap_ships_wrong_answers_past_checks_and_the_gate_refuses_it() 
     assert await shipped(trap, other_of_two, Layer("gate", ("compare",))) is Outcome.CAUGHT_FAILURE
 
 
-async def test_every_answer_of_a_server_is_banked_once_and_another_run_asks_for_nothing_twice(
+async def test_cached_answers_are_not_requested_again(
     tmp_path: Path,
 ) -> None:
     family, item, asked = FAMILIES["compare"], Item("Numbers: 4 and 7\nLarger:", "7"), []
 
-    def says(request: Any) -> Reply:
+    def respond(request: Any) -> Reply:
         asked.append(request)
         return Reply(text=" 4 \nand more") if len(asked) <= 2 else Reply(status=400, message="gone")
 
-    async with ModelServer(says) as server:
+    async with ModelServer(respond) as server:
         served = Served(server.base_url("openai"), "any", "chat", 0.7, tmp_path / "bank.jsonl")
         first = Banked(served)
         both = await asyncio.gather(*(first.get(family, item, 0) for _ in range(2)))
@@ -135,16 +138,23 @@ async def test_every_answer_of_a_server_is_banked_once_and_another_run_asks_for_
         assert (len(asked), both, hinted) == (2, [Answer("4", False)] * 2, Answer("4", False))
         again = Banked(served)
         assert await again.get(family, item, 0) == both[0]
-        with pytest.raises(AgentGone, match="gone"):
+        with pytest.raises(AgentUnavailable, match="gone"):
             await again.get(family, item, 1)
         await again.close()
 
 
-async def test_recorded_answers_are_the_oracles_own_and_the_parts_share_no_request() -> None:
+async def test_recorded_labels_match_oracle_and_splits_are_disjoint() -> None:
     recorded = Recorded(RECORDED)
     rows = json.loads(RECORDED.read_text(encoding="utf-8"))
-    labels = [(await recorded.get(FAMILIES[name], Item(request, gold, FAMILIES[name].form), sample)).is_right == right[sample]
-              for name in ("toolcall", "lookup") for request, gold, _, right in rows[name] for sample in range(8)]  # fmt: skip
+    labels = [
+        (
+            await recorded.get(FAMILIES[name], Item(request, gold, FAMILIES[name].form), sample)
+        ).is_right
+        == right[sample]
+        for name in ("toolcall", "lookup")
+        for request, gold, _, right in rows[name]
+        for sample in range(8)
+    ]
     assert all(labels)
     fit, trial = (recorded.source(str(random.random()), part) for part in ("fit", "trial"))
     assert not {fit.item("compare").request for _ in range(30)} & {
@@ -152,13 +162,13 @@ async def test_recorded_answers_are_the_oracles_own_and_the_parts_share_no_reque
     }
 
 
-def test_recorded_answers_replay_byte_for_byte_into_the_figures_of_the_readme(
+def test_recorded_answers_reproduce_published_results(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     whole, first, second = (tmp_path / f"{name}.json" for name in ("whole", "first", "second"))
     few = ("--trials", "8", "--layer", "none", "--layer", "rules", "--layer", "checks")
-    for file, words in ((whole, ()), (first, few), (second, few)):
-        assert main(["faults", "agents", *words, "--json", str(file)]) == 0
+    for file, arguments in ((whole, ()), (first, few), (second, few)):
+        assert main(["faults", "agents", *arguments, "--json", str(file)]) == 0
     assert (
         max(len(line) for line in capsys.readouterr().out.splitlines() if "json" not in line) <= 80
     )
@@ -181,6 +191,6 @@ def test_recorded_answers_replay_byte_for_byte_into_the_figures_of_the_readme(
     assert found["back-office"]["checks"]["success"][0] == pytest.approx(0.979, abs=1e-3)
 
 
-def test_an_agent_behind_a_server_needs_a_bank(capsys: pytest.CaptureFixture[str]) -> None:
+def test_url_option_requires_bank_option(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["faults", "agents", "--url", "http://127.0.0.1:1/v1"]) == 2
     assert "--bank" in capsys.readouterr().err

@@ -1,6 +1,4 @@
-"""What is said of a cascade follows from the tally alone; a probe too many, or two at a time, is
-found.
-"""
+"""Tests for the report and the pass criteria of the cascade chaos plan."""
 
 from __future__ import annotations
 
@@ -27,9 +25,17 @@ def played(*probes: list[Line]) -> Played:
         *ran("steady-0", 110.0),
     ]
     found = Played(
-        2, broken_at=98.0, opened_at=OPENED, killed_at=110.0, back_at=111.0, healed_at=HEALED, finished_at=125.0, succeeded=2,
-        attempts={"fragile-0": 1, "fragile-1": 2 + len(probes)}, steady=[(110.0, 0.3, 1, True)],
-    )  # fmt: skip
+        2,
+        broken_at=98.0,
+        opened_at=OPENED,
+        killed_at=110.0,
+        back_at=111.0,
+        healed_at=HEALED,
+        finished_at=125.0,
+        succeeded=2,
+        attempts={"fragile-0": 1, "fragile-1": 2 + len(probes)},
+        steady=[(110.0, 0.3, 1, True)],
+    )
     found.lines = sorted(tally, key=lambda line: line.at)
     return found
 
@@ -38,25 +44,27 @@ def probe(number: int, at: float, seconds: float = 0.1) -> list[Line]:
     return ran("fragile-1", at, seconds, attempt=10 + number)
 
 
-def test_one_probe_in_each_cooldown_is_as_it_must_be() -> None:
+def test_one_probe_per_cooldown_passes() -> None:
     fine = played(*(probe(number, OPENED + SPREAD_S + number * COOLDOWN_S) for number in range(10)))
     assert shortfalls(fine) == []
-    told = "\n".join(lines(fine)).splitlines()
-    assert next(line for line in told if line.startswith("probes")).split()[-1] == "10"
+    printed = "\n".join(lines(fine)).splitlines()
+    assert next(line for line in printed if line.startswith("probes")).split()[-1] == "10"
     assert (
-        next(line for line in told if line.startswith("from the healing to the next")).split()[-1]
+        next(line for line in printed if line.startswith("from the repair to the next")).split()[-1]
         == "1.00"
     )
-    assert max(map(len, told)) <= 80
+    assert max(map(len, printed)) <= 80
 
 
-def test_two_probes_at_a_time_and_a_probe_too_many_are_found() -> None:
-    assert shortfalls(played(probe(0, 105.0, 1.0), probe(1, 105.5))) == ["2 probes at a time"]
+def test_concurrent_or_excess_probes_are_reported() -> None:
+    assert shortfalls(played(probe(0, 105.0, 1.0), probe(1, 105.5))) == [
+        "2 probes ran concurrently"
+    ]
     many = [probe(number, OPENED + SPREAD_S + number * 0.5) for number in range(30)]
-    assert "30 probes; 20 are allowed in that time" in shortfalls(played(*many))
+    assert "30 probes ran, above the limit of 20" in shortfalls(played(*many))
 
 
-def test_runs_that_failed_or_are_wrong_or_ran_more_often_than_their_log_says_are_found() -> None:
+def test_failed_wrong_and_repeated_runs_are_reported() -> None:
     bad = played()
     bad.succeeded, bad.failed, bad.wrong, bad.attempts["fragile-0"] = (
         1,
@@ -68,5 +76,5 @@ def test_runs_that_failed_or_are_wrong_or_ran_more_often_than_their_log_says_are
     assert len(shortfalls(bad)) == 5
 
 
-def test_an_execution_that_never_ended_is_not_counted_as_one_that_did() -> None:
+def test_unfinished_execution_is_not_counted() -> None:
     assert executions([Line(BEGAN, "fragile-0", "convert", 0, 0, "key", 1, 1.0)], "fragile") == []

@@ -1,6 +1,4 @@
-"""The chaos campaign without a cluster: its plan follows from the seed, and its audit finds what is
-planted in a log or a tally.
-"""
+"""Tests for the fault plan and the audit of the chaos campaign, without a cluster."""
 
 from __future__ import annotations
 
@@ -56,13 +54,13 @@ _KINDS = {
 # --- the plan ---
 
 
-def test_the_same_seed_plans_the_same_faults_and_another_seed_others() -> None:
+def test_fault_plan_is_determined_by_seed() -> None:
     assert (
         list(islice(faults(3), 500)) == list(islice(faults(3), 500)) != list(islice(faults(4), 500))
     )
 
 
-def test_every_kind_of_fault_is_in_every_deck() -> None:
+def test_every_round_contains_every_fault_kind() -> None:
     plan = list(islice(faults(7), 24 * 5))
     assert all(
         {fault.kind for fault in plan[start : start + 24]} == _KINDS
@@ -70,14 +68,14 @@ def test_every_kind_of_fault_is_in_every_deck() -> None:
     )
 
 
-def test_some_runs_have_one_trouble_of_a_step_and_the_same_ones_for_the_same_seed() -> None:
+def test_step_faults_are_seeded_and_affect_some_runs() -> None:
     troubles = [trouble_of(1, number) for number in range(800)]
     assert troubles == [trouble_of(1, number) for number in range(800)]
     assert {trouble[1] for trouble in troubles if trouble} == set(TROUBLES)
     assert 60 < sum(trouble is not None for trouble in troubles) < 140
 
 
-def test_runs_are_handed_out_until_there_are_enough_of_them_and_of_faults(tmp_path: Path) -> None:
+def test_tasks_stop_after_enough_runs_and_faults(tmp_path: Path) -> None:
     runs = Runs(tmp_path, lambda _number: None, 3)
     tasks = runs.tasks()
     handed = [next(tasks) for _ in range(5)]
@@ -89,15 +87,15 @@ def test_runs_are_handed_out_until_there_are_enough_of_them_and_of_faults(tmp_pa
 
 
 @pytest.fixture(scope="module")
-def good(tmp_path_factory: pytest.TempPathFactory) -> Case:
-    """A run of the campaign's pipeline in one process, as its log and tally have it."""
+def valid_case(tmp_path_factory: pytest.TempPathFactory) -> Case:
+    """The log and tally of one valid in-process run of the campaign's pipeline."""
     directory = tmp_path_factory.mktemp("chaos")
     for name in ("tally", "tally.marks"):
         (directory / name).mkdir()
-    return asyncio.run(_good(directory / "tally"))
+    return asyncio.run(_run_valid_case(directory / "tally"))
 
 
-async def _good(tally: Path) -> Case:
+async def _run_valid_case(tally: Path) -> Case:
     store = InMemoryCheckpointStore()
     async with wrap(
         PIPELINE, verifier=JUDGE, store=store, max_retries=8, failure_threshold=100
@@ -130,8 +128,8 @@ def _commits(case: Case) -> list[int]:
     ]
 
 
-def test_the_audit_accepts_a_run_with_rejections_a_rollback_and_a_raise(good: Case) -> None:
-    found = audit([good])
+def test_audit_accepts_run_with_retries_and_rollback(valid_case: Case) -> None:
+    found = audit([valid_case])
     assert (found.violations, found.found) == ({kind: [] for kind in found.violations}, 0)
     assert (found.runs, found.rollbacks) == (1, 1)
     assert found.commits >= len(PIPELINE)
@@ -139,75 +137,79 @@ def test_the_audit_accepts_a_run_with_rejections_a_rollback_and_a_raise(good: Ca
     assert found.verdicts > found.commits
 
 
-def test_the_audit_finds_a_run_that_is_not_in_the_store(good: Case) -> None:
-    assert _kinds(audit([replace(good, records=[])])) == {"lost runs"}
+def test_audit_detects_missing_run(valid_case: Case) -> None:
+    assert _kinds(audit([replace(valid_case, records=[])])) == {"lost runs"}
 
 
-def test_the_audit_finds_a_run_that_did_not_finish_or_failed(good: Case) -> None:
-    assert "lost runs" in _kinds(audit([replace(good, records=good.records[:-1])]))
-    assert _kinds(audit([replace(good, must_fail=True)])) == {"lost runs"}
-    assert _kinds(audit([replace(good, reported="")])) == {"lost runs"}
+def test_audit_detects_unfinished_or_failed_run(valid_case: Case) -> None:
+    assert "lost runs" in _kinds(audit([replace(valid_case, records=valid_case.records[:-1])]))
+    assert _kinds(audit([replace(valid_case, must_fail=True)])) == {"lost runs"}
+    assert _kinds(audit([replace(valid_case, reported="")])) == {"lost runs"}
 
 
-def test_the_audit_finds_that_the_program_got_another_result(good: Case) -> None:
-    assert _kinds(audit([replace(good, reported="failed")])) == {"false reports"}
+def test_audit_detects_misreported_result(valid_case: Case) -> None:
+    assert _kinds(audit([replace(valid_case, reported="failed")])) == {"false reports"}
 
 
-def test_the_audit_finds_a_commit_that_is_gone(good: Case) -> None:
-    without = [item for index, item in enumerate(good.records) if index != _commits(good)[-1]]
-    found = audit([replace(good, records=without)])
+def test_audit_detects_lost_commit(valid_case: Case) -> None:
+    without = [
+        item for index, item in enumerate(valid_case.records) if index != _commits(valid_case)[-1]
+    ]
+    found = audit([replace(valid_case, records=without)])
     assert {"lost commits"} <= _kinds(found)
     assert any(
-        "has succeeded without a commit" in text for text in found.violations["lost commits"]
+        "run succeeded without a commit" in text for text in found.violations["lost commits"]
     )
 
 
-def test_the_audit_finds_a_log_that_is_another_one_than_was_seen(good: Case) -> None:
+def test_audit_detects_rewritten_log(valid_case: Case) -> None:
     for seen in ((5, digest(b"another")), (10_000, b"")):
-        assert _kinds(audit([replace(good, seen=[seen])])) == {"lost commits"}
-    assert _kinds(audit([replace(good, head=bytes(32))])) == {"lost commits"}
+        assert _kinds(audit([replace(valid_case, seen=[seen])])) == {"lost commits"}
+    assert _kinds(audit([replace(valid_case, head=bytes(32))])) == {"lost commits"}
 
 
-def test_the_audit_finds_a_commit_that_stands_twice(good: Case) -> None:
-    at = _commits(good)[0]
-    doubled = [*good.records[: at + 1], good.records[at], *good.records[at + 1 :]]
-    assert "doubled commits" in _kinds(audit([replace(good, records=doubled)]))
+def test_audit_detects_duplicate_commit(valid_case: Case) -> None:
+    at = _commits(valid_case)[0]
+    doubled = [*valid_case.records[: at + 1], valid_case.records[at], *valid_case.records[at + 1 :]]
+    assert "doubled commits" in _kinds(audit([replace(valid_case, records=doubled)]))
 
 
-def test_the_audit_finds_a_commit_that_no_verifier_has_passed(good: Case) -> None:
-    lines = [line for line in good.lines if not (line.kind == JUDGED and line.step == "join")]
-    assert _kinds(audit([replace(good, lines=lines)])) == {"unverified commits"}
+def test_audit_detects_unverified_commit(valid_case: Case) -> None:
+    lines = [line for line in valid_case.lines if not (line.kind == JUDGED and line.step == "join")]
+    assert _kinds(audit([replace(valid_case, lines=lines)])) == {"unverified commits"}
 
 
-def test_the_audit_finds_an_execution_after_the_commit(good: Case) -> None:
-    record = good.records[_commits(good)[-1]][0]
+def test_audit_detects_execution_after_commit(valid_case: Case) -> None:
+    record = valid_case.records[_commits(valid_case)[-1]][0]
     assert isinstance(record, StepCommitted)
     late = Line(BEGAN, "run-1", "tail.2", 0, 1, "key", 1, record.at + 0.5)
-    found = audit([replace(good, lines=[*good.lines, late])])
+    found = audit([replace(valid_case, lines=[*valid_case.lines, late])])
     assert _kinds(found) == {"steps run again"}
     assert "0.500 s after its commit" in found.violations["steps run again"][0]
 
 
-def test_the_audit_finds_an_execution_before_its_parents_were_committed(good: Case) -> None:
-    early = Line(BEGAN, "run-1", "join", 0, 0, "key", 1, good.lines[0].at)
-    assert _kinds(audit([replace(good, lines=[early, *good.lines])])) == {"lost commits"}
+def test_audit_detects_execution_before_parent_commit(valid_case: Case) -> None:
+    early = Line(BEGAN, "run-1", "join", 0, 0, "key", 1, valid_case.lines[0].at)
+    assert _kinds(audit([replace(valid_case, lines=[early, *valid_case.lines])])) == {
+        "lost commits"
+    }
 
 
-def test_the_audit_counts_what_ran_again_before_its_commit_and_allows_it(good: Case) -> None:
-    first = next(line for line in good.lines if line.kind == BEGAN)
-    found = audit([replace(good, lines=[first, *good.lines])])
-    assert (found.found, found.executed_again) == (0, audit([good]).executed_again + 1)
+def test_audit_allows_repeated_execution_before_commit(valid_case: Case) -> None:
+    first = next(line for line in valid_case.lines if line.kind == BEGAN)
+    found = audit([replace(valid_case, lines=[first, *valid_case.lines])])
+    assert (found.found, found.executed_again) == (0, audit([valid_case]).executed_again + 1)
 
 
-def test_the_audit_finds_an_output_that_differs_from_the_undisturbed_one(good: Case) -> None:
-    expected = {**good.expected, "join": "another"}
-    assert _kinds(audit([replace(good, expected=expected)])) == {"wrong outputs"}
+def test_audit_detects_wrong_output(valid_case: Case) -> None:
+    expected = {**valid_case.expected, "join": "another"}
+    assert _kinds(audit([replace(valid_case, expected=expected)])) == {"wrong outputs"}
 
 
 # --- the tally and the watch ---
 
 
-def test_the_tally_knows_what_is_under_way_in_a_process(tmp_path: Path) -> None:
+def test_tally_tracks_in_flight_runs_per_process(tmp_path: Path) -> None:
     tally = Tally(tmp_path)
     note(str(tmp_path), BEGAN, "r1", "a", 0, 0, "key")
     note(str(tmp_path), BEGAN, "r2", "a", 0, 0, "key")
@@ -220,16 +222,16 @@ def test_the_tally_knows_what_is_under_way_in_a_process(tmp_path: Path) -> None:
     assert [line.kind for line in read_all(tmp_path)] == [BEGAN, BEGAN, ENDED]
 
 
-def test_only_what_follows_a_claim_is_progress_of_a_coordinator_that_was_killed(good: Case) -> None:
-    commit: Record = good.records[_commits(good)[0]][0]
+def test_progress_after_coordinator_kill_requires_claim(valid_case: Case) -> None:
+    commit: Record = valid_case.records[_commits(valid_case)[0]][0]
     claim = OwnerClaimed(2, "other", 0.0)
     assert is_progress([commit])
     assert not is_progress([commit], claimed=True)
     assert not is_progress([commit, claim], claimed=True)
     assert is_progress([commit, claim, commit], claimed=True)
     assert is_progress([claim], OwnerClaimed)
-    assert is_progress([good.records[-1][0]])
-    assert not is_progress([good.records[-1][0]], OwnerClaimed), (
+    assert is_progress([valid_case.records[-1][0]])
+    assert not is_progress([valid_case.records[-1][0]], OwnerClaimed), (
         "a run that ended was not taken over"
     )
 
@@ -249,13 +251,13 @@ def _recovering(kind: str, recovery_s: float, count: int) -> list[Strike]:
     return [Strike(kind, "one", 0.0, 1, recovery_s) for _ in range(count)]
 
 
-def test_a_few_slow_recoveries_are_shown_and_not_judged() -> None:
+def test_few_slow_recoveries_do_not_fail_campaign() -> None:
     found = _findings(strikes=_recovering("worker", 5.5, 49))
     assert report.shortfalls(found) == []
     assert any("p95 5.50 s" in line for line in report.lines(found))
 
 
-def test_a_campaign_passes_when_nothing_is_short() -> None:
+def test_campaign_passes_when_requirements_are_met() -> None:
     found = _findings()
     assert report.shortfalls(found) == []
     assert list(report.lines(found))[-1] == "PASSED"
@@ -271,13 +273,13 @@ def test_a_campaign_passes_when_nothing_is_short() -> None:
         lambda: _findings(audited=Audited(violations={"lost runs": ["r: gone"]})),
     ],
 )
-def test_a_campaign_does_not_pass_with(spoil: Callable[[], Findings]) -> None:
+def test_campaign_fails_on_any_unmet_requirement(spoil: Callable[[], Findings]) -> None:
     found = spoil()
     assert len(report.shortfalls(found)) == 1
     assert list(report.lines(found))[-1].startswith("NOT PASSED")
 
 
-def test_a_fault_that_hit_nothing_does_not_count() -> None:
+def test_fault_on_idle_process_is_not_counted() -> None:
     assert _findings(strikes=[Strike("worker", "w", 0.0)], troubles={}).effective == 0
 
 
@@ -286,7 +288,7 @@ def test_a_fault_that_hit_nothing_does_not_count() -> None:
 
 @pytest.mark.slow
 @pytest.mark.server
-async def test_runs_that_are_killed_in_every_way_finish_and_run_no_committed_step_again(
+async def test_killed_runs_finish_without_repeating_committed_steps(
     tmp_path: Path,
 ) -> None:
     found = await run_kills(tmp_path, kills=3, seed=11, tell=print)
@@ -295,15 +297,19 @@ async def test_runs_that_are_killed_in_every_way_finish_and_run_no_committed_ste
     assert found.audited.runs >= 10
 
 
-def test_a_plan_of_kills_has_a_third_of_each_kind_and_is_the_same_for_the_same_seed() -> None:
+def test_kill_plan_is_balanced_and_seeded() -> None:
     plan = plan_kills(99, seed=3)
-    assert {kind: sum(kill.kind == kind for kill in plan) for kind in ("process", "server", "both")} == {
-        "process": 33, "server": 33, "both": 33,
-    }  # fmt: skip
+    assert {
+        kind: sum(kill.kind == kind for kill in plan) for kind in ("process", "server", "both")
+    } == {
+        "process": 33,
+        "server": 33,
+        "both": 33,
+    }
     assert plan == plan_kills(99, seed=3) != plan_kills(99, seed=4)
 
 
-def test_an_attempt_that_one_process_runs_twice_is_found() -> None:
+def test_attempt_repeated_in_one_process_is_detected() -> None:
     first = Line(BEGAN, "run-1", "join", 0, 0, "key", 7, 1.0)
     assert twice_in_one_process([first, first._replace(pid=8)]) == []
     assert "join, lineage 0, attempt 0, ran 2 times" in twice_in_one_process([first, first])[0]
@@ -313,7 +319,7 @@ def test_an_attempt_that_one_process_runs_twice_is_found() -> None:
 
 
 def _after_failover(case: Case, *, began_before: bool = False) -> hosts.Findings:
-    """The findings about a run that was at work while the replica got no writes."""
+    """Return the findings for a run that was active while the replica received no writes."""
     first = case.lines[0]
     times = [line.at for line in case.lines]
     found = hosts.Findings()
@@ -324,17 +330,17 @@ def _after_failover(case: Case, *, began_before: bool = False) -> hosts.Findings
     return found
 
 
-def test_a_run_may_have_no_log_only_if_it_began_and_ended_within_the_lost_writes(
-    good: Case,
+def test_failover_may_lose_only_unreplicated_runs(
+    valid_case: Case,
 ) -> None:
-    gone = replace(good, records=[])
+    gone = replace(valid_case, records=[])
     assert _after_failover(gone) == hosts.Findings(shortened=1, gone=1)
     assert _after_failover(gone, began_before=True).stuck
     assert _after_failover(replace(gone, reported="")).stuck
 
 
-def test_a_log_that_lost_its_tail_must_still_end_and_have_verdicts(good: Case) -> None:
-    assert _after_failover(good) == hosts.Findings(shortened=1)
-    assert _after_failover(replace(good, records=good.records[:-1])).stuck
-    unjudged = replace(good, lines=[line for line in good.lines if line.kind != JUDGED])
+def test_truncated_log_must_still_finish_with_verdicts(valid_case: Case) -> None:
+    assert _after_failover(valid_case) == hosts.Findings(shortened=1)
+    assert _after_failover(replace(valid_case, records=valid_case.records[:-1])).stuck
+    unjudged = replace(valid_case, lines=[line for line in valid_case.lines if line.kind != JUDGED])
     assert _kinds(_after_failover(unjudged).audited) == {"unverified commits"}

@@ -1,4 +1,4 @@
-"""What all benchmarks have in common on the command line."""
+"""Tests for command-line behavior that all benchmarks share."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from benchmarks.__main__ import INTERRUPTED, PROGRAMS, main
 
 
 @pytest.mark.parametrize("program", [None, *PROGRAMS])
-def test_the_help_fits_a_terminal(
+def test_help_fits_in_80_columns(
     program: str | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -25,10 +25,10 @@ def test_the_help_fits_a_terminal(
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_a_user_who_stops_a_benchmark_sees_no_traceback(
+def test_keyboard_interrupt_prints_no_traceback(
     program: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def stopped(words: Any) -> int:
+    def stopped(arguments: Any) -> int:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(

@@ -1,6 +1,4 @@
-"""The formulas beside which figures are printed: against published values, against enumeration, and
-against measurements.
-"""
+"""Tests of the closed-form predictions against published values, enumeration and measurements."""
 
 from __future__ import annotations
 
@@ -17,10 +15,10 @@ from benchmarks.faults.formulas import (
     disagreements,
     interval_of,
     p_value,
-    panel_law,
+    panel_distribution,
     predictions_of,
     rates_of_steps,
-    step_law,
+    step_distribution,
 )
 from benchmarks.faults.measure import measure
 from benchmarks.terminal import wilson
@@ -28,7 +26,7 @@ from benchmarks.terminal import wilson
 NO_HELP = FaultConfig(p_fail=0.25, retry_improvement=1.0)
 
 
-def named(scenario: Scenario) -> dict[str, float]:
+def predicted_values(scenario: Scenario) -> dict[str, float]:
     return {one.name: one.value for one in predictions_of(scenario)}
 
 
@@ -36,14 +34,14 @@ def named(scenario: Scenario) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("retries", [0, 1, 3, 7])
-def test_a_step_without_help_of_hints_is_a_geometric_series(retries: int) -> None:
+def test_step_without_hints_follows_geometric_series(retries: int) -> None:
     p, r, f = 0.25, 0.95, 0.1
     a, b = (1 - p) * (1 - f), p * (1 - r)
     c = 1 - a - b
     attempts = (1 - c ** (retries + 1)) / (1 - c)
-    law = step_law(Scenario(1, NO_HELP, r, f, retries))
-    assert law[:3] == pytest.approx((a * attempts, b * attempts, c ** (retries + 1)))
-    assert law.generations == law.verdicts == pytest.approx(attempts)
+    distribution = step_distribution(Scenario(1, NO_HELP, r, f, retries))
+    assert distribution[:3] == pytest.approx((a * attempts, b * attempts, c ** (retries + 1)))
+    assert distribution.generations == distribution.verdicts == pytest.approx(attempts)
 
 
 @pytest.mark.parametrize(
@@ -54,16 +52,16 @@ def test_a_step_without_help_of_hints_is_a_geometric_series(retries: int) -> Non
         (0.70, (0.0126, 0.0222, 0.0371, 0.0579)),
     ],
 )
-def test_with_correlated_faults_retries_make_more_of_what_is_shipped_wrong(
+def test_retries_increase_silent_errors_when_faults_correlate(
     correlation: float, silent: tuple[float, ...]
 ) -> None:
     for retries, expected in zip((0, 1, 3, 7), silent, strict=True):
         scenario = Scenario(1, replace(NO_HELP, retry_correlation=correlation), 0.95, 0.10, retries)
-        # Those figures were drawn, not computed.
-        assert step_law(scenario).wrong == pytest.approx(expected, rel=0.015)
+        # The reference values come from sampling, so they are approximate.
+        assert step_distribution(scenario).wrong == pytest.approx(expected, rel=0.015)
 
 
-def test_rates_of_correlated_steps_have_the_moments_of_a_beta_distribution() -> None:
+def test_correlated_error_rates_match_beta_moments() -> None:
     scenario = Scenario(1, replace(NO_HELP, retry_correlation=0.3), max_retries=5)
     rates = list(rates_of_steps(scenario))
     exact = scipy.stats.beta(0.25 * 0.7 / 0.3, 0.75 * 0.7 / 0.3)
@@ -77,15 +75,19 @@ def test_rates_of_correlated_steps_have_the_moments_of_a_beta_distribution() -> 
     ("count", "correlation", "missed"),
     [(3, 0.0, 1.25e-4), (5, 0.0, 3.125e-7), (3, 0.1, 1.6e-3), (3, 0.44, 1.5e-2), (5, 0.44, 8.0e-3)],
 )
-def test_a_panel_misses_what_all_of_it_miss(count: int, correlation: float, missed: float) -> None:
-    law = panel_law(Scenario(recall=0.95, verifiers=count, verifier_correlation=correlation), True)
-    assert 1 - law.rejects == pytest.approx(missed, rel=0.05)
+def test_panel_miss_rate_matches_reference_values(
+    count: int, correlation: float, missed: float
+) -> None:
+    distribution = panel_distribution(
+        Scenario(recall=0.95, verifiers=count, verifier_correlation=correlation), True
+    )
+    assert 1 - distribution.rejects == pytest.approx(missed, rel=0.05)
 
 
 @pytest.mark.parametrize("reject_at", [1, 2, 3, 4])
-def test_an_independent_panel_is_binomial_and_stops_when_it_is_settled(reject_at: int) -> None:
-    law = panel_law(Scenario(recall=0.7, verifiers=4, reject_at=reject_at), True)
-    assert law.rejects == pytest.approx(float(scipy.stats.binom.sf(reject_at - 1, 4, 0.7)))
+def test_independent_panel_is_binomial_and_stops_early(reject_at: int) -> None:
+    distribution = panel_distribution(Scenario(recall=0.7, verifiers=4, reject_at=reject_at), True)
+    assert distribution.rejects == pytest.approx(float(scipy.stats.binom.sf(reject_at - 1, 4, 0.7)))
     asked = 0.0
     for flags in itertools.product((0, 1), repeat=4):
         chance = math.prod(0.7 if flag else 0.3 for flag in flags)
@@ -94,45 +96,52 @@ def test_an_independent_panel_is_binomial_and_stops_when_it_is_settled(reject_at
             for n in range(1, 5)
             if sum(flags[:n]) == reject_at or n - sum(flags[:n]) == 5 - reject_at
         )
-    assert law.asked == pytest.approx(asked)
+    assert distribution.asked == pytest.approx(asked)
 
 
-def test_the_three_verifiers_of_the_readme_stay_flat() -> None:
-    said = named(Scenario(20, FaultConfig(0.1, retry_improvement=1.0), max_retries=4, verifiers=3))
-    assert said["silent_corruption"] == pytest.approx(0.0024, abs=1e-4)
-    assert said["caught_failure"] == pytest.approx(0.0036, abs=1e-4)
+def test_three_verifier_prediction_matches_published_values() -> None:
+    predicted = predicted_values(
+        Scenario(20, FaultConfig(0.1, retry_improvement=1.0), max_retries=4, verifiers=3)
+    )
+    assert predicted["silent_corruption"] == pytest.approx(0.0024, abs=1e-4)
+    assert predicted["caught_failure"] == pytest.approx(0.0036, abs=1e-4)
 
 
 def test_retries_do_not_help_functions_that_repeat_themselves() -> None:
-    """One judge with 3 % false alarms: of pipelines of 20 right steps 0.97^20 go through, the
-    others wait for a person.
-    """
+    """With 3 % false alarms, 0.97^20 of correct 20-step runs finish. The rest wait for a human."""
     for retries in (1, 3, 7):
-        said = named(Scenario(20, FaultConfig(0.0, repeats=1.0), fpr=0.03, max_retries=retries))
-        assert said["success"] == pytest.approx(0.97**20) == pytest.approx(0.544, abs=1e-3)
-        assert (
-            said["parked"] == pytest.approx(said["caught_failure"]) == pytest.approx(1 - 0.97**20)
+        predicted = predicted_values(
+            Scenario(20, FaultConfig(0.0, repeats=1.0), fpr=0.03, max_retries=retries)
         )
-    assert named(Scenario(20, FaultConfig(0.0), fpr=0.03, max_retries=3))["success"] > 0.9999
+        assert predicted["success"] == pytest.approx(0.97**20) == pytest.approx(0.544, abs=1e-3)
+        assert (
+            predicted["parked"]
+            == pytest.approx(predicted["caught_failure"])
+            == pytest.approx(1 - 0.97**20)
+        )
+    assert (
+        predicted_values(Scenario(20, FaultConfig(0.0), fpr=0.03, max_retries=3))["success"]
+        > 0.9999
+    )
 
 
-def test_outcomes_of_formulas_partition() -> None:
+def test_predicted_outcomes_sum_to_one() -> None:
     for scenario in (
         Scenario(),
         Scenario(fault=FaultConfig(upstream=0.2, retry_improvement=1.0)),
         Scenario(fault=FaultConfig(repeats=0.3)),
     ):
-        said = named(scenario)
-        assert said["success"] + said["silent_corruption"] + said[
+        predicted = predicted_values(scenario)
+        assert predicted["success"] + predicted["silent_corruption"] + predicted[
             "caught_failure"
         ] == pytest.approx(1.0)
 
 
-def test_upstream_faults_whose_retries_get_better_have_no_formula() -> None:
+def test_upstream_faults_with_hints_have_no_prediction() -> None:
     assert predictions_of(Scenario(fault=FaultConfig(upstream=0.2))) == ()
 
 
-# --- beside measurements ---
+# --- comparison with measurements ---
 
 MEASURED = [
     Scenario(),
@@ -165,7 +174,7 @@ MEASURED = [
 ]
 
 
-def test_every_formula_agrees_with_trials_on_the_engine() -> None:
+def test_predictions_agree_with_measured_trials() -> None:
     checks = []
     for scenario in MEASURED:
         counts = measure([scenario], seed=11, trials=100)[0]
@@ -178,13 +187,13 @@ def test_every_formula_agrees_with_trials_on_the_engine() -> None:
     assert len(checks) > 50
 
 
-def test_a_formula_that_is_a_third_off_is_found_out() -> None:
+def test_prediction_off_by_a_third_is_detected() -> None:
     scenario = Scenario(1, FaultConfig(p_fail=0.7), recall=0.1)
     counts = measure([scenario], seed=11, trials=200)[0]
-    said = predictions_of(scenario)
+    predicted = predictions_of(scenario)
     off = [
         one._replace(value=one.value * 1.33) if one.name == "silent_corruption" else one
-        for one in said
+        for one in predicted
     ]
     wrong = disagreements([p_value(one, counts) for one in off])
     assert [off[index].name for index in wrong] == ["silent_corruption"]
@@ -193,7 +202,7 @@ def test_a_formula_that_is_a_third_off_is_found_out() -> None:
 # --- intervals and tests ---
 
 
-def test_wilson_intervals_cover_what_they_should() -> None:
+def test_wilson_intervals_have_nominal_coverage() -> None:
     for of, truth in ((20, 0.1), (200, 0.02), (1_000, 0.5)):
         chances = scipy.stats.binom.pmf(range(of + 1), of, truth)
         covered = sum(
@@ -207,14 +216,14 @@ def test_wilson_intervals_cover_what_they_should() -> None:
     assert wilson(7, 7).high == 1.0
 
 
-def test_holm_counts_a_disagreement_only_if_it_is_unlikely_among_all() -> None:
+def test_holm_corrects_for_multiple_comparisons() -> None:
     assert disagreements([0.004] + [0.5] * 9) == []
     assert disagreements([0.0009] + [0.5] * 9) == [0]
     assert disagreements([0.5, None, 1e-9, 1e-3]) == [2, 3]
     assert disagreements([]) == []
 
 
-def test_a_mean_of_too_few_events_is_not_tested_and_an_impossible_one_is_found() -> None:
+def test_p_value_handles_rare_and_constant_counts() -> None:
     counts = {"trials": 50, "rare": 1, "rare_sq": 1, "fixed": 150, "fixed_sq": 450}
     assert p_value(Prediction("rare", "mean", 0.001), counts) is None
     assert p_value(Prediction("fixed", "mean", 3.0), counts) == 1.0

@@ -1,6 +1,4 @@
-"""Real verifiers in place of the simulated one: the texts they get, the table of what they say, and
-whole pipelines under them.
-"""
+"""Tests for `--live`: the generated texts, the confusion matrix and trials with real verifiers."""
 
 from __future__ import annotations
 
@@ -27,10 +25,8 @@ from benchmarks.faults.scenario import TrialModel, key_of
 KEY = key_of(7)
 
 
-class Knows(Verifier):
-    """Knows every text that could be right, and says what is wrong with the others as far as it can
-    tell.
-    """
+class OracleVerifier(Verifier):
+    """A perfect verifier that identifies each generated text and its error type."""
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         trial = int(request.task.inputs["trial"])
@@ -46,7 +42,7 @@ class Knows(Verifier):
         return VerificationResult.fault("an unknown text")
 
 
-def test_texts_of_all_attempts_and_kinds_differ_and_right_ones_state_only_what_was_given() -> None:
+def test_texts_are_distinct_and_correct_ones_are_grounded() -> None:
     for trial in range(20):
         for step in range(5):
             texts = [
@@ -54,7 +50,7 @@ def test_texts_of_all_attempts_and_kinds_differ_and_right_ones_state_only_what_w
                 for kind in (ErrorType.NONE, *CLASSES)
                 for attempt in range(4)
             ]
-            fresh = [text for text in texts if text]  # an incomplete one may be empty
+            fresh = [text for text in texts if text]  # An incomplete answer may be empty.
             assert len(set(fresh)) == len(fresh)
             right = text_of(KEY, trial, step, 0, ErrorType.NONE)
             given = {str(value) for value in facts_of(KEY, trial).values()} | {"5"}
@@ -63,8 +59,8 @@ def test_texts_of_all_attempts_and_kinds_differ_and_right_ones_state_only_what_w
             } <= given
 
 
-async def test_the_confusion_table_counts_every_verdict_by_what_was_wrong() -> None:
-    found = await confusion_of(Knows(), 12, 7)
+async def test_confusion_matrix_counts_verdicts_by_error_type() -> None:
+    found = await confusion_of(OracleVerifier(), 12, 7)
     assert found.recall_under(FaultConfig().error_dist) == 1.0
     assert found.false_positives.estimate == 0.0
     for kind in CLASSES:
@@ -80,9 +76,7 @@ async def test_the_confusion_table_counts_every_verdict_by_what_was_wrong() -> N
     assert max(map(len, rows)) <= 80
 
 
-async def test_the_rules_see_what_is_incomplete_or_no_result_at_all_and_nothing_that_is_merely_wrong() -> (
-    None
-):
+async def test_rules_catch_only_incomplete_and_malformed_outputs() -> None:
     found = await confusion_of(RulesVerifier(), 15, 7)
     assert found.recall_of(ErrorType.INCOMPLETE).estimate > 0.5
     assert {kind for kind in CLASSES if found.recall_of(kind).estimate > 0} == {
@@ -92,16 +86,16 @@ async def test_the_rules_see_what_is_incomplete_or_no_result_at_all_and_nothing_
     assert found.false_positives.estimate == 0.0
 
 
-async def test_silence_is_neither_a_pass_nor_a_rejection() -> None:
+async def test_verifier_fault_is_neither_pass_nor_rejection() -> None:
     found = await confusion_of(CallableVerifier(lambda request: None, "forgets"), 3, 7)
     assert math.isnan(found.false_positives.estimate)
     assert math.isnan(found.recall_under(FaultConfig().error_dist))
     assert found.verdicts["NONE"] == {"fault": 3}
 
 
-async def test_pipelines_under_a_real_verifier_have_the_faults_of_simulated_ones() -> None:
+async def test_live_trials_have_same_faults_as_simulated_trials() -> None:
     scenario = Scenario(6, FaultConfig(p_fail=0.3, retry_improvement=1.0))
-    perfect = await evaluate(scenario, trials=12, seed=7, verifier=Knows())
+    perfect = await evaluate(scenario, trials=12, seed=7, verifier=OracleVerifier())
     assert perfect.protected.silent_corruption == 0
     assert perfect.baseline.success == sum(
         map(TrialModel(scenario, 7).right_unprotected, range(12))
@@ -113,17 +107,17 @@ async def test_pipelines_under_a_real_verifier_have_the_faults_of_simulated_ones
     assert blind.protected.silent_corruption == 12 - blind.baseline.success
 
 
-async def test_upstream_faults_are_refused_with_a_real_verifier() -> None:
-    with pytest.raises(InvalidConfig, match="hidden from the verifier by decree"):
+async def test_real_verifier_cannot_be_used_with_upstream_faults() -> None:
+    with pytest.raises(InvalidConfig, match="upstream must be 0 with a real verifier"):
         await evaluate(
             Scenario(fault=FaultConfig(upstream=0.2)), trials=1, verifier=RulesVerifier()
         )
 
 
-def test_the_program_measures_the_rules_alone(
+def test_live_benchmark_measures_rules_without_model(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = [
+    arguments = [
         "--live",
         "--provider",
         "none",
@@ -134,16 +128,16 @@ def test_the_program_measures_the_rules_alone(
         "--confusion-samples",
         "6",
     ]
-    assert main([*words, "--json", str(tmp_path / "found.json")]) == 0
+    assert main([*arguments, "--json", str(tmp_path / "found.json")]) == 0
     printed = capsys.readouterr().out
-    assert "What rules-l1" in printed
+    assert "Verdicts of rules-l1" in printed
     assert "(right)" in printed
     found = json.loads((tmp_path / "found.json").read_bytes(), parse_constant=pytest.fail)
     assert found["confusions"][0]["verdicts"]["GOAL_DRIFT"] == {"NONE": 6}
     assert [cell["counts"]["trials"] for cell in found["reports"][0]["cells"]] == [3, 3, 3]
 
 
-async def test_the_program_measures_a_model_over_http(
+async def test_live_benchmark_measures_model_over_http(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("openai")
@@ -161,7 +155,7 @@ async def test_the_program_measures_a_model_over_http(
 
     async with ModelServer() as server:
         server.script = judge
-        words = [
+        arguments = [
             "--live",
             "--provider",
             "openai",
@@ -172,7 +166,7 @@ async def test_the_program_measures_a_model_over_http(
             "--trials",
             "2",
         ]
-        words += [
+        arguments += [
             "--report",
             "headline",
             "--confusion-samples",
@@ -180,7 +174,7 @@ async def test_the_program_measures_a_model_over_http(
             "--json",
             str(tmp_path / "found.json"),
         ]
-        assert await asyncio.to_thread(main, words) == 0
+        assert await asyncio.to_thread(main, arguments) == 0
     assert "tokens" in capsys.readouterr().out
     found = json.loads((tmp_path / "found.json").read_bytes())
     by_model = found["confusions"][1]
@@ -201,13 +195,13 @@ async def test_the_program_measures_a_model_over_http(
         (Reply(status=500, message="The server had an error."), "The server had an error"),
     ],
 )
-async def test_a_model_that_cannot_judge_ends_the_program_at_once_with_the_providers_words(
-    reply: Reply, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+async def test_provider_error_aborts_benchmark_with_its_message(
+    reply: Reply, expected: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("openai")
     monkeypatch.setattr(connections, "_process_guard", None)
     async with ModelServer(lambda asked: reply) as server:
-        words = [
+        arguments = [
             "--live",
             "--provider",
             "openai",
@@ -216,11 +210,11 @@ async def test_a_model_that_cannot_judge_ends_the_program_at_once_with_the_provi
             "--base-url",
             server.base_url("openai"),
         ]
-        assert await asyncio.to_thread(main, words) == 1
-    assert said in capsys.readouterr().err
+        assert await asyncio.to_thread(main, arguments) == 1
+    assert expected in capsys.readouterr().err
 
 
-async def test_a_key_that_is_withdrawn_ends_a_measurement_that_had_begun(
+async def test_revoked_key_aborts_running_measurement(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("openai")
@@ -236,7 +230,7 @@ async def test_a_key_that_is_withdrawn_ends_a_measurement_that_had_begun(
         )
 
     async with ModelServer(judge) as server:
-        words = [
+        arguments = [
             "--live",
             "--provider",
             "openai",
@@ -245,12 +239,12 @@ async def test_a_key_that_is_withdrawn_ends_a_measurement_that_had_begun(
             "--base-url",
             server.base_url("openai"),
         ]
-        assert await asyncio.to_thread(main, words) == 1
+        assert await asyncio.to_thread(main, arguments) == 1
     assert "This key was withdrawn." in capsys.readouterr().err
     assert len(asked) < 60
 
 
-def test_a_missing_key_is_reported_before_anything_is_measured(
+def test_missing_key_is_reported_before_measuring(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
@@ -258,11 +252,11 @@ def test_a_missing_key_is_reported_before_anything_is_measured(
     assert "OPENAI_API_KEY" in capsys.readouterr().err
 
 
-async def test_a_tier_that_is_asked_is_the_one_that_decides() -> None:
-    found = await confusion_of(TieredVerifier(l1=RulesVerifier(), l2=Knows()), 4, 7)
+async def test_second_tier_catches_errors_that_rules_miss() -> None:
+    found = await confusion_of(TieredVerifier(l1=RulesVerifier(), l2=OracleVerifier()), 4, 7)
     assert found.recall_under(FaultConfig().error_dist) == 1.0
 
 
-def test_single_requests_carry_the_right_outputs_before_them() -> None:
+def test_sample_request_includes_earlier_steps() -> None:
     request = request_of(KEY, 4, ErrorType.NONE)
     assert [name for name, _ in request.history] == ["step-0", "step-1", "step-2", "step-3"]

@@ -1,6 +1,4 @@
-"""The program: tables that fit a terminal, the same bytes from any number of processes, and options
-that cannot be.
-"""
+"""Tests for the output, determinism and option validation of the fault-injection benchmark."""
 
 from __future__ import annotations
 
@@ -20,8 +18,8 @@ from benchmarks.terminal import Interval, percent, share, table
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
-def test_several_processes_come_to_the_same_counts_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Two whole batches and a rest.
+def test_counts_do_not_depend_on_worker_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    # 22 trials make two full batches and a partial one.
     monkeypatch.setattr(sys.modules[measure.__module__], "_BATCH", 10)
     scenarios = [Scenario(4, FaultConfig(p_fail=0.3)), Scenario(3)]
     one, other = (measure(scenarios, seed=3, trials=22, workers=workers) for workers in (1, 2))
@@ -30,14 +28,14 @@ def test_several_processes_come_to_the_same_counts_as_one(monkeypatch: pytest.Mo
     assert one[0] == local_counts(scenarios[0], 3, 0, 22)
 
 
-def test_the_quick_run_explains_its_outcomes_in_80_columns_and_writes_valid_json(
+def test_quick_run_prints_report_and_writes_json(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["--quick", "--json", str(tmp_path / "found.json")]) == 0
     printed = capsys.readouterr().out
-    assert "50 trials a case, seed 1234, engine local" in printed
+    assert "50 trials per case, seed 1234, engine local" in printed
     assert all(REPORTS[name].title in printed for name in DEFAULT)
-    assert "it shipped nothing" in printed
+    assert "no result: the retries were used up" in printed
     assert "66 comparisons with formulas, 0 disagree" in printed
     assert all(
         len(line) <= 80 and line.count("[") == line.count("]")
@@ -58,7 +56,7 @@ def test_the_quick_run_explains_its_outcomes_in_80_columns_and_writes_valid_json
 
 
 @pytest.mark.parametrize("name", REPORTS)
-def test_every_report_fits_whatever_was_measured(name: str) -> None:
+def test_reports_fit_terminal_width_for_any_trial_count(name: str) -> None:
     report = REPORTS[name]
     for trials in (1, 3_000):
         counts = [local_counts(cell.scenario, 1, 0, min(trials, 3)) for cell in report.cells]
@@ -70,7 +68,7 @@ def test_every_report_fits_whatever_was_measured(name: str) -> None:
         json.loads(findings.to_json(), parse_constant=pytest.fail)
 
 
-def test_shares_have_as_many_digits_as_it_takes_to_see_them() -> None:
+def test_small_percentages_get_more_digits() -> None:
     values = (0, 1, 0.5, 0.0449, 0.0023, 0.000013, 0.99998, float("nan"))
     assert list(map(percent, values)) == [
         "0%",
@@ -85,13 +83,13 @@ def test_shares_have_as_many_digits_as_it_takes_to_see_them() -> None:
     assert share(Interval(0.095, 0.0783, 0.115)) == "9.50% [7.83, 11.5]"
 
 
-def test_a_table_moves_its_columns_together_before_a_line_gets_too_long_and_cuts_nothing() -> None:
+def test_wide_table_narrows_gaps_without_truncating() -> None:
     assert table(("a", "b"), [("x", "yy")]) == "a   b\nx  yy"
     row = ("x" * 39, "y" * 40)
     assert table(("a", "b"), [row]).splitlines()[1] == " ".join(row)
 
 
-def test_a_formula_that_disagrees_fails_the_run_and_is_named(
+def test_wrong_prediction_fails_benchmark(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def off(scenario: Scenario) -> Any:
@@ -112,36 +110,39 @@ def test_a_formula_that_disagrees_fails_the_run_and_is_named(
     [
         (
             ["--report", "nonsense"],
-            "there is no such report; there are all, headline, length, quality, verifiers",
+            "--report must be one of all, headline, length, quality, verifiers",
         ),
-        (["--report", ","], "there is no such report"),
+        (["--report", ","], "got (nothing)"),
         (
             ["--only", "steps=11"],
-            "no case of report 'headline' is there; it has p_fail=0.05; p_fail=0.1; steps=10",
+            "no case of report 'headline'. Choose from: p_fail=0.05; p_fail=0.1; steps=10",
         ),
-        (["--trials", "0"], "--trials=0 must be a whole number from 1 to 68,719,476,736"),
-        (["--workers", "0"], "--workers=0 must be"),
-        (["--seed", "-1"], "seed=-1 must be a whole number from 0"),
-        (["--provider", "openai"], "measured with --live"),
-        (["--workers", "2", "--cluster"], "choose one"),
-        (["--live", "--cluster"], "choose one"),
-        (["--address", "somewhere:1"], "--address names a Ray cluster"),
+        (["--trials", "0"], "--trials must be an integer from 1 to 68,719,476,736, got 0"),
+        (["--workers", "0"], "--workers must be an integer from 1 to 1,024, got 0"),
+        (["--seed", "-1"], "seed must be an integer from 0 to 2**64 - 1, got -1"),
+        (["--provider", "openai"], "require --live"),
+        (["--workers", "2", "--cluster"], "mutually exclusive"),
+        (["--live", "--cluster"], "mutually exclusive"),
+        (["--address", "somewhere:1"], "--address requires --cluster"),
         (
             ["--live", "--provider", "none", "--report", "retries"],
-            "retries vary a simulated verifier",
+            "supports only the reports headline and length, got retries",
         ),
-        (["--live", "--provider", "none", "--confusion-samples", "0"], "--confusion-samples=0"),
-        (["--json", "/dev/null/x.json"], "results cannot be written to /dev/null/x.json"),
+        (
+            ["--live", "--provider", "none", "--confusion-samples", "0"],
+            "--confusion-samples must be an integer from 1 to 10,000, got 0",
+        ),
+        (["--json", "/dev/null/x.json"], "cannot write results to /dev/null/x.json"),
     ],
 )
-def test_options_that_cannot_be_are_refused_in_plain_words(
-    words: list[str], said: str, capsys: pytest.CaptureFixture[str]
+def test_invalid_options_are_rejected(
+    arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(words) == 2
-    assert said in capsys.readouterr().err
+    assert main(arguments) == 2
+    assert expected in capsys.readouterr().err
 
 
-def test_only_the_cases_that_were_asked_for_are_measured(
+def test_only_option_filters_cases(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert (
@@ -162,7 +163,7 @@ def test_only_the_cases_that_were_asked_for_are_measured(
     assert "6 comparisons with formulas" in capsys.readouterr().out
 
 
-def test_unknown_options_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_options_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(["--no-such-option"])
     assert ended.value.code == 2

@@ -1,4 +1,4 @@
-"""Simulated trials: their draws, and what the protocol makes of them."""
+"""Tests for simulated trials: their random draws and their outcomes under the protocol."""
 
 from __future__ import annotations
 
@@ -72,11 +72,11 @@ def scenarios(draw_: st.DrawFn) -> Scenario:
 # --- draws ---
 
 
-def test_draws_of_seeds_steps_attempts_and_purposes_are_uniform_and_independent() -> None:
-    places = [(0, FAULT), (0, VERDICT), (0, STEP + FAULT), (0, ATTEMPT + FAULT), (1, FAULT)]
+def test_draws_are_uniform_and_independent() -> None:
+    streams = [(0, FAULT), (0, VERDICT), (0, STEP + FAULT), (0, ATTEMPT + FAULT), (1, FAULT)]
     columns = [
         np.array([draw(key_of(seed), trial * TRIAL + at) / 2**53 for trial in range(20_000)])
-        for seed, at in places
+        for seed, at in streams
     ]
     for column in columns:
         assert abs(column.mean() - 0.5) < 0.01
@@ -84,7 +84,7 @@ def test_draws_of_seeds_steps_attempts_and_purposes_are_uniform_and_independent(
     assert np.abs(np.corrcoef(columns) - np.eye(len(columns))).max() < 0.03
 
 
-def test_certainty_is_certain() -> None:
+def test_thresholds_for_probabilities_zero_and_one_are_exact() -> None:
     assert below(1.0) == 2**53
     assert below(0.0) == 0
 
@@ -94,7 +94,7 @@ def test_certainty_is_certain() -> None:
 
 @given(SEEDS, st.integers(0, 10**6), scenarios(), scenarios())
 @settings(max_examples=30)
-def test_first_attempts_fail_alike_whatever_the_retries_the_verifiers_and_the_protocol_draw(
+def test_first_attempts_do_not_depend_on_verifier_settings(
     seed: int, trial: int, one: Scenario, other: Scenario
 ) -> None:
     fault = replace(one.fault, upstream=0.0)
@@ -119,21 +119,21 @@ async def test_unprotected_outcome_equals_a_run_without_verification() -> None:
 # --- through the protocol ---
 
 
-def test_batches_add_up_to_the_same_however_they_are_cut() -> None:
+def test_counts_do_not_depend_on_batch_boundaries() -> None:
     scenario = Scenario(fault=FaultConfig(upstream=0.2), n_steps=6)
     assert local_counts(scenario, 3, 0, 9) == added(
         [local_counts(scenario, 3, 0, 4), local_counts(scenario, 3, 4, 9)]
     )
 
 
-def test_outputs_of_all_attempts_differ_so_that_none_passes_for_a_repetition() -> None:
+def test_output_texts_are_unique() -> None:
     fresh = [data for kind in (Kind.RIGHT, Kind.FLAWED, Kind.WRONG) for data in OUTPUT_TEXTS[kind]]
     assert len(set(fresh)) == len(fresh)
     assert len(TRUTH) == len(fresh)
 
 
 @pytest.mark.parametrize(("p_fail", "recall", "fpr"), [(1.0, 1.0, 0.0), (0.0, 1.0, 1.0)])
-def test_a_step_that_insists_on_a_rejected_output_goes_to_a_person_at_the_first_repeat(
+def test_repeated_rejected_output_escalates_to_human(
     p_fail: float, recall: float, fpr: float
 ) -> None:
     counts = local_counts(
@@ -142,7 +142,7 @@ def test_a_step_that_insists_on_a_rejected_output_goes_to_a_person_at_the_first_
     assert (counts["parked"], counts["generations"], counts["verdicts"]) == (1, 2, 1)
 
 
-async def test_certificates_carry_the_class_of_the_fault_and_retries_its_hint() -> None:
+async def test_rejections_record_error_type_and_hint() -> None:
     scenario = Scenario(
         fault=FaultConfig(p_fail=0.5, error_dist={ErrorType.SCOPE_CREEP: 1.0}), recall=1.0, fpr=0.0
     )
@@ -155,7 +155,7 @@ async def test_certificates_carry_the_class_of_the_fault_and_retries_its_hint() 
     assert run.result.success
 
 
-class _Says(Verifier):
+class _FixedVerifier(Verifier):
     def __init__(self, flags: bool) -> None:
         self._flags = flags
 
@@ -167,13 +167,13 @@ class _Says(Verifier):
         )
 
 
-async def test_a_panel_decides_as_the_quorum_verifier_does() -> None:
+async def test_simulated_panel_matches_quorum_verifier() -> None:
     request = VerifyInput(Task("judge"), Step("a", str), "text")
     for count in (1, 2, 3, 4):
         for reject_at, flags in itertools.product(
             range(1, count + 1), itertools.product((False, True), repeat=count)
         ):
-            members = [_Says(flag) for flag in flags]
+            members = [_FixedVerifier(flag) for flag in flags]
             quorum = QuorumVerifier(members, k=count - reject_at + 1, rule="k_of_n")
             assert (not (await quorum.verify(request)).passed) is (sum(flags) >= reject_at)
             if reject_at == 1:
@@ -185,7 +185,7 @@ async def test_a_panel_decides_as_the_quorum_verifier_does() -> None:
 
 @given(scenarios(), SEEDS)
 @settings(max_examples=20)
-def test_outcomes_partition_the_trials(scenario: Scenario, seed: int) -> None:
+def test_outcome_counts_sum_to_trials(scenario: Scenario, seed: int) -> None:
     found = asyncio.run(evaluate(scenario, trials=3, seed=seed))
     for arm in (found.baseline, found.protected):
         assert arm.success + arm.silent_corruption + arm.caught_failure == arm.trials == 3
@@ -194,17 +194,17 @@ def test_outcomes_partition_the_trials(scenario: Scenario, seed: int) -> None:
 
 @given(scenarios(), SEEDS)
 @settings(max_examples=30)
-def test_a_perfect_verifier_ships_nothing_bad(scenario: Scenario, seed: int) -> None:
+def test_perfect_verifier_prevents_silent_corruption(scenario: Scenario, seed: int) -> None:
     perfect = replace(scenario, fault=replace(scenario.fault, upstream=0.0), recall=1.0, fpr=0.0)
     assert local_counts(perfect, seed, 0, 3)["silent_corruption"] == 0
 
 
-def test_with_perfect_agents_and_verifiers_everything_is_right_at_once() -> None:
+def test_perfect_agents_and_verifiers_need_no_retries() -> None:
     counts = local_counts(Scenario(fault=FaultConfig(p_fail=0.0), recall=1.0, fpr=0.0), 4, 0, 3)
     assert (counts["success"], counts["generations"], counts["verdicts"]) == (3, 30, 30)
 
 
-async def test_evaluate_gives_what_users_of_the_seed_know() -> None:
+async def test_evaluate_reports_improvement_over_baseline() -> None:
     scenario = Scenario(n_steps=12, fault=FaultConfig(p_fail=0.12), recall=0.9, fpr=0.03)
     found = await evaluate(scenario, trials=40, seed=1)
     assert found.protected.success_rate > found.baseline.success_rate
@@ -220,7 +220,7 @@ async def test_evaluate_gives_what_users_of_the_seed_know() -> None:
     assert await evaluate(scenario, trials=40, seed=1) == found
 
 
-async def test_the_layer_is_cheaper_than_running_everything_again() -> None:
+async def test_step_retries_are_cheaper_than_full_reruns() -> None:
     found = await evaluate(
         Scenario(n_steps=20, fault=FaultConfig(p_fail=0.1), recall=0.9), trials=15, seed=6
     )
@@ -228,7 +228,7 @@ async def test_the_layer_is_cheaper_than_running_everything_again() -> None:
     assert found.full_rerun_cost == pytest.approx(20 / 0.9**20)
 
 
-async def test_better_verifiers_ship_less() -> None:
+async def test_higher_recall_reduces_silent_corruption() -> None:
     fault = FaultConfig(p_fail=0.15)
     low = await evaluate(Scenario(n_steps=15, fault=fault, recall=0.5), trials=25, seed=4)
     high = await evaluate(Scenario(n_steps=15, fault=fault, recall=0.99), trials=25, seed=4)
@@ -238,25 +238,25 @@ async def test_better_verifiers_ship_less() -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ({"n_steps": 0}, "n_steps=0 must be a whole number from 1 to 4,096"),
-        ({"recall": 1.5}, r"recall=1\.5 must be a share from 0 to 1"),
-        ({"verifiers": 2, "reject_at": 3}, "reject_at=3 must be a whole number from 1 to 2"),
-        ({"verifier_correlation": 1.0}, "from 0 to just under 1"),
-        ({"max_retries": -1}, "max_retries=-1"),
-        ({"verify_cost_ratio": float("nan")}, "verify_cost_ratio=nan"),
-        ({"fault": {"p_fail": -0.1}}, "p_fail=-0.1 must be a share"),
-        ({"fault": {"error_dist": {ErrorType.NONE: 1.0}}}, "and not NONE"),
-        ({"fault": {"error_dist": {ErrorType.FORMAT: 0.5}}}, "must add up to 1"),
-        ({"fault": {"upstream": 0.1, "repeats": 0.1}}, "upstream faults are simulated alone"),
+        ({"n_steps": 0}, "n_steps must be an integer from 1 to 4,096, got 0"),
+        ({"recall": 1.5}, r"recall must be at least 0 and at most 1, got 1\.5"),
+        ({"verifiers": 2, "reject_at": 3}, "reject_at must be an integer from 1 to 2, got 3"),
+        ({"verifier_correlation": 1.0}, "at least 0 and less than 1"),
+        ({"max_retries": -1}, "max_retries must be .* got -1"),
+        ({"verify_cost_ratio": float("nan")}, "verify_cost_ratio must be .* got nan"),
+        ({"fault": {"p_fail": -0.1}}, "p_fail must be at least 0 .* got -0.1"),
+        ({"fault": {"error_dist": {ErrorType.NONE: 1.0}}}, "must not contain NONE"),
+        ({"fault": {"error_dist": {ErrorType.FORMAT: 0.5}}}, "shares that add up to 1"),
+        ({"fault": {"upstream": 0.1, "repeats": 0.1}}, "upstream cannot be combined"),
     ],
 )
-def test_scenarios_that_cannot_be_are_refused(words: dict[str, object], said: str) -> None:
-    with pytest.raises(InvalidConfig, match=said):
-        Scenario(**{**words, "fault": FaultConfig(**words.get("fault", {}))})  # type: ignore[arg-type]
+def test_invalid_scenarios_are_rejected(kwargs: dict[str, object], expected: str) -> None:
+    with pytest.raises(InvalidConfig, match=expected):
+        Scenario(**{**kwargs, "fault": FaultConfig(**kwargs.get("fault", {}))})  # type: ignore[arg-type]
 
 
-async def test_numbers_of_trials_and_seeds_that_cannot_be_are_refused() -> None:
-    with pytest.raises(InvalidConfig, match="trials=0"):
+async def test_invalid_trials_and_seed_are_rejected() -> None:
+    with pytest.raises(InvalidConfig, match="trials must be .* got 0"):
         await evaluate(Scenario(), trials=0)
-    with pytest.raises(InvalidConfig, match="seed=-1"):
+    with pytest.raises(InvalidConfig, match="seed must be .* got -1"):
         await evaluate(Scenario(), trials=1, seed=-1)

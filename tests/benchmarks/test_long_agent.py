@@ -48,7 +48,9 @@ def test_quick_run_measures_every_framework(
         (3, 12, 2_500_001, ["2,500,001 bytes"]),
     ],
 )
-def test_shortfalls(short_ms: float, long_ms: float, log_bytes: int, expected: list[str]) -> None:
+def test_missed_targets_are_reported(
+    short_ms: float, long_ms: float, log_bytes: int, expected: list[str]
+) -> None:
     found = shortfalls(
         Comparison(
             "any", Measurement(10, [1], [short_ms]), Measurement(200, [10], [long_ms], log_bytes)

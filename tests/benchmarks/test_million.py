@@ -1,6 +1,4 @@
-"""Towers of Hanoi as one run: the puzzle, the errors that are made in it, what the audit finds, and
-small games without Ray.
-"""
+"""Tests for the Towers of Hanoi benchmark: the puzzle, its error model and the audit."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ BLIND = msgspec.structs.replace(SOUND, wrong=0.3, agree=1.0, recall=0.0)
 
 
 @pytest.mark.parametrize("discs", range(1, 11))
-def test_the_rule_makes_the_known_solution_and_every_move_is_legal(discs: int) -> None:
+def test_next_move_follows_known_solution(discs: int) -> None:
     pegs = start(discs)
     for number in range(1, moves_of(discs) + 1):
         move = next_move(pegs, number)
@@ -44,24 +42,24 @@ def test_the_rule_makes_the_known_solution_and_every_move_is_legal(discs: int) -
     assert pegs == "2" * discs
 
 
-def test_errors_come_as_often_as_they_should_and_in_bursts() -> None:
+def test_errors_occur_at_configured_rates_and_in_bursts() -> None:
     rates = Rates(seed=5, wrong=0.01, burst_share=0.1, burst_steps=50, burst_wrong=0.2)
     steps = 40_000
     burst = [rates.is_burst(number) for number in range(steps)]
     assert abs(sum(burst) / steps - 0.1) < 0.03
-    assert len(set(burst[100:150])) == 1  # a burst is a whole piece of the run
+    assert len(set(burst[100:150])) == 1  # A burst covers consecutive steps.
     assert abs(sum(chance(1, "x", number) for number in range(steps)) / steps - 0.5) < 0.01
 
 
-def test_what_is_to_be_expected_agrees_with_the_published_figure() -> None:
-    """MAKER's own check: p = 0.0022, k = 3, a million steps: 0.9889 without a wrong vote."""
+def test_vote_error_rate_matches_published_value() -> None:
+    """MAKER reports 0.9889 for no wrong vote in a million steps with p = 0.0022 and k = 3."""
     rates = Rates(wrong=0.0022, burst_share=0.0)
     right = (1.0 - rates.vote_errs(3, burst=False)) ** moves_of(20)
     assert right == pytest.approx(0.9889, abs=1e-4)
 
 
 @pytest.mark.parametrize(("members", "needed"), [(1, 1), (3, 2), (5, 3)])
-def test_a_panel_errs_as_binomial_tails_say(members: int, needed: int) -> None:
+def test_panel_error_rates_match_binomial_tails(members: int, needed: int) -> None:
     rates = Rates(recall=0.9, false_alarm=0.05)
     alone = {(1, 1): (0.1, 0.05), (3, 2): (0.028, 0.00725), (5, 3): (0.00856, 0.001158)}[
         members, needed
@@ -74,35 +72,35 @@ def test_a_panel_errs_as_binomial_tails_say(members: int, needed: int) -> None:
 
 
 async def played(
-    rates: Rates, discs: int = 6, k: int = 2, **words: Any
+    rates: Rates, discs: int = 6, k: int = 2, **kwargs: Any
 ) -> tuple[InMemoryCheckpointStore, Any]:
     game, store = Game(discs, rates, k), InMemoryCheckpointStore()
     coordinator = wrap(
-        game.pipeline, verifier=game.verifier, store=store, **({"max_retries": 3} | words)
+        game.pipeline, verifier=game.verifier, store=store, **({"max_retries": 3} | kwargs)
     )
     result = await coordinator.run(game.task())
     await coordinator.close()
     return store, result
 
 
-async def test_a_game_without_errors_is_the_solution() -> None:
+async def test_error_free_game_solves_puzzle() -> None:
     store, result = await played(SOUND)
     found = await audit(store, "hanoi", 6)
-    # Two of three verifiers settle it.
+    # Two of the three verifiers are enough to decide.
     assert (found.is_sound, found.commits, found.samples, found.verdicts) == (True, 63, 126, 126)
     assert (found.rejected_right, found.rejected_wrong, result.output["pegs"]) == (0, 0, "222222")
     assert len(found.bytes_at) == 10
 
 
-async def test_votes_and_the_panel_keep_errors_out() -> None:
+async def test_voting_and_verifiers_prevent_wrong_moves() -> None:
     store, _ = await played(Rates(wrong=0.15, recall=1.0, false_alarm=0.0), discs=7)
     found = await audit(store, "hanoi", 7)
     assert (found.outcome, found.wrong_moves, found.errors_shipped) == ("succeeded", 0, 0)
-    assert found.rejected_wrong > 0  # some wrong answers had won their vote
+    assert found.rejected_wrong > 0  # Some wrong answers won their vote.
     assert found.samples > 2 * 127
 
 
-async def test_what_blind_verifiers_let_through_is_found() -> None:
+async def test_audit_detects_errors_that_verifiers_miss() -> None:
     store, _ = await played(BLIND, discs=5, k=1)
     found = await audit(store, "hanoi", 5)
     assert found.errors_shipped > 0
@@ -114,7 +112,7 @@ async def test_what_blind_verifiers_let_through_is_found() -> None:
 # --- the audit ---
 
 
-async def test_the_audit_refuses_a_log_that_was_changed() -> None:
+async def test_audit_rejects_tampered_log() -> None:
     store, _ = await played(SOUND, discs=4)
     records = store.table.runs["hanoi"].records
     at = next(at for at, one in enumerate(records) if isinstance(decode_record(one), StepCommitted))
@@ -129,20 +127,20 @@ async def test_the_audit_refuses_a_log_that_was_changed() -> None:
         await audit(store, "hanoi", 4)
 
 
-async def test_the_audit_compares_the_hash_chain_with_the_store() -> None:
+async def test_audit_compares_hash_chain_with_stored_head() -> None:
     store, _ = await played(SOUND, discs=3)
     store.table.runs["hanoi"].head = chain(GENESIS, b"another")
-    with pytest.raises(LogCorrupted, match="does not end in the head"):
+    with pytest.raises(LogCorrupted, match="does not end at the stored head"):
         await audit(store, "hanoi", 3)
 
 
 # --- the report and the program ---
 
 
-def findings(found: Audit, **words: Any) -> Findings:
+def findings(found: Audit, **kwargs: Any) -> Findings:
     memory = [(n, 100.0) for n in range(16)]
     return Findings(
-        **({"game": Game(4, Rates()), "audit": found, "seconds": 2.0, "memory": memory} | words)
+        **({"game": Game(4, Rates()), "audit": found, "seconds": 2.0, "memory": memory} | kwargs)
     )
 
 
@@ -158,7 +156,7 @@ def sound() -> Audit:
     )
 
 
-def test_a_game_that_went_as_it_must_has_no_shortfalls() -> None:
+def test_correct_game_meets_all_requirements() -> None:
     found = findings(sound())
     assert shortfalls(found) == []
     text = "\n".join(lines(found))
@@ -166,7 +164,7 @@ def test_a_game_that_went_as_it_must_has_no_shortfalls() -> None:
     assert "8 steps/s" in text
 
 
-def test_what_did_not_hold_is_said() -> None:
+def test_unmet_requirements_are_reported() -> None:
     for change in (
         {"wrong_moves": 3},
         {"errors_shipped": 1},

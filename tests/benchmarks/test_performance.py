@@ -13,8 +13,8 @@ import pytest
 from pydantic_core import to_jsonable_python
 
 from benchmarks.__main__ import PROGRAMS, main
-from benchmarks.by_turns import Checkout, Probe
 from benchmarks.environments import ROOT
+from benchmarks.interleaving import Checkout, Probe
 from benchmarks.performance.command import report
 from benchmarks.performance.loads import LOADS
 from benchmarks.performance.probe import Request, Sample, measure
@@ -91,8 +91,8 @@ def test_probe_imports_the_library_of_its_checkout(tmp_path: Path) -> None:
     (tmp_path / "agentraft_ray").mkdir()
     (tmp_path / "agentraft_ray" / "__init__.py").write_text("NAME = 'the other version'")
     program = (
-        "import asyncio, agentraft_ray as a, benchmarks.by_turns as b; print('noise'); "
-        "asyncio.run(b.serve_turns(int, None, a.NAME))"
+        "import asyncio, agentraft_ray as a, benchmarks.interleaving as b; print('noise'); "
+        "asyncio.run(b.serve_measurements(int, None, a.NAME))"
     )
     with (
         Checkout.opened(tmp_path) as checkout,
@@ -120,4 +120,4 @@ def test_command_line_lists_programs_and_rejects_others(capsys: pytest.CaptureFi
     listed = capsys.readouterr().out
     assert all(name in listed for name in PROGRAMS)
     assert main(["no-such-program"]) == 2
-    assert "there is no program 'no-such-program'" in capsys.readouterr().err
+    assert "unknown program 'no-such-program'" in capsys.readouterr().err

@@ -1,6 +1,4 @@
-"""How well and how fast outputs are judged: against a model server of this machine, and what is
-said where vLLM is not there.
-"""
+"""Tests for the verifier benchmark, using labelled outputs and a local fake model server."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ from benchmarks.verifiers.outputs import Verdict, is_tuning, spoil_calculation
 from benchmarks.verifiers.report import metrics, thresholds_of
 
 
-def test_judges_are_compared_on_the_same_documents(capsys: pytest.CaptureFixture[str]) -> None:
+def test_verifiers_are_compared_on_same_documents(capsys: pytest.CaptureFixture[str]) -> None:
     assert (
         command.main(
             [
@@ -34,9 +32,9 @@ def test_judges_are_compared_on_the_same_documents(capsys: pytest.CaptureFixture
         )
         == 0
     )
-    *printed, figures = capsys.readouterr().out.splitlines()
+    *printed, results_json = capsys.readouterr().out.splitlines()
     assert max(map(len, printed)) <= 80
-    rules, grounding, other = json.loads(figures)
+    rules, grounding, other = json.loads(results_json)
     assert (rules["judge"], grounding["judge"], other["judge"]) == ("rules", "grounding", "mock")
     assert rules["values"]["count"] == 0
     assert grounding["values"]["count"] > 2 * grounding["alarms"]["count"]
@@ -160,7 +158,7 @@ def test_thresholds_come_from_the_tuning_part() -> None:
         ("(120 - 45) / 45 = 75 / 45", None),
     ],
 )
-def test_spoiling_changes_only_the_result(output: str, result: str | None) -> None:
+def test_corrupting_calculation_changes_only_its_result(output: str, result: str | None) -> None:
     spoiled = spoil_calculation(output, "seed")
     if result is None:
         assert spoiled is None
@@ -171,12 +169,12 @@ def test_spoiling_changes_only_the_result(output: str, result: str | None) -> No
         assert match[1] != result
 
 
-def test_hosted_models_are_measured_by_their_speed(
+def test_hosted_option_measures_throughput(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("openai")
-    figures = tmp_path / "figures.json"
-    words = [
+    results_json = tmp_path / "figures.json"
+    arguments = [
         "--hosted",
         "--seconds",
         "0.1",
@@ -186,12 +184,12 @@ def test_hosted_models_are_measured_by_their_speed(
         "--providers",
         "openai",
         "--json",
-        str(figures),
+        str(results_json),
     ]
-    assert command.main(words) == 0
+    assert command.main(arguments) == 0
     printed = capsys.readouterr().out
-    assert max(len(line) for line in printed.splitlines() if "figures:" not in line) <= 80
-    ways = [(load["way"], load["in_flight"]) for load in json.loads(figures.read_bytes())]
+    assert max(len(line) for line in printed.splitlines() if "results:" not in line) <= 80
+    ways = [(load["way"], load["in_flight"]) for load in json.loads(results_json.read_bytes())]
     assert ways == [
         ("openai's package alone", 1),
         ("openai's package alone", 4),
@@ -200,24 +198,24 @@ def test_hosted_models_are_measured_by_their_speed(
     ]
 
 
-async def test_a_load_keeps_so_many_verdicts_in_flight() -> None:
-    asked = 0
+async def test_load_generator_reports_throughput_and_latency() -> None:
+    calls = 0
 
     async def verdict() -> None:
-        nonlocal asked
-        asked += 1
+        nonlocal calls
+        calls += 1
 
     found = await load_of("at once", verdict, 3, 0.01)
     assert found.in_flight == 3
     assert found.per_s > 0
     assert found.p50_ms <= found.p99_ms
-    assert asked > 3
+    assert calls > 3
 
 
-def test_without_vllm_it_says_what_to_do(
+def test_missing_vllm_prints_install_hint(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    monkeypatch.setattr(command, "VLLM", VLLM._replace(place=tmp_path))
+    monkeypatch.setattr(command, "VLLM", VLLM._replace(path=tmp_path))
     assert command.main(["--served", "--quick"]) == 2
     assert "`make vllm-env`" in capsys.readouterr().err

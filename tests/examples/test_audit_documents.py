@@ -1,6 +1,4 @@
-"""The audit of real files: its steps catch what really goes wrong, and the program resumes, repeats
-and refuses as it says.
-"""
+"""Tests for the document audit example: its verifiers, resumption and command line."""
 
 from __future__ import annotations
 
@@ -31,9 +29,7 @@ LONG = (
 
 @pytest.fixture
 def documents(tmp_path: Path) -> Path:
-    """A few files that disagree with each other, one of them not in UTF-8, one of them no text at
-    all.
-    """
+    """A folder of contradictory files, including one that is not UTF-8 and one that is binary."""
     folder = tmp_path / "documents"
     (folder / "notes").mkdir(parents=True)
     (folder / "plan.md").write_text(
@@ -49,10 +45,9 @@ def documents(tmp_path: Path) -> Path:
 def attempts_of(
     audit: Audit, *, spoil: dict[str, Any] | None = None
 ) -> tuple[list[tuple[str, ErrorType]], dict[str, Any]]:
-    """Run the steps and their checks by hand: what each attempt was judged, and the committed
-    outputs.
+    """Run the steps and verifiers directly, and return the verdicts and the committed outputs.
 
-    `spoil` maps a step to a function that changes its output behind its back.
+    `spoil` maps a step's name to a function that corrupts its output.
     """
     verifier = audit_verifier()
     outputs: dict[str, Any] = {}
@@ -80,9 +75,7 @@ def attempts_of(
     return verdicts, outputs
 
 
-def test_wrong_first_tries_are_rejected_for_what_is_wrong_and_recover(
-    documents: Path, tmp_path: Path
-) -> None:
+def test_wrong_first_attempts_are_rejected_and_corrected(documents: Path, tmp_path: Path) -> None:
     verdicts, outputs = attempts_of(audit_of(str(documents), str(tmp_path / "out")))
     assert verdicts == [
         ("survey", ErrorType.NONE),
@@ -150,7 +143,7 @@ def test_wrong_first_tries_are_rejected_for_what_is_wrong_and_recover(
         ("publish", lambda published: {**published, "sha256": "0"}, ErrorType.CONTRADICTION),
     ],
 )
-def test_what_a_step_gets_wrong_never_passes(
+def test_corrupted_step_output_is_rejected(
     documents: Path, tmp_path: Path, step: str, spoil: Any, kind: ErrorType
 ) -> None:
     verdicts, outputs = attempts_of(
@@ -160,13 +153,13 @@ def test_what_a_step_gets_wrong_never_passes(
     assert step not in outputs
 
 
-def test_files_that_change_during_the_audit_are_noticed(documents: Path, tmp_path: Path) -> None:
+def test_files_changed_during_audit_are_detected(documents: Path, tmp_path: Path) -> None:
     audit = audit_of(str(documents), str(tmp_path / "out"))
     (documents / "plan.md").write_text("Something else.")
     assert attempts_of(audit)[0] == [("survey", ErrorType.CONTRADICTION)] * 3
 
 
-def test_a_changed_document_makes_another_run_and_the_report_itself_does_not(
+def test_run_id_depends_on_documents_but_not_on_report(
     documents: Path,
 ) -> None:
     first = audit_of(str(documents), str(documents))
@@ -176,7 +169,7 @@ def test_a_changed_document_makes_another_run_and_the_report_itself_does_not(
     assert audit_of(str(documents), str(documents)).task.id != first.task.id
 
 
-def test_many_files_make_many_shards_of_bounded_size(tmp_path: Path) -> None:
+def test_large_folder_is_split_into_shards(tmp_path: Path) -> None:
     for number in range(600):
         (tmp_path / f"{number}.txt").write_text(f"On day {number} we sold {number * 37} boxes.")
     audit = audit_of(str(tmp_path), str(tmp_path / "out"))
@@ -185,7 +178,7 @@ def test_many_files_make_many_shards_of_bounded_size(tmp_path: Path) -> None:
     ]
 
 
-def test_publishing_twice_changes_nothing_and_leaves_no_partial_file(tmp_path: Path) -> None:
+def test_publish_is_idempotent(tmp_path: Path) -> None:
     path = Path(publish(str(tmp_path), "# Report\n", "key"))
     written = path.stat()
     assert publish(str(tmp_path), "# Report\n", "key") == str(path)
@@ -193,7 +186,7 @@ def test_publishing_twice_changes_nothing_and_leaves_no_partial_file(tmp_path: P
     assert [one.name for one in tmp_path.iterdir()] == ["report.md"]
 
 
-def test_licences_are_recognised_by_their_words() -> None:
+def test_licences_are_recognised_from_text() -> None:
     mit = (
         "Permission is hereby granted, free of charge, ... The above copyright notice and this "
         "permission notice shall be"
@@ -218,22 +211,21 @@ def run_audit(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[st
 
 
 def _where(tmp_path: Path) -> dict[str, Any]:
-    # A Ray of its own, whoever ran before it.
+    # Remove Ray's variables, so that the example starts its own cluster.
     own = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     return {"cwd": tmp_path, "env": {**own, **lean_ray(), "AGENTRAFT_HOME": str(tmp_path / "home")}}
 
 
 @pytest.mark.server
-def test_a_second_run_shows_the_first_and_fresh_makes_another(
-    documents: Path, tmp_path: Path
-) -> None:
+def test_second_audit_reuses_run_unless_fresh(documents: Path, tmp_path: Path) -> None:
     first = run_audit(tmp_path, str(documents))
     assert first.returncode == 0, first.stderr
     assert "🎉 run_success verified 6/6" in first.stdout
-    path = Path(first.stdout.rpartition("report: ")[2].strip())
+    path = Path(first.stdout.rpartition("report: ")[2].splitlines()[0])
+    assert first.stdout.endswith("agentraft monitor\n")
     text = path.read_text()
     path.unlink()
-    # The log is the same, wherever a run is driven.
+    # The log is the same in one process and on a cluster.
     second = run_audit(tmp_path, str(documents), "--in-process")
     assert second.returncode == 0, second.stderr
     assert "audited before" in second.stdout
@@ -251,7 +243,7 @@ def test_a_second_run_shows_the_first_and_fresh_makes_another(
     [(signal.SIGKILL, -signal.SIGKILL, []), (signal.SIGINT, 130, ["--in-process"])],
 )
 @pytest.mark.drill
-def test_stopped_in_the_middle_it_resumes_where_it_was(
+def test_interrupted_audit_resumes(
     tmp_path: Path, how: signal.Signals, code: int, where: list[str]
 ) -> None:
     folder = tmp_path / "documents"
@@ -266,7 +258,7 @@ def test_stopped_in_the_middle_it_resumes_where_it_was(
     ) as process:
         assert process.stdout is not None
         assert any("survey COMMITTED" in line for line in process.stdout)
-        process.send_signal(how)  # the files are long: no shard is read by now
+        process.send_signal(how)  # The files are long, so no shard has finished yet.
         _, errors = process.communicate(timeout=60)
     assert process.returncode == code, errors
     resumed = run_audit(tmp_path, str(folder), *where)
@@ -276,19 +268,19 @@ def test_stopped_in_the_middle_it_resumes_where_it_was(
     assert "🎉 run_success verified 9/9" in resumed.stdout
 
 
-def test_wrong_usage_is_told_apart(tmp_path: Path) -> None:
+def test_usage_errors_exit_with_code_2(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     assert run_audit(tmp_path, "nowhere").returncode == 2
     refused = run_audit(tmp_path, "empty")
     assert refused.returncode == 2
-    assert "holds no files" in refused.stderr
+    assert "contains no files" in refused.stderr
     refused = run_audit(tmp_path, str(ROOT / "examples"), "--store", "nonsense")
     assert refused.returncode == 2
     assert "nonsense" in refused.stderr
     assert "--fresh" in run_audit(tmp_path, "--help").stdout
 
 
-def test_a_licence_that_is_pasted_into_metadata_is_cut_between_words() -> None:
+def test_long_licence_field_is_cut_at_word_boundary() -> None:
     from examples.audit_documents.facts import facts_of
 
     rule = "=" * 25

@@ -1,4 +1,4 @@
-"""The example that prints the trace of a run."""
+"""Tests for the document workflow example."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from agentraft_ray import StepContext, Task
 from examples import document_workflow
 
-SEED_TRACE = """\
+EXPECTED_TRACE = """\
 ▶ research_agent
 ✓ research_agent COMMITTED
 ✓ analysis_agent COMMITTED
@@ -35,23 +35,23 @@ _AWS_KEYS = (
 )
 
 
-def test_it_prints_the_seeds_trace(capsys: pytest.CaptureFixture[str]) -> None:
+def test_example_prints_expected_trace(capsys: pytest.CaptureFixture[str]) -> None:
     assert document_workflow.main([]) == 0
-    assert capsys.readouterr().out == SEED_TRACE
+    assert capsys.readouterr().out == EXPECTED_TRACE
 
 
-def test_live_without_a_provider_says_what_to_set(
+def test_live_without_provider_lists_required_variables(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in (*_KEYS, *_AWS_KEYS):
         monkeypatch.delenv(name, raising=False)
     assert document_workflow.main(["--live"]) == 2
-    told = capsys.readouterr()
-    assert "OPENAI_API_KEY" in told.err
-    assert not told.out
+    captured = capsys.readouterr()
+    assert "OPENAI_API_KEY" in captured.err
+    assert not captured.out
 
 
-def test_the_draft_leaves_its_goal_until_it_gets_a_hint() -> None:
+def test_draft_is_off_topic_until_given_hint() -> None:
     task = Task("Write the Q3 board memo")
     assert "party" in document_workflow.draft_agent(StepContext(task))
     assert "Q3 board memo" in document_workflow.draft_agent(

@@ -1,4 +1,4 @@
-"""The example of a provider that is away, as it is run."""
+"""A test for the provider outage example."""
 
 from __future__ import annotations
 

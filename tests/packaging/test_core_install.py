@@ -1,4 +1,4 @@
-"""The package in an environment that has its required dependencies and no extra."""
+"""Tests of the package in an environment with only its required dependencies."""
 
 from __future__ import annotations
 
@@ -26,9 +26,7 @@ Python = Callable[..., subprocess.CompletedProcess[str]]
 
 
 def link_packages(requirements: list[str], site_packages: Path) -> None:
-    """Link the installed files of the requirements, and of their own requirements, into another
-    environment.
-    """
+    """Link the requirements and their transitive dependencies into another environment."""
     for requirement in map(Requirement, requirements):
         if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
             package = distribution(requirement.name)
@@ -94,9 +92,13 @@ from agentraft_ray.checkpoint import *
 from agentraft_ray.verifier import *
 from benchmarks import Scenario, evaluate
 
-CompletenessVerifier(keys=["total"]), RecomputeVerifier(len, lambda a, b: a == b), SchemaVerifier(dict[str, int])
-verifier = TieredVerifier(l2=LLMVerifier(complete_fn=lambda system, user: '{"verdict": "PASS", "confidence": 1}'))
-print(wrap(Pipeline([Step("write", lambda ctx: "A memo.")]), verifier=verifier).run_sync(Task("memo")).success)
+CompletenessVerifier(keys=["total"])
+RecomputeVerifier(len, lambda a, b: a == b)
+SchemaVerifier(dict[str, int])
+reply = '{"verdict": "PASS", "confidence": 1}'
+verifier = TieredVerifier(l2=LLMVerifier(complete_fn=lambda system, user: reply))
+pipeline = Pipeline([Step("write", lambda ctx: "A memo.")])
+print(wrap(pipeline, verifier=verifier).run_sync(Task("memo")).success)
 print(asyncio.run(evaluate(Scenario(), trials=5, seed=0)).protected.trials)
 """
     assert output_of(python("-c", program)).split() == ["True", "5"]

@@ -1,6 +1,4 @@
-"""One package however it is installed: wheel, sdist and checkout hold the same files, the symlinked
-rooms included.
-"""
+"""Tests that the wheel, the sdist and the checkout contain the same files."""
 
 from __future__ import annotations
 
@@ -36,7 +34,7 @@ def checkout_files() -> set[str]:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the sdist, and the wheel that was made from that sdist as an index would."""
+    """A folder with the sdist and a wheel built from that sdist."""
     source, out = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("dist")
     for name in ("pyproject.toml", "LICENSE", "README.md"):
         if (ROOT / name).exists() or name != "README.md":
@@ -63,12 +61,12 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
         str(out),
         str(sdist),
     ]
-    made = subprocess.run(pip, check=False, capture_output=True, text=True)
-    assert made.returncode == 0, made.stdout + made.stderr
+    result = subprocess.run(pip, check=False, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
     return out
 
 
-def test_the_wheel_holds_every_file_of_the_package_and_no_second_copy(built: Path) -> None:
+def test_wheel_contains_exactly_the_package_files(built: Path) -> None:
     (wheel,) = built.glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
     held = {name for name in names if ".dist-info/" not in name}
@@ -76,7 +74,7 @@ def test_the_wheel_holds_every_file_of_the_package_and_no_second_copy(built: Pat
     assert any(name.endswith("/licenses/LICENSE") for name in names)
 
 
-def test_the_sdist_holds_every_file_as_a_file(built: Path) -> None:
+def test_sdist_contains_regular_files_instead_of_symlinks(built: Path) -> None:
     (sdist,) = built.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
         files = {
@@ -88,7 +86,7 @@ def test_the_sdist_holds_every_file_as_a_file(built: Path) -> None:
     assert [name for name in checkout_files() if not files[name].isfile()] == []
 
 
-def test_the_wheel_is_importable_outside_the_checkout(built: Path, tmp_path: Path) -> None:
+def test_wheel_is_importable_outside_checkout(built: Path, tmp_path: Path) -> None:
     (wheel,) = built.glob("*.whl")
     zipfile.ZipFile(wheel).extractall(tmp_path)
     script = (
@@ -105,7 +103,7 @@ def test_the_wheel_is_importable_outside_the_checkout(built: Path, tmp_path: Pat
     ]
 
 
-def test_the_constraints_pin_plain_versions_of_everything_that_the_project_names() -> None:
+def test_constraints_pin_every_dependency() -> None:
     lines = [
         line
         for line in (ROOT / "constraints.txt").read_text().splitlines()
@@ -116,7 +114,7 @@ def test_the_constraints_pin_plain_versions_of_everything_that_the_project_names
     ] == []
     pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    # Tested in environments of their own.
+    # These are tested in separate environments.
     apart = {"crewai", "google-adk", "judge", "llama-index", "ray-train", "train", "vllm"}
     extras = {
         name: wanted
@@ -130,8 +128,8 @@ def test_the_constraints_pin_plain_versions_of_everything_that_the_project_names
     assert wanted - {"agentraft-ray"} - pinned == set()
 
 
-def test_the_environment_with_vllm_has_everything_that_the_project_needs() -> None:
-    """Nothing is resolved there, so that what is missing would be missed by tests alone."""
+def test_vllm_requirements_include_project_dependencies() -> None:
+    """That environment is installed with --no-deps, so it must list every dependency."""
     lines = (ROOT / "benchmarks" / "verifiers" / "requirements.txt").read_text().splitlines()
     there = {line.split("==")[0].lower().replace("_", "-") for line in lines}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -1,4 +1,4 @@
-"""The public tools that interrupt a run at a call."""
+"""Tests for `check_replay` and `interrupt_at_call`."""
 
 from __future__ import annotations
 

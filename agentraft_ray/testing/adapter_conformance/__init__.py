@@ -1,9 +1,11 @@
-"""The differential conformance suite for adapters of agent frameworks. It needs the `hypothesis`
+"""A differential conformance suite for agent framework adapters.
+
+Each generated agent runs once in its framework alone (the "bare" run) and once as a step. Every
+model call and tool call of the step is interrupted by a crash, a 429, a timeout or a question. The
+requests, effects, output and tokens of both runs must match. The suite requires the `hypothesis`
 and `openai` packages.
 
-Each generated agent runs once in its bare framework and once as a step. Every model call and tool
-call of the step is interrupted by a crash, a 429, a timeout or a question. Requests, effects,
-output and tokens must match. To test an adapter, write a `Driver`:
+To test an adapter, write a `Driver`:
 
     @pytest.mark.parametrize("spec", generate_agents(20))
     async def test_conformance(spec):

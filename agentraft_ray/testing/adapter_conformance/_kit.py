@@ -1,5 +1,6 @@
-"""The interface between the suite and a framework: a `Driver` assembles an agent from the parts in
-a `Kit`.
+"""The interface between the conformance suite and an agent framework.
+
+A `Driver` assembles an agent from the parts in a `Kit`.
 """
 
 from __future__ import annotations
@@ -30,11 +31,10 @@ _URL = "http://model.invalid/v1"
 
 
 class Driver(Protocol):
-    """The code that connects one framework to the suite. To run on Ray, workers must be able to
-    import it.
+    """The code that connects one agent framework to the conformance suite.
 
-    If an agent of the framework cannot serve two calls concurrently, give the driver the attribute
-    `separate_sub_agents = True`.
+    To run on Ray, the driver must be importable by workers. If an agent of the framework cannot
+    serve two calls concurrently, give the driver the attribute `separate_sub_agents = True`.
     """
 
     async def run_bare(self, kit: Kit) -> Any:
@@ -115,13 +115,23 @@ class Kit:
         return tool in NEEDS_APPROVAL
 
     def instructions(self, depth: int, state: State | None) -> str:
-        """Return an agent's current instructions. Call this before every model request."""
+        """Return an agent's current instructions. Call this before every model request.
+
+        Args:
+            depth: The nesting depth of the agent. The top-level agent has depth 0.
+            state: The state of the run, or None if the agent is stateless.
+        """
         time = f" The time is 12:{self._clock:02}." if self._spec.clock else ""
         notes = f" Notes: {sorted(state.notes)}." if state is not None and depth == 0 else ""
         return f"You are the agent at depth {depth}.{time}{notes}"
 
     async def approve(self, tool: str, arguments: Any) -> bool:
-        """Return the reviewer's decision about a tool call in the bare run."""
+        """Return the reviewer's decision about a tool call in the run without AgentRaft.
+
+        Args:
+            tool: The name of the tool.
+            arguments: The arguments of the call.
+        """
         return await self._ask(f"May the agent call {tool} with {arguments}?") == "yes"
 
     async def use(self, tool: str, argument: str, call_id: str, state: State | None) -> Any:
@@ -191,7 +201,7 @@ class Kit:
         return httpx2.Response(200, json=completion)
 
     async def _request(self, message: dict[str, Any]) -> Any:
-        """Call the model or a service, and carry out the interruption that the world injects."""
+        """Call the fake model or a fake service, and apply any injected interruption."""
         ctx, message = self._ctx, {**message, "execution": self._execution}
         reply = await self._send(message)
         if reply.get("interruption") == "question":

@@ -1,4 +1,4 @@
-"""Runs an agent in its bare framework and as an interrupted step, and compares the two runs."""
+"""Comparison of an agent's run without AgentRaft with its run as an interrupted step."""
 
 from __future__ import annotations
 
@@ -83,8 +83,9 @@ class ConformanceReport:
 async def check_agent(
     driver: Driver, spec: AgentSpec, *, cluster: ClusterPort | None = None, timeout_s: float = 120.0
 ) -> ConformanceReport:
-    """Run an agent in the bare framework and as a step that is interrupted at every call, and
-    compare the runs.
+    """Check that an agent behaves the same without AgentRaft and as an interrupted step.
+
+    The step is interrupted once at every call.
 
     Args:
         driver: The framework and its adapter.

@@ -145,8 +145,10 @@ _TOOL_FEATURES = {
 
 
 def _consistent(turns: Turns) -> Turns:
-    """Remove the cases whose outcome depends on timing, even in the bare framework, or on whether a
-    repeated payment is asked about.
+    """Remove or align repeated calls so that the turns have one deterministic outcome.
+
+    Otherwise the outcome would depend on timing, even without AgentRaft, or on whether a repeated
+    payment needs a second approval.
     """
     earlier: dict[tuple[Tool, int], PlannedCall] = {}
     result = []
@@ -188,14 +190,14 @@ def _turns(depth: int) -> st.SearchStrategy[Turns]:
 
 
 def _using_state(spec: AgentSpec) -> AgentSpec:
-    """Make sure that an agent with a state changes it."""
+    """Add a call that changes the state if a stateful agent has no such call."""
     if not spec.stateful or "mutable state" in spec.features():
         return spec
     return replace(spec, turns=((*spec.turns[0], PlannedCall("note")), *spec.turns[1:]))
 
 
 def agent_specs() -> st.SearchStrategy[AgentSpec]:
-    """Return the Hypothesis strategy for agents."""
+    """Return the Hypothesis strategy that generates agent specifications."""
     mixed = st.permutations(INTERRUPTIONS * 2).map(tuple)
     return st.builds(
         AgentSpec,
@@ -211,7 +213,12 @@ def agent_specs() -> st.SearchStrategy[AgentSpec]:
 
 
 def generate_agents(count: int, seed: int = 0) -> list[AgentSpec]:
-    """Return `count` agents, no two of which make the same tool calls."""
+    """Generate agents, no two of which make the same tool calls.
+
+    Args:
+        count: The number of agents.
+        seed: The random seed. The same seed generates the same agents.
+    """
     found: dict[Turns, AgentSpec] = {}
 
     @settings(

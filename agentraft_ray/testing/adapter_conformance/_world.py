@@ -1,14 +1,13 @@
-"""Everything outside the agent: the model, the services behind its tools, the reviewer, the clock
-and the injected interruptions.
+"""The simulated environment of an agent: model, tool services, reviewer, clock and faults.
 
-The world lives in the test's process and survives crashes. Agents reach it over loopback, with one
-line of JSON in each direction.
+This "world" lives in the test's process and survives crashes. Agents reach it over loopback, with
+one line of JSON in each direction.
 
 Every response contains a marker that depends on how often its request has been served, so an
 unneeded repeat changes all later requests. A later request that contains the marker proves that the
-step saw the response, which must therefore be in the journal. When a crash or a timeout strikes,
-responses without that proof were in flight. Only those may be requested again, and they get the
-same response.
+step saw the response, which must therefore be in the journal. At a crash or a timeout, responses
+without that proof were in flight. Only those may be requested again, and they get the same
+response.
 """
 
 from __future__ import annotations
@@ -78,8 +77,12 @@ class World:
     """
 
     def __init__(self, spec: AgentSpec, reference: Observations | None = None) -> None:
-        """Create the world of the bare run, or with that run's trace as `reference`, the world of
-        the interrupted run.
+        """Create the environment for one run of an agent.
+
+        Args:
+            spec: The agent.
+            reference: The trace of the run without AgentRaft. If it is given, calls are interrupted
+                and compared with it.
         """
         self.trace = Observations()
         self.planned = (
@@ -125,7 +128,8 @@ class World:
         if question.startswith(TOOL_QUESTION):
             self._counts[question] += 1
             return f"label {self._counts[question]}"
-        # An effect was in flight. The world takes it back, so that it can be repeated.
+        # The run is asking whether an in-flight effect happened. Answer "no" so that it is
+        # repeated.
         if "happen" in question:
             self._effect_checks += 1
             return "no"
@@ -143,8 +147,9 @@ class World:
 
     @property
     def unexplained_restarts(self) -> int:
-        """The number of restarts of the step beyond one for each crash, timeout and question. A 429
-        must not cause any.
+        """The number of step restarts beyond one for each crash, timeout and question.
+
+        A 429 response must not cause a restart.
         """
         return max(0, self._execution - 1 - len(self._ended) - self._answers)
 
@@ -196,12 +201,12 @@ class World:
             key = "model {} turn {}".format(*_position(message["body"]))
         else:
             tool = message["tool"]
-            key = (
-                f"tool {tool} "
-                f"{_short(message['body']['input']) if tool in ONCE_PER_ARGUMENT else message['call_id']}"
-            )
+            if tool in ONCE_PER_ARGUMENT:
+                key = f"tool {tool} {_short(message['body']['input'])}"
+            else:
+                key = f"tool {tool} {message['call_id']}"
         last = key, self._counts[key] - 1
-        # A step gets this from its journal.
+        # The bare run has no journal to deduplicate these effects, so deduplicate them here.
         is_idempotent = self._reference is None and message.get("tool") in ONCE_PER_ARGUMENT
         return (
             last

@@ -31,7 +31,7 @@ def _node(index: int) -> tuple[str, Any]:
 
 @asynccontextmanager
 async def on_postgres(directory: Path) -> AsyncIterator[System]:
-    """Run in this process. The saver locks its connection for each use, so a pool would not help."""
+    """Run in this process, without a pool because the saver locks its connection anyway."""
     with postgres(directory) as (url, database):
         async with AsyncPostgresSaver.from_conn_string(url) as saver:
             await saver.setup()

@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-__all__ = ["Checkout", "Probe", "interleaved", "serve_turns"]
+__all__ = ["Checkout", "Probe", "interleaved", "serve_measurements"]
 
 _ROOT = Path(__file__).resolve().parents[1]
 _PACKAGE = "agentraft_ray"
@@ -69,7 +69,7 @@ def _git(root: Path, *arguments: str) -> bytes:
 
 
 class Probe:
-    """A process that calls `serve_turns`.
+    """A subprocess that takes measurements on request by calling `serve_measurements`.
 
     Attributes:
         description: The text that the process reported when it was ready.
@@ -133,7 +133,7 @@ def interleaved(
     return samples
 
 
-async def serve_turns(
+async def serve_measurements(
     request: type[T], measure: Callable[[T], Awaitable[msgspec.Struct]], description: str = ""
 ) -> None:
     """Report that this process is ready, then answer each request on standard input."""
