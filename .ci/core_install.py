@@ -1,6 +1,4 @@
-"""Check an environment that contains only the wheel and its required dependencies: its size, and
-the README's first example.
-"""
+"""Check the size of the core install, and run the quickstart's first example on it."""
 
 import compileall
 import re
@@ -13,11 +11,11 @@ from pathlib import Path
 
 MAX_PACKAGES = 20
 MAX_MEGABYTES = 50
-README = Path(__file__).resolve().parents[1] / "README.md"
+QUICKSTART = Path(__file__).resolve().parents[1] / "docs" / "tutorials" / "quickstart.md"
 
 
 def installed_bytes(package: Distribution) -> int:
-    """Return the size of a package's files, including the bytecode that pip writes and uv does not."""
+    """Return the size of a package's files, including their bytecode."""
     files = {Path(str(file.locate())) for file in package.files or ()}
     for source in [file for file in files if file.suffix == ".py"]:
         compileall.compile_file(source, quiet=2)
@@ -40,7 +38,7 @@ def check_size() -> None:
 
 
 def check_first_example() -> None:
-    code = re.findall(r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL)[0]
+    code = re.findall(r"^```python\n(.*?)^```", QUICKSTART.read_text(), re.MULTILINE | re.DOTALL)[0]
     expected = [
         line.rpartition("  # ")[2] for line in code.splitlines() if line.startswith("print(")
     ]
@@ -51,7 +49,7 @@ def check_first_example() -> None:
             [sys.executable, example], cwd=directory, env={}, text=True
         )
     assert printed.splitlines() == expected, printed
-    print("the README's first example prints:", expected)
+    print("the quickstart's first example prints:", expected)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,6 @@
-"""Write cluster/deploy/requirements-*.txt: every package that an image installs, with the digests
-of the files that fit it.
+"""Write cluster/deploy/requirements-*.txt, which pin each image's packages by hash.
 
-`make constraints` calls this. Versions are those of constraints.txt wherever the image's packages
-admit them; vLLM does not always.
+`make constraints` runs this script. Versions follow constraints.txt unless vLLM requires others.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ IMAGES = {
     "cpu": (("all", "ray-serve"), ("x86_64", "aarch64")),
     "gpu": (("all", "ray-serve", "vllm"), ("x86_64",)),
 }
-"""Target of the Dockerfile -> extras that it installs, machines that it is for."""
+"""The extras and CPU architectures of each Dockerfile target."""
 
 
 def compile_with_uv(sources: list[Path], target: Path, machine: str, *options: str) -> None:
@@ -44,11 +42,11 @@ def main() -> None:
     )
     project, build = ROOT / "pyproject.toml", ROOT / "build"
     build.mkdir(exist_ok=True)
-    builder = build / "builder.txt"  # what builds the package's wheel
+    builder = build / "builder.txt"  # the build requirements of the wheel
     builder.write_text("\n".join(tomllib.loads(project.read_text())["build-system"]["requires"]))
     for image, (extras, machines) in IMAGES.items():
         versions, lock = build / f"{image}.txt", build / "pylock.toml"
-        versions.write_text(constraints)  # uv keeps what an earlier output says, where it can
+        versions.write_text(constraints)  # uv prefers the versions in an existing output file
         options = [
             "--no-emit-package=agentraft-ray",
             "--allow-unsafe",

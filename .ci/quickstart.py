@@ -1,6 +1,4 @@
-"""A quickstart on whatever agentraft_ray this interpreter finds; prints where that came from and
-what the run said.
-"""
+"""Run a small pipeline, and print its result and the location of the imported package."""
 
 import agentraft_ray
 import agentraft_ray.actors

@@ -1,5 +1,6 @@
-"""Submitted with `ray job submit --working-dir .`: the driver, a worker and a cluster's actors must
-all find the whole package.
+"""Check that the driver, workers and actors of a Ray job can all import the whole package.
+
+Submit this script with `ray job submit --working-dir .`.
 """
 
 import sys
@@ -20,7 +21,7 @@ def on_worker() -> dict[str, object]:
 
 
 def on_cluster(directory: str) -> list[object]:
-    """Pipelines by path and by value for a few tasks on a cluster of this job; their outputs."""
+    """Run pipelines by import path and by value on a cluster, and return their outputs."""
     from agentraft_ray import Pipeline, Step, Task
     from agentraft_ray.cluster import Cluster
 
@@ -31,7 +32,7 @@ def on_cluster(directory: str) -> list[object]:
                 "tests.ray.pipelines:QUICKSTART", [Task(f"agents {number}") for number in range(5)]
             )
         )
-        with Cluster.auto() as joined:  # the one that runs by now
+        with Cluster.auto() as joined:  # joins the running cluster
             results += joined.map(by_value, [Task("joined")])
     assert all(result.success for result in results), [result.error for result in results]
     return sorted({result.output for result in results})
@@ -44,6 +45,6 @@ if __name__ == "__main__":
     driver, worker = quickstart.main(), ray.get(on_worker.remote(), timeout=120)
     assert driver == worker, (driver, worker)
     print("on a Ray worker:", worker)
-    # Short: the store's unix socket lives in it.
+    # Use a short path, because it contains the store's Unix socket.
     with tempfile.TemporaryDirectory(prefix="job", dir="/tmp") as directory:
         print("on a cluster of this job:", on_cluster(directory))

@@ -1,6 +1,4 @@
-"""Settings for every test: how Hypothesis searches, and what runs when and where. Most fixtures
-live beside the tests that use them.
-"""
+"""Hypothesis profiles, test order and shared fixtures."""
 
 from __future__ import annotations
 
@@ -18,8 +16,7 @@ from hypothesis import HealthCheck, Phase, settings
 
 from tests.s3_server import BUCKET, running_s3
 
-# print_blob: a failing random test prints the line that repeats it. HYPOTHESIS_PROFILE=thorough for
-# a long search by hand.
+# Use HYPOTHESIS_PROFILE=thorough for a long search.
 settings.register_profile(
     "quick",
     deadline=None,
@@ -32,16 +29,15 @@ settings.register_profile(
 )
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 
-# So a shell starts what runs in its background, and all that comes of it.
+# Shells start background jobs with SIGINT ignored, and the tests of Ctrl-C would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# At Ray's 15, its workers get a thirtieth of a core that another test wants too. At 0, they hold up
-# the start of other nodes.
+# At Ray's default of 15, parallel tests starve its workers. At 0, workers delay starting nodes.
 os.environ.setdefault("RAY_worker_niceness", "5")
 
-# Tests that start Ray are the longest: `make test` begins with them, in two of its processes. More
-# at a time would starve all others.
+# Tests that start Ray take longest, so they run first. They use two processes, because more would
+# starve the other tests.
 RAY_GROUPS = {
     "tests/ray/test_programs.py": "own rays",
     "tests/ray/test_ray_data.py": "own rays",
@@ -89,9 +85,7 @@ def s3(s3_server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> str:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """What is imported stays. Each full collection of garbage would walk through all of it, and
-    hold up a test for a second.
-    """
+    """Freeze imported objects, so that a full garbage collection does not stall a test."""
     gc.disable()
     try:
         return (yield)
@@ -104,9 +98,7 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
-    """Processes take turns at each file. In a new checkout the first compiles it and what it
-    imports, and the others find that cached.
-    """
+    """Collect each file in one process at a time, so that it is compiled only once."""
     if not isinstance(collector, pytest.Module) or "PYTEST_XDIST_WORKER" not in os.environ:
         return (yield)
     with collector.path.open() as file:
@@ -119,22 +111,23 @@ def _uses_shared_deployment(item: pytest.Item) -> bool:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """In one process, tests on Ray come last. In several, the tests of a file stay together, so
-    that its fixtures are built once.
-    """
+    """Run Ray tests last in a single process. With xdist, keep each file in one process."""
 
     def ray_group(item: pytest.Item) -> str | None:
         return next(
             (name for start, name in RAY_GROUPS.items() if item.nodeid.startswith(start)), None
         )
 
-    # The deployment that tests share costs CPU while it idles: it starts when the other tests of
-    # its folder are done.
-    places = [place for place, item in enumerate(items) if item.nodeid.startswith("tests/ray/")]
-    for place, item in zip(
-        places, sorted((items[place] for place in places), key=_uses_shared_deployment), strict=True
+    # The shared deployment uses CPU while idle, so its tests come last in their folder.
+    positions = [
+        position for position, item in enumerate(items) if item.nodeid.startswith("tests/ray/")
+    ]
+    for position, item in zip(
+        positions,
+        sorted((items[position] for position in positions), key=_uses_shared_deployment),
+        strict=True,
     ):
-        items[place] = item
+        items[position] = item
     if "PYTEST_XDIST_WORKER" not in os.environ:
         items.sort(key=lambda item: item.get_closest_marker("ray") is not None)
         return
@@ -148,9 +141,7 @@ internal_errors: list[str] = []
 
 @pytest.hookimpl(trylast=True)
 def pytest_internalerror(excrepr: object) -> None:
-    """Repeat the first error after later ones: xdist stumbles over the test of a broken process;
-    logs are read from their end.
-    """
+    """Repeat the first internal error, which xdist's follow-up errors would hide."""
     internal_errors.append(str(excrepr))
     if len(internal_errors) > 1:
         sys.stderr.write(

@@ -125,6 +125,13 @@ def test_constraints_pin_every_dependency() -> None:
         re.split(r"[^A-Za-z0-9-]", one)[0]
         for one in [*project["dependencies"], *(one for extra in extras.values() for one in extra)]
     }
+    groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"].values()
+    wanted |= {
+        re.split(r"[^A-Za-z0-9-]", one)[0]
+        for group in groups
+        for one in group
+        if isinstance(one, str)
+    }
     assert wanted - {"agentraft-ray"} - pinned == set()
 
 
