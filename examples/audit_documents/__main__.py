@@ -1,10 +1,12 @@
-"""The command line of the audit: starts it, shows it, resumes it, and says where the report is."""
+"""The command line of the audit: starts or resumes a run, and prints the report's path."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import io
+import os
+import shlex
 import signal
 import sys
 from collections.abc import AsyncIterator, Coroutine, Sequence
@@ -33,7 +35,7 @@ _PROGRAM = "python -m examples.audit_documents"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The program; the exit code: 0 done, 1 the run failed, 2 wrong usage, 130 interrupted."""
+    """Run the audit and return the exit code: 0 done, 1 failed, 2 bad usage, 130 interrupted."""
     options = _parser().parse_args(arguments)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a terminal without ✓ shows ? instead
@@ -52,7 +54,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"audit_documents: {reason}", file=sys.stderr)
         return USAGE
     except FingerprintMismatch as reason:
-        print(f"audit_documents: {reason}; or start over with --fresh", file=sys.stderr)
+        print(f"audit_documents: {reason} To start over, use --fresh.", file=sys.stderr)
         return FAILED
     except AgentRaftError as reason:
         print(f"audit_documents: {reason}", file=sys.stderr)
@@ -63,25 +65,25 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog=_PROGRAM,
         description=(
-            "Reads text documents, compares them with each other and writes a report in which "
-            "every figure is counted twice and every quotation is looked up in its source. "
-            "Interrupt it and run it again: it resumes where it was."
+            "Read text documents, compare them, and write a report whose numbers and quotations "
+            "are verified against their sources. If you interrupt the command, run it again to "
+            "resume."
         ),
     )
     parser.add_argument(
         "directory",
         nargs="?",
-        help="the documents (default: this project's docs and the installed packages' papers)",
+        help="the documents (default: this project's docs and those of the installed packages)",
     )
     parser.add_argument(
         "--out",
         metavar="DIR",
-        help="where report.md goes (default: a folder in .agentraft/reports)",
+        help="the folder for report.md (default: a folder in .agentraft/reports)",
     )
     parser.add_argument(
         "--in-process",
         action="store_true",
-        help="run in this process, without a Ray cluster of its own",
+        help="run in this process, without Ray",
     )
     parser.add_argument(
         "--store",
@@ -91,13 +93,13 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--fresh",
         action="store_true",
-        help="audit again, even if these very documents were audited before",
+        help="audit again, even if the same documents were audited before",
     )
     return parser
 
 
 async def _audit(audit: Audit, options: argparse.Namespace) -> int:
-    """Find the run that these documents had before, if any; start, resume or show it."""
+    """Start a run for these documents, or resume or show their earlier run."""
     progress = Progress(len(audit.pipeline))
     async with _coordinator(audit, options, progress) as coordinator:
         audit, before = await _latest(coordinator, audit, fresh=options.fresh)
@@ -109,8 +111,8 @@ async def _audit(audit: Audit, options: argparse.Namespace) -> int:
             flush=True,
         )
         if before is not None and before.success:
-            print("the very same documents were audited before; --fresh audits them again")
-            return _show(before, audit)
+            print("These documents were audited before. Use --fresh to audit them again.")
+            return _show(before, audit, options)
         if before is not None:
             progress.committed = before.verified_count
             print(
@@ -119,17 +121,20 @@ async def _audit(audit: Audit, options: argparse.Namespace) -> int:
             )
         result = await _until_interrupted(coordinator.run(audit.task), progress)
         if result is None:
-            print("interrupted; the same command resumes from the last checkpoint", file=sys.stderr)
+            print(
+                "Interrupted. Run the same command to resume from the last checkpoint.",
+                file=sys.stderr,
+            )
             return INTERRUPTED
         print(ending(result))
-        return _show(result, audit)
+        return _show(result, audit, options)
 
 
 @asynccontextmanager
 async def _coordinator(
     audit: Audit, options: argparse.Namespace, progress: Progress
 ) -> AsyncIterator[Coordinator]:
-    """The same pipeline with the same verifier, in one process or on a cluster."""
+    """Open a coordinator for the audit, in this process or on a local cluster."""
     settings: dict[str, Any] = {
         "verifier": audit_verifier(),
         "on_event": progress,
@@ -142,7 +147,7 @@ async def _coordinator(
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray only where it is used
 
     print(
-        "starting a Ray cluster on this machine (some seconds; --in-process does without) ...",
+        "Starting a local Ray cluster (use --in-process to run without Ray) ...",
         flush=True,
     )
     cluster = Cluster.launch(store=options.store, workers=2, log_to_driver=False)
@@ -158,8 +163,9 @@ def _is_in_process(options: argparse.Namespace) -> bool:
 async def _latest(
     coordinator: Coordinator, audit: Audit, *, fresh: bool
 ) -> tuple[Audit, RunResult | None]:
-    """The run to work on and its state: None for a new one. A run that failed stays as it is, the
-    next one starts anew.
+    """Return the run to execute and its current result, which is None for a new run.
+
+    A failed run is left unchanged, and a new run takes its place.
     """
     generation, last = 0, None
     while (found := await _result(coordinator, audit.again(generation).task.id)) is not None:
@@ -181,9 +187,7 @@ async def _result(coordinator: Coordinator, run_id: str) -> RunResult | None:
 async def _until_interrupted(
     work: Coroutine[None, None, RunResult], progress: Progress
 ) -> RunResult | None:
-    """The result, or None when Ctrl-C or a TERM signal came first: what is committed by then stays
-    committed.
-    """
+    """Return the result, or None if Ctrl-C or SIGTERM interrupted the run."""
     running = asyncio.ensure_future(work)
     loop = asyncio.get_running_loop()
     timer = loop.call_later(_SILENCE_S, progress.explain_silence)
@@ -200,11 +204,12 @@ async def _until_interrupted(
         return None
     finally:
         timer.cancel()
+        progress.erase_bar()
         for one in (signal.SIGINT, signal.SIGTERM):
             loop.remove_signal_handler(one)
 
 
-def _show(result: RunResult, audit: Audit) -> int:
+def _show(result: RunResult, audit: Audit, options: argparse.Namespace) -> int:
     if not result.success:
         print(f"audit_documents: {result.error}", file=sys.stderr)
         return FAILED
@@ -216,7 +221,15 @@ def _show(result: RunResult, audit: Audit) -> int:
         # A finished run does not publish again; its log still holds what it published.
         report.publish(str(path.parent), report.render(draft, audit.task.id), audit.task.id)
     print(f"report: {path}")
+    if options.store != "memory":
+        print(f"To inspect the run in a browser: {_monitor_command(options.store)}")
     return OK
+
+
+def _monitor_command(store: str) -> str:
+    """Return the command that opens the monitor. A store's URL may contain a password."""
+    program = shlex.quote(os.path.relpath(Path(sys.executable).with_name("agentraft")))
+    return f"{program} monitor" if store == "embedded" else f"{program} monitor --store URL"
 
 
 if __name__ == "__main__":

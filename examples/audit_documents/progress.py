@@ -1,7 +1,8 @@
-"""What the audit shows while it runs: one line an event."""
+"""The progress display of the audit: one line per event, and a progress bar on a terminal."""
 
 from __future__ import annotations
 
+import sys
 import time
 
 from agentraft_ray import Event, EventType, RunResult, VerificationResult
@@ -9,12 +10,15 @@ from agentraft_ray.errors import CORRECTION_HINTS
 
 __all__ = ["Progress", "ending"]
 
-_REASON_CHARS_MAX = 160
+_MAX_REASON_CHARS = 160
+_BAR_WIDTH = 30
 
 
 class Progress:
-    """An `on_event` hook that prints the trace of a run of `total` steps. `committed`: how many of
-    them are done already.
+    """An `on_event` hook that prints the trace of a run with `total` steps.
+
+    Attributes:
+        committed: The number of steps that are committed so far.
     """
 
     def __init__(self, total: int) -> None:
@@ -23,33 +27,47 @@ class Progress:
         self._started_s = time.monotonic()
         self._silent = True
         self._stopping = False
+        self._bar = ""
 
     def __call__(self, event: Event) -> None:
         self._silent = False
         for line in self.lines(event):
-            print(line, flush=True)
+            self._print(line)
 
     def restart_clock(self) -> None:
-        """Count time from now on."""
+        """Measure the elapsed time from now."""
         self._started_s = time.monotonic()
 
     def announce_stop(self) -> None:
-        """Say that the run ends early, once."""
+        """Report once that the run is being interrupted."""
         if not self._stopping:
-            print("stopping: steps under way are left, what is committed stays", flush=True)
+            self._print("Stopping. Committed steps are kept.")
         self._stopping = True
 
     def explain_silence(self) -> None:
-        """Say why nothing has happened yet, if nothing has."""
+        """Explain the delay if no event has arrived yet."""
         if self._silent:
-            print(
-                "waiting: another process works on this run, or was killed a moment ago and still "
-                "holds it for some seconds",
-                flush=True,
+            self._print(
+                "Waiting for this run's lease. Another process is executing the run, or was "
+                "killed in the last few seconds."
             )
 
+    def erase_bar(self) -> None:
+        """Remove the progress bar, so that other output can follow."""
+        if self._bar:
+            print(f"\r{' ' * len(self._bar)}\r", end="", flush=True)
+            self._bar = ""
+
+    def _print(self, line: str) -> None:
+        self.erase_bar()
+        print(line, flush=True)
+        if sys.stdout.isatty():
+            filled = "#" * (_BAR_WIDTH * self.committed // self._total)
+            self._bar = f"[{filled:-<{_BAR_WIDTH}}] {self.committed}/{self._total} steps"
+            print(self._bar, end="", flush=True)
+
     def lines(self, event: Event) -> list[str]:
-        """The lines for an event; most have one, some none."""
+        """Return the lines to print for an event."""
         match event.type:
             case EventType.STEP_START:
                 return [self._line("▶", event.step_name)]
@@ -84,7 +102,7 @@ class Progress:
 
 
 def ending(result: RunResult) -> str:
-    """The last line of the trace."""
+    """Return the last line of the trace."""
     summary = result.summary()
     mark = "🎉 run_success" if result.success else "✗ run_failed"
     return (
@@ -97,4 +115,4 @@ def _reason(verdict: VerificationResult) -> str:
     reason = (
         (verdict.hint or "").removeprefix(CORRECTION_HINTS.get(verdict.error_type, "")).strip(" ()")
     )
-    return reason if len(reason) <= _REASON_CHARS_MAX else f"{reason[:_REASON_CHARS_MAX]}..."
+    return reason if len(reason) <= _MAX_REASON_CHARS else f"{reason[:_MAX_REASON_CHARS]}..."
