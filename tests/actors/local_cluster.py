@@ -72,7 +72,7 @@ SERVER = "the store's server"
 QUICK = Timings(
     tick_s=0.005,
     others_poll_s=0.05,
-    room_wait_s=0.1,
+    capacity_wait_s=0.1,
     load_wait_s=0.5,
     stall_s=0.3,
     ping_s=0.1,
@@ -580,26 +580,7 @@ class LocalCluster:
         for incarnation in self._graves:
             for store in incarnation.stores:
                 await store.close()
-        await self._cancel_timers()
         asyncio.get_running_loop().set_task_factory(self._task_factory_before)
-
-    async def _cancel_timers(self) -> None:
-        """A timer of a dead actor, such as its lease renewal, would start a task while the loop
-        shuts down. That task never finishes, and the warning about its coroutine fails whichever
-        test collects the garbage.
-        """
-        loop: Any = asyncio.get_running_loop()
-        while True:
-            for timer in (*loop._scheduled, *loop._ready):
-                if (
-                    isinstance(timer, asyncio.TimerHandle)
-                    and timer._context.get(_incarnation) in self._graves
-                ):  # type: ignore[attr-defined]
-                    timer.cancel()
-            tasks = [task for incarnation in self._graves for task in incarnation.tasks]
-            if not tasks:
-                return
-            await asyncio.wait(tasks)
 
     # --- programs ---
 
