@@ -1,4 +1,4 @@
-"""Runs the commands of the guides to verifiers and evaluations, and compares their output with the
+"""Runs the commands of the guides to verifiers, and compares their output with the
 pages.
 """
 
@@ -20,30 +20,28 @@ import pytest
 from agentraft_ray import InMemoryCheckpointStore, Task, wrap
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.client import Client
-from tests.cli.conftest import Said
+from tests.cli.conftest import CommandResult
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-# The shell expands the loops and prints each command. They run in this process, because each new
-# one would take a second to start.
+# The shell expands loops and prints each command. The commands then run in this process, because
+# starting a process for each would take a second.
 _PRINT_COMMANDS = """agentraft() { echo "$(printf '%q ' "$@")"; }\n"""
 
 pytestmark = pytest.mark.server
 
 
-def follow(page: str, run: Callable[[list[str]], Said], directory: Path) -> dict[str, Any]:
-    """Write the page's modules, run its commands and check their output. Return the names that its
-    other Python blocks define.
+def follow(page: str, run: Callable[[list[str]], CommandResult], directory: Path) -> dict[str, Any]:
+    """Write a page's modules, run its commands and check their output.
+
+    Return the names that the page's other Python blocks define.
     """
     names: dict[str, Any] = {}
     output: list[str] = []
     checked = 0
     with EmbeddedServer(directory / ".agentraft"):
         for kind, text in _BLOCK.findall((DOCS / page).read_text()):
-            if kind == "python" and text.startswith("# examples/"):
-                heading, excerpt = text.split("\n", 1)
-                assert excerpt in (DOCS.parent / heading.removeprefix("# ")).read_text()
-            elif kind == "python" and text.startswith("# "):
+            if kind == "python" and text.startswith("# "):
                 (directory / text.split(maxsplit=2)[1]).write_text(text)
             elif kind == "python":
                 exec(compile(text, page, "exec"), names)
@@ -66,19 +64,19 @@ def follow(page: str, run: Callable[[list[str]], Said], directory: Path) -> dict
 
 
 def test_wrong_verdicts_guide(
-    agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    follow("how-to/wrong-verdicts.md", lambda words: agentraft(*words), tmp_path)
+    follow("how-to/wrong-verdicts.md", lambda argv: agentraft(*argv), tmp_path)
 
 
 def test_calibration_guide(
-    agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     names = follow(
         "how-to/calibration.md",
-        lambda words: agentraft(*words, code=3 if "run" in words[:2] else 0),
+        lambda argv: agentraft(*argv, code=3 if "run" in argv[:2] else 0),
         tmp_path,
     )
 
@@ -110,8 +108,8 @@ class _Payments(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-def test_evaluation_tutorial_runs_no_effect(
-    agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_evaluation_example_runs_no_effect(
+    agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("pydantic_ai")
     monkeypatch.chdir(tmp_path)
@@ -120,7 +118,10 @@ def test_evaluation_tutorial_runs_no_effect(
         thread.submit(server.serve_forever, 0.05)
         try:
             monkeypatch.setenv("PAYMENTS_URL", f"http://127.0.0.1:{server.server_port}")
-            follow("tutorials/fault-injection.md", lambda words: agentraft(*words), tmp_path)
+            agentraft(
+                *("eval", "examples.support_eval:after", "--yes", "--fault", "wrong_argument"),
+                *("--tasks", "examples/support_tickets.jsonl", "--max-silent-rate", "0"),
+            )
             assert _Payments.received == []
             agentraft(
                 "run",
@@ -131,4 +132,3 @@ def test_evaluation_tutorial_runs_no_effect(
             assert _Payments.received == [{"order_id": "A-17", "amount": 40}]
         finally:
             server.shutdown()
-    assert "Compared with the baseline" in (tmp_path / "after.html").read_text()

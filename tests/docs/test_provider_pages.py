@@ -1,6 +1,4 @@
-"""The pages about providers say what the code does: packages, variables, default models, faults,
-prices. No model is named elsewhere.
-"""
+"""Checks the provider pages against the code: extras, credentials, models, faults and prices."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ NAMES = {
     "anthropic": "Anthropic",
     "gemini": "Google Gemini",
 }
-TOKENS_IN, TOKENS_OUT = 1_500, 120  # of a verdict about a page of text
+TOKENS_IN, TOKENS_OUT = 1_500, 120  # for a verdict on a one-page output
 _MODEL = re.compile(
     r"\b(?:claude-[a-z0-9]|gpt-[0-9]|gemini-[0-9]|nova-[a-z]|llama-?[0-9]|mistral-[a-z])",
     re.IGNORECASE,
@@ -32,14 +30,14 @@ _MODEL = re.compile(
 
 
 @pytest.mark.parametrize("provider", sorted(PROVIDERS))
-def test_a_page_names_its_package_its_credentials_and_its_default_model(provider: str) -> None:
+def test_page_names_extra_credentials_and_default_model(provider: str) -> None:
     text = (DOCS / f"{provider}.md").read_text()
     known = PROVIDERS[provider]
     assert f"pip install 'agentraft-ray[{known.extra}]'" in text
     assert f"LLMVerifier.{provider}()" in text
     assert f"The default model is `{DEFAULT_MODELS[provider]}`" in text
     assert {name for names in known.credentials for name in names if name not in text} <= {
-        # said in words: "web identity, container or instance roles"
+        # The page describes these as web identity and container roles.
         "AWS_WEB_IDENTITY_TOKEN_FILE",
         "AWS_ROLE_ARN",
         "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
@@ -50,45 +48,48 @@ def test_a_page_names_its_package_its_credentials_and_its_default_model(provider
 
 
 def prices_table() -> str:
-    """The table of docs/how-to/providers/index.md, from the table of models and the list prices."""
+    """Return the table of prices for docs/how-to/providers/index.md."""
     lines = [
-        "| default model | dollars per million tokens, in / out | a thousand such verdicts |",
+        "| Default model | USD per million tokens, input / output | USD per 1,000 verdicts |",
         "|---|---|---|",
     ]
     for provider, model in DEFAULT_MODELS.items():
         price_in, price_out = (
             usd_of(ModelUsage(provider, model, *tokens)) for tokens in ((1_000, 0), (0, 1_000))
         )
-        whole = usd_of(ModelUsage(provider, model, TOKENS_IN, TOKENS_OUT))
+        verdict_usd = usd_of(ModelUsage(provider, model, TOKENS_IN, TOKENS_OUT))
         assert price_in is not None
         assert price_out is not None
-        assert whole is not None
+        assert verdict_usd is not None
         lines.append(
             f"| {NAMES[provider]}: `{model}` | {1_000 * price_in:.2f} / {1_000 * price_out:.2f} | "
-            f"{1_000 * whole:.2f} |"
+            f"{1_000 * verdict_usd:.2f} |"
         )
     return "\n".join(lines)
 
 
-def test_the_overview_has_the_default_models_with_their_prices() -> None:
+def test_overview_lists_default_models_and_prices() -> None:
     pytest.importorskip("genai_prices")
-    assert prices_table() in (DOCS / "index.md").read_text(), f"put this there:\n{prices_table()}"
+    assert prices_table() in (DOCS / "index.md").read_text(), f"Use this table:\n{prices_table()}"
 
 
-def test_the_overview_has_every_kind_of_fault_and_the_limits_as_they_are() -> None:
-    text = (DOCS / "index.md").read_text()
+def test_overview_lists_faults_and_limits() -> None:
+    text = " ".join((DOCS / "index.md").read_text().split())
     assert {kind.value for kind in FaultKind} - set(re.findall(r"`([a-z_]+)`", text)) == set()
     limits = ProviderLimits()
-    assert f"{limits.max_connections} at a time (`ProviderLimits.max_connections`)" in text
     assert (
-        f"opens after {limits.failure_threshold} failures in a row ({limits.cooldown_s:g} s)"
+        f"{limits.max_connections} connections to each model (`ProviderLimits.max_connections`)"
+        in text
+    )
+    assert (
+        f"opens for {limits.cooldown_s:g} s after {limits.failure_threshold} consecutive failures"
         in text
     )
     assert f"a rate limit is {RATE_LIMIT_PAUSE_S:g} s" in text
-    assert f"quota {QUOTA_PAUSE_S / 60:g} minutes" in text
+    assert f"quota is {QUOTA_PAUSE_S / 60:g} minutes" in text
 
 
-def test_no_model_is_named_in_the_code_but_in_the_one_table() -> None:
+def test_model_names_appear_only_in_model_table() -> None:
     table = ROOT / "agentraft_ray" / "_providers" / "models.py"
     code = [
         file
@@ -99,11 +100,11 @@ def test_no_model_is_named_in_the_code_but_in_the_one_table() -> None:
         f"{file.relative_to(ROOT)}: {line.strip()}"
         for file in code
         if file != table
-        for line in _named_in(file)
+        for line in _lines_with_model_names(file)
     }
     assert found == set()
-    assert _named_in(table)
+    assert _lines_with_model_names(table)
 
 
-def _named_in(file: Path) -> list[str]:
+def _lines_with_model_names(file: Path) -> list[str]:
     return [line for line in file.read_text().splitlines() if _MODEL.search(line)]

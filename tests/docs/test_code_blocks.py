@@ -1,0 +1,191 @@
+"""Runs the code in the documentation, and checks the blocks that cannot run against the real API.
+
+`tests/docs/pages.py` describes the conventions that the pages follow.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import contextlib
+import doctest
+import importlib
+import inspect
+import pkgutil
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+
+from agentraft_ray._cli.main import cli
+from agentraft_ray._training.__main__ import _parser as verifier_parser
+from tests.docs.pages import DOCS, ENVIRONMENT, PAGES, ROOT, blocks_of, follow_tutorial, page_id
+
+DOCTEST_MODULES = sorted(
+    ".".join(file.relative_to(ROOT).with_suffix("").parts)
+    for file in (ROOT / "agentraft_ray").rglob("*.py")
+    if re.search(r"^ *>>> ", file.read_text(), re.MULTILINE)
+)
+
+
+def program_of(page: Path) -> str:
+    """Return the page's runnable Python blocks that are not files, as one program."""
+    return "\n\n".join(
+        block.code
+        for block in blocks_of(page)
+        if block.language == "python" and not block.skip_reason and not block.file_name
+    )
+
+
+def expected_output(program: str) -> list[str]:
+    """Return the comments that follow the program's `print` calls, in source order."""
+    lines = program.splitlines()
+    last_lines = sorted(
+        node.end_lineno or node.lineno
+        for node in ast.walk(ast.parse(program))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "print"
+    )
+    return [lines[number - 1].rpartition("  # ")[2] for number in last_lines]
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if program_of(page)], ids=page_id)
+def test_python_blocks_run(page: Path, tmp_path: Path) -> None:
+    for block in blocks_of(page):
+        if block.file_name:
+            (tmp_path / block.file_name).write_text(block.code)
+    program = program_of(page)
+    (tmp_path / "example.py").write_text(program)
+    process = subprocess.run(
+        [sys.executable, "example.py"],
+        cwd=tmp_path,
+        env={**ENVIRONMENT, "PYTHONWARNINGS": "error"},
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert process.returncode == 0, process.stderr
+    assert process.stdout.splitlines() == expected_output(program)
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("page", sorted((DOCS / "tutorials").glob("*.md")), ids=page_id)
+def test_tutorial_commands_run(page: Path, tmp_path: Path) -> None:
+    follow_tutorial(blocks_of(page), tmp_path)
+    assert not (tmp_path / "refunds.txt").exists(), "an evaluation must not run an effect"
+
+
+def test_tutorials_do_not_use_repository_files() -> None:
+    for page in (DOCS / "tutorials").glob("*.md"):
+        for block in blocks_of(page):
+            assert not re.search(r"\b(examples|benchmarks|tests)[./]\w", block.code), page
+
+
+@pytest.mark.parametrize("module", DOCTEST_MODULES)
+def test_docstring_examples_run(module: str) -> None:
+    results = doctest.testmod(
+        importlib.import_module(module), optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
+    )
+    assert results.attempted
+    assert not results.failed
+
+
+def api_errors(code: str) -> Iterator[str]:
+    """Yield the AgentRaft imports, methods and keyword arguments in `code` that do not exist."""
+    nodes = list(ast.walk(ast.parse(code)))
+    names: dict[str, Any] = {}
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and str(node.module).startswith("agentraft_ray"):
+            for alias in node.names:
+                try:
+                    value = pkgutil.resolve_name(f"{node.module}:{alias.name}")
+                except (AttributeError, ImportError):
+                    yield f"{node.module}.{alias.name}"
+                else:
+                    names[alias.asname or alias.name] = value
+    for node in nodes:
+        if not isinstance(node, ast.Call):
+            continue
+        callee = ast.unparse(node.func)
+        name, _, method = callee.partition(".")
+        if name not in names or "." in method:
+            continue
+        try:
+            function = getattr(names[name], method) if method else names[name]
+            keywords = {keyword.arg: None for keyword in node.keywords if keyword.arg}
+            # Some classes that are implemented in C have no signature.
+            with contextlib.suppress(ValueError):
+                inspect.signature(function).bind_partial(**keywords)
+        except (AttributeError, TypeError) as error:
+            yield f"{callee}: {error}"
+
+
+def test_python_blocks_use_the_real_api() -> None:
+    errors = {}
+    for page in PAGES:
+        code = "\n".join(block.code for block in blocks_of(page) if block.language == "python")
+        compile(code, page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+        if found := list(api_errors(code)):
+            errors[page_id(page)] = found
+    assert errors == {}
+
+
+def test_api_check_detects_errors() -> None:
+    code = "from agentraft_ray import Ledger, Task, Pipeline\nTask(name=1)\nPipeline.missing()"
+    assert len(list(api_errors(code))) == 3
+
+
+def commands_of(page: Path) -> Iterator[str]:
+    """Yield the arguments of each `agentraft` command in shell blocks and inline code."""
+    for block in blocks_of(page):
+        if block.language in ("bash", "sh", "console"):
+            script = block.code.replace("\\\n", " ")
+            yield from re.findall(r"^[ $]*agentraft ([^#|&;\n]+)", script, re.MULTILINE)
+    yield from re.findall(r"`agentraft\s([^`#|&;]+)`", page.read_text())
+
+
+def unknown_words(arguments: str) -> list[str]:
+    """Return the subcommands and options in `arguments` that the command line does not have."""
+    words = re.sub(r"\"[^\"]*\"|'[^']*'", "TEXT", arguments).split()
+    context = click.Context(cli)
+    command: click.Command = cli
+    while isinstance(command, click.Group) and words and words[0][0].isalpha():
+        if (subcommand := command.get_command(context, words[0])) is None:
+            return words[:1]
+        command, words = subcommand, words[1:]
+    options = {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
+    if command.name == "verifier" and words and words[0][0].isalpha():
+        [parsers] = [
+            action.choices
+            for action in verifier_parser()._actions
+            if isinstance(action, argparse._SubParsersAction)
+        ]
+        if words[0] not in parsers:
+            return words[:1]
+        options = set(parsers[words[0]]._option_string_actions)
+    used = [word.partition("=")[0] for word in words if re.match(r"--?[a-z]", word)]
+    return [option for option in used if option not in {*options, "--help"}]
+
+
+def test_documented_commands_exist() -> None:
+    errors = [
+        (page_id(page), arguments, unknown)
+        for page in PAGES
+        # Decision records also name commands that were removed.
+        if page.parent.name != "decisions"
+        for arguments in commands_of(page)
+        if (unknown := unknown_words(arguments))
+    ]
+    assert errors == []
+
+
+@pytest.mark.parametrize(
+    "arguments", ["nope", "batch nope", "batch run --nope", "verifier nope", "verifier logs --nope"]
+)
+def test_command_check_detects_errors(arguments: str) -> None:
+    assert unknown_words(arguments) == [arguments.rsplit(maxsplit=1)[-1]]
