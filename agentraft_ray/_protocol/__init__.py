@@ -1,22 +1,23 @@
-"""The protocol: a state machine of one run. No clock, no randomness, no async, no logging, no I/O.
+"""The protocol: the state machine of one run, without clocks, randomness, logging or I/O.
 
-Events go in, records and commands come out. The host appends the records to the run's log, and then
-acts on the commands. To read it:
+Events go in, and records and commands come out. The host appends the records to the run's log and
+then executes the commands. The modules, in reading order:
 
-    plan          what a run has to do: its steps, and the policies that it runs under
-    records       what its log holds
-    state         what the log says: `RunState` is the fold of the records, and refuses those that cannot follow
-    journal       the part of the state that a step replays
-    totals        the part of the state that a batch copies into a row
-    messages      events and commands
-    machine       `RunMachine`, which hosts use
-    transitions   which event leads to which rule, depending on the phase of the attempt
-    dispatch      rules: from a ready step to a worker and back
-    verification  rules: from an output to a commit, a rejection, or a person who decides
-    commands      rules: approve, deny, answer, wake and cancel
-    budget, calls, outage         rules that the others use
-    run, attempt  what the rules work on: the run with all that is under way, and one attempt at a step
-    history, announce             what is remembered of failed attempts; the events for observers
+- `plan`: the steps of a run and its policies.
+- `records`: the entries of the log.
+- `state`: `RunState`, which is the fold of the records and rejects invalid sequences.
+- `journal`, `trace`: the calls that a step replays, and those that its verifier receives.
+- `totals`: the part of the state that a batch copies into a row.
+- `messages`: events and commands.
+- `machine`: `RunMachine`, the interface for hosts.
+- `transitions`: the table that maps an event and an attempt's phase to a rule.
+- `dispatch`: the rules that send a ready step to a worker and handle the reply.
+- `verification`: the rules that commit an output, reject it or pass it to a human.
+- `commands`: the rules for approve, deny, answer, wake and cancel.
+- `budget`, `calls`, `outage`: rules that the other rules share.
+- `run`, `attempt`: the in-memory objects that the rules modify.
+- `history`: the failed attempts of each step.
+- `announce`: the events for observers.
 """
 
 from agentraft_ray._protocol.announce import announcements

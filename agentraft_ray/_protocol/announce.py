@@ -1,5 +1,7 @@
-"""The events of a record, for observers. A pure function of the record and the state after it, so
-that a stream can be replayed from any log position without a gap.
+"""Conversion of log records to events for observers.
+
+The events depend only on the record and the state after it, so an event stream can be replayed from
+any log position without gaps.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ __all__ = ["announcements"]
 
 
 def announcements(state: RunState, record: Record, position: int) -> list[Announce]:
-    """The announcements of `record` at `position`; `state` is the fold up to and including it."""
+    """Return the events for the record at `position`. `state` must already include the record."""
     match record:
         case RunAdmitted():
             return [Announce("run_start", -1, 0, position, 0, at=record.at)]
@@ -119,7 +121,7 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                 )
             ]
         case SuspectCleared():
-            detail = f"accused by {state.plan.name(record.accuser)}"
+            detail = f"blamed by {state.plan.name(record.accuser)}"
             return [
                 Announce(
                     "suspect_cleared",
@@ -204,7 +206,7 @@ def _called(record: CallRecorded, position: int) -> list[Announce]:
 
 
 def _describe_block(check: GuardCheck) -> str:
-    """Name the tool and the rules. Hints are left out, because they may quote arguments."""
+    """Describe a blocked call by its tool and rules, omitting hints that may quote arguments."""
     if check.objections[0].outcome == "refused":
         return f"{check.tool} was refused by a human"
     return (

@@ -1,5 +1,6 @@
-"""The work in progress on a step: lost in a crash, and started again from the log by the next
-owner. Also the votes of its samples.
+"""The in-memory state of an attempt at a step, including the votes of its samples.
+
+This state is lost in a crash. The next owner restarts the attempt from the log.
 """
 
 from __future__ import annotations
@@ -16,47 +17,50 @@ from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.records import Certificate, Payload, Wait
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ASKING", "WAITS_OUTSIDE", "Attempt", "Phase", "RunningEffect", "leader"]
+__all__ = ["EXTERNAL_WAIT_PHASES", "PERMIT_PHASES", "Attempt", "Phase", "RunningEffect", "leader"]
 
 T = TypeVar("T")
 
 
 class Phase(Enum):
-    """What an attempt waits for. The first seven pass by themselves, the last six need something
-    from outside the run.
+    """The phase of an attempt, named after the event that it waits for.
+
+    The first seven phases end automatically. The last six depend on something outside the run.
     """
 
     # Members are singletons; Enum's own hash is slow Python, and phases key the table of
     # transitions.
     __hash__ = object.__hash__
 
-    BACKOFF = "the delay before its retry"
-    PERMIT = "the breaker's answer"
-    PROBE = "leave to try a service that is away"
+    BACKOFF = "the retry delay"
+    PERMIT = "a permit from the breaker"
+    PROBE = "a permit to probe an unavailable service"
     RUNNING = "a worker"
-    JUDGING = "a verifier"
-    FAULTED = "the time to ask the verifier again"
-    RECHECK = "the second verdict about the step that it blames"
-    GATE = "a person's leave to run"
-    APPROVAL = "a person's approval of its output"
-    ANSWER = "answers to its questions, or waiting child runs"
+    VERIFYING = "a verifier"
+    FAULTED = "the delay before retrying the verifier"
+    RECHECK = "a new verdict on the blamed step"
+    GATE = "approval to run"
+    APPROVAL = "approval of the output"
+    ANSWER = "answers to questions, or waiting child runs"
     BREAKER = "an open breaker"
-    AWAY = "a service that is away"
-    BLOCKED = "a verifier that does not answer"
+    OUTAGE = "an unavailable service"
+    BLOCKED = "an unavailable verifier"
 
 
-WAITS_OUTSIDE = frozenset(
-    {Phase.GATE, Phase.APPROVAL, Phase.ANSWER, Phase.BREAKER, Phase.AWAY, Phase.BLOCKED}
+EXTERNAL_WAIT_PHASES = frozenset(
+    {Phase.GATE, Phase.APPROVAL, Phase.ANSWER, Phase.BREAKER, Phase.OUTAGE, Phase.BLOCKED}
 )
-ASKING = frozenset({Phase.PERMIT, Phase.PROBE})
-"""It has asked the breaker, which a run may do while it is parked."""
+PERMIT_PHASES = frozenset({Phase.PERMIT, Phase.PROBE})
+"""The phases that wait for a breaker permit. A waiting run may request one without resuming."""
 
 
 class RunningEffect(msgspec.Struct, gc=False, eq=False):
-    """An effect that the execution `call` has begun and not finished. If that execution ends first,
-    the run waits for it until `due`.
+    """An effect that has started and not finished yet.
 
-    `guarded_path` is its path in the journal if it has a guard, or else None.
+    Attributes:
+        call: The number of the step execution that started the effect.
+        due: The time until which the run waits for the effect if that execution ends first.
+        guarded_path: The effect's journal path if it has a guard, otherwise None.
     """
 
     call: int
@@ -70,9 +74,11 @@ class RunningEffect(msgspec.Struct, gc=False, eq=False):
 class Attempt(msgspec.Struct, gc=False, eq=False):
     """One open attempt at the step that `spec` describes.
 
-    `calls` maps the numbers of its open calls to the purpose of each (sample number, or -1). `due`
-    is when time alone moves it on (None: never). `cost` sums what it used so far. `votes` holds
-    samples by digest.
+    Attributes:
+        calls: The sample number of each open call (-1 if it is not a sample), by call number.
+        due: The time at which the current phase times out, or None for never.
+        votes: The outputs of the samples, grouped by digest.
+        cost: The attempt's total cost so far.
     """
 
     step: int
@@ -83,13 +89,14 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     phase: Phase = Phase.PERMIT
     calls: dict[int, int] = {}
     due: float | None = None
-    losses: dict[int, int] = {}  # of workers, by sample
-    faults: int = 0  # of verifiers, about the present output
+    losses: dict[int, int] = {}  # lost workers, by sample
+    faults: int = 0  # verifier faults for the current output
     samples: int = 0
     votes: dict[bytes, list[bytes]] | None = None
-    spoilt: tuple[str, str] = ("", "")  # message and traceback of the last sample that raised
+    # Message and traceback of the last sample that raised.
+    last_sample_error: tuple[str, str] = ("", "")
     cost: Cost = FREE
-    booked: Cost = FREE  # the part of it that is in the log
+    booked: Cost = FREE  # the part of `cost` that is already in the log
     first_samples: dict[bytes, int] = {}  # the first sample that returned each output, by digest
     sample: int = 0  # the sample whose calls are the trace of `payload`
     trace: bytes = b""  # the digest of the trace that the verifier received
@@ -97,23 +104,26 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     certificate: Certificate | None = None
     opinion: str = ""  # the verifier that a second opinion must differ from
     permit: object = None
-    waits_for: Wait | None = None  # outside the run
-    outage: Outage | None = None  # the service that it waits for
-    away_since: float = 0.0
-    probe: object = None  # the permit to try that service for all runs that wait for it
+    waits_for: Wait | None = None  # the external condition that the attempt waits for
+    outage: Outage | None = None  # the unavailable service that the attempt waits for
+    outage_since: float = 0.0
+    probe: object = None  # the permit to probe that service on behalf of all waiting runs
     unmade: int = 0  # calls that found the service unavailable
-    is_probe: bool = False  # it tries whether an open breaker may close
-    parked: bool = False  # it has waited for a verifier: asking again does not wake a parked run
+    is_probe: bool = False  # whether the attempt is the probe of a half-open breaker
+    # Set after waiting for a verifier, so that retrying it does not resume a waiting run.
+    parked: bool = False
     # The sequence number and reply of each call's latest `StepCalled`.
     acknowledged: dict[int, tuple[int, CallAcknowledged]] = {}
-    children: tuple[Wait, ...] = ()  # why its child runs wait, while it is suspended
+    # The reasons why child runs wait while the attempt is suspended.
+    children: tuple[Wait, ...] = ()
     children_due: float | None = None
     is_woken: bool = False  # a wait may have ended while the step was still running
 
 
 def leader(votes: Mapping[T, int]) -> tuple[T | None, int]:
-    """First-to-ahead-by-k: the answer with most votes (the earliest if they tie), and its lead;
-    (None, 0) without a vote.
+    """Return the answer with the most votes and its lead over the runner-up.
+
+    Ties go to the earliest answer. Without votes, return `(None, 0)`.
 
     >>> leader({"a": 1, "b": 3})
     ('b', 2)

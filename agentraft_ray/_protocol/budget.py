@@ -1,6 +1,4 @@
-"""The budget of a run: what is reserved before a dispatch, what a verdict may cost, and the end of
-a run that has used it up.
-"""
+"""Budget rules: reservations, limits for verdicts, and failing a run that is over budget."""
 
 from __future__ import annotations
 
@@ -24,19 +22,20 @@ UNPRICED = (
 def reserve(
     run: Run, step: int, lineage: int, number: int, sample: int
 ) -> tuple[str, float] | None:
-    """Reserve the cost of one execution. Return (resource, limit) if the budget does not allow it."""
+    """Reserve the cost of one execution, or return the (resource, limit) that prevents it."""
     budget = run.policies.budget
     if budget is None:
         return None
-    short = exceeded(run)
-    if short is None:
+    exceeded_limit = exceeded(run)
+    if exceeded_limit is None:
         run.persist(AttemptStarted(step, lineage, number, sample, budget.reserved))
-    return short
+    return exceeded_limit
 
 
 def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
-    """Return (resource, limit) of the first limit that one more execution could exceed, or one more
-    verdict if not `starts`.
+    """Return (resource, limit) for the first limit that one more execution could exceed.
+
+    If `starts` is False, check for one more verdict instead. Return None if the budget allows it.
     """
     budget, state = run.policies.budget, run.state
     if budget is None:
@@ -48,7 +47,7 @@ def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
         charged.tokens + needed.tokens > budget.tokens or charged.tokens >= budget.tokens
     ):
         return "tokens", budget.tokens
-    # An unknown price could be any: it ends what money is left.
+    # An unknown price could be arbitrarily high, so it exhausts the dollar budget.
     usd = float("inf") if charged.usd is None else charged.usd
     if budget.usd is not None and (usd + (needed.usd or 0.0) > budget.usd or usd >= budget.usd):
         return "usd", budget.usd
@@ -58,8 +57,9 @@ def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
 
 
 def allowance(run: Run, attempt: Attempt) -> Allowance | None:
-    """Return the most that a verdict on the attempt's output may cost: the remaining budget plus
-    the attempt's reservation.
+    """Return the most that a verdict on the attempt's output may cost.
+
+    This is the remaining budget plus the attempt's reservation.
     """
     budget = run.policies.budget
     if budget is None or (budget.tokens is None and budget.usd is None):
@@ -83,7 +83,7 @@ def allowance(run: Run, attempt: Attempt) -> Allowance | None:
 
 
 def used_up(run: Run, attempt: Attempt) -> tuple[str, float] | None:
-    """(resource, limit) of what a running step has used up, so that it may call nothing more."""
+    """Return (resource, limit) if a running step has exhausted the budget and must stop calling."""
     budget, left = run.policies.budget, allowance(run, attempt)
     if budget is None or left is None:
         return None
@@ -93,19 +93,21 @@ def used_up(run: Run, attempt: Attempt) -> tuple[str, float] | None:
 
 
 def share(run: Run, attempt: Attempt) -> BudgetSpec | None:
-    """What a run that the attempt begins may use: all that is left now. What several of them use is
-    booked as each ends. When the time of this run is over, it ends them.
+    """Return the budget for a child run of the attempt, which is the whole remaining budget.
+
+    Each child's cost is charged when it ends. Children get no time limit, because the parent
+    cancels them when its own time runs out.
     """
     budget, left = run.policies.budget, allowance(run, attempt) or Allowance()
     return budget and replace(budget, tokens=left.tokens, usd=left.usd, seconds=None)
 
 
 def fail(run: Run, step: int, resource: str, limit: float) -> None:
-    """End the run: its budget of `resource` does not allow `step` to continue."""
+    """Fail the run because its budget for `resource` does not allow `step` to continue."""
     unit = resource.removesuffix("s") if limit == 1 and resource != "usd" else resource
     message = (
         f"step {run.plan.name(step)!r}: the run's budget of {limit} {unit} does not allow the "
-        "next attempt or verdict; try the run again with a larger one"
+        "next attempt or verdict. Retry the run with a larger budget"
     )
     budget = run.policies.budget
     if resource == "usd" and budget is not None and not budget.reserved.usd:

@@ -1,5 +1,6 @@
-"""The rules for the calls of a running step: recording them, running each effect once, and waiting
-for answers and child runs.
+"""Rules for the calls of a running step.
+
+They record calls, make sure that each effect runs once, and wait for answers and child runs.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         entries,
         effects,
         feedback,
-        bool(attempt.away_since),
+        bool(attempt.outage_since),
         questions,
         state.blocks.get(attempt.step, ()),
         children,
@@ -78,33 +79,37 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
 def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     """Record the calls of a running step, and acknowledge them after the append.
 
-    Only the last event of a message may begin something, except that a message may end with the
-    starts of several child runs.
+    Only the last event of a message may start a call, except that a message may end with the starts
+    of several child runs.
     """
     sequence, earlier = attempt.acknowledged.get(event.call.number, (-1, None))
     if earlier is not None and event.sequence <= sequence:  # the message was delivered twice
         run.command(replace(earlier, number=event.number))
         return
-    reply, cost, short = CallAcknowledged(event.number), event.cost, budget.used_up(run, attempt)
+    reply, cost, exceeded_limit = (
+        CallAcknowledged(event.number),
+        event.cost,
+        budget.used_up(run, attempt),
+    )
     children: list[CallAcknowledged] = []
-    for made in event.made:
-        if made.stage == "began":
+    for inner in event.events:
+        if inner.stage == "began":
             # A plain call only checks the budget and reads the trace.
-            if short is not None or made.kind == "call":
+            if exceeded_limit is not None or inner.kind == "call":
                 break
-            known = _already_begun(run, attempt, made, reply) or _held_by_guard(
-                run, attempt, event.call.number, made, reply
+            known = _reply_if_already_started(run, attempt, inner, reply) or _held_by_guard(
+                run, attempt, event.call.number, inner, reply
             )
-            if made.kind == "run":
-                children.append(replace(known or reply, used=run.state.children.get(made.name)))
+            if inner.kind == "run":
+                children.append(replace(known or reply, used=run.state.children.get(inner.name)))
             if known is not None:
                 reply = reply if children else known
                 continue
-        _record_live(run, attempt, event.call.number, made, cost)
+        _record_live(run, attempt, event.call.number, inner, cost)
         cost = FREE
     attempt.cost = attempt.cost + cost
-    if short is not None:
-        budget.fail(run, attempt.step, *short)
+    if exceeded_limit is not None:
+        budget.fail(run, attempt.step, *exceeded_limit)
         reply = replace(reply, is_abandoned=True)
     elif children:
         share = budget.share(run, attempt)
@@ -113,135 +118,134 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
             budget=share,
             earlier=tuple([replace(one, budget=share) for one in children]),
         )
-    elif made.kind == "call" and made.stage == "began":
+    elif inner.kind == "call" and inner.stage == "began":
         reply = replace(
             reply,
             trace=run.state.trace_of(attempt.step, attempt.calls[event.call.number]).positions,
         )
-    if short is None and budget.used_up(run, attempt) is not None:
+    if exceeded_limit is None and budget.used_up(run, attempt) is not None:
         reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)
     run.command(reply)
 
 
-def _record_live(run: Run, attempt: Attempt, call: int, made: InnerCall, cost: Cost) -> None:
+def _record_live(run: Run, attempt: Attempt, call: int, inner: InnerCall, cost: Cost) -> None:
     """Record an event of an open attempt, with the cost since its previous record."""
-    _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, made), cost)
+    _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, inner), cost)
     attempt.cost, attempt.booked = attempt.cost + cost, attempt.booked + cost
-    if made.kind == "effect" and made.stage == "began":
-        path = None if made.check is None else made.path
-        run.running_effects[made.id] = RunningEffect(
+    if inner.kind == "effect" and inner.stage == "began":
+        path = None if inner.check is None else inner.path
+        run.running_effects[inner.id] = RunningEffect(
             call, attempt.step, attempt.lineage, attempt.number, None, path
         )
-    elif attempt.away_since and made.stage == "ended" and made.error is None:
+    elif attempt.outage_since and inner.stage == "ended" and inner.error is None:
         outage.ended(run, attempt)
 
 
-def _already_begun(
-    run: Run, attempt: Attempt, made: InnerCall, reply: CallAcknowledged
+def _reply_if_already_started(
+    run: Run, attempt: Attempt, inner: InnerCall, reply: CallAcknowledged
 ) -> CallAcknowledged | None:
-    """Return the reply for a question or effect that must not begin again, or None if it may begin."""
+    """Return the reply for a question or effect that must not start again, otherwise None."""
     state = run.state
-    if made.kind == "question":
+    if inner.kind == "question":
         journal = state.journals.get(attempt.step)
-        answer = None if journal is None else journal.answers.get(made.id)
+        answer = None if journal is None else journal.answers.get(inner.id)
         return (
             replace(reply, answer=answer)
-            if answer is not None or made.id in state.questions.get(attempt.step, ())
+            if answer is not None or inner.id in state.questions.get(attempt.step, ())
             else None
         )
-    effect = state.effects.get(made.id)
-    is_running = made.id in run.running_effects
-    if effect is None or (effect.position == made.restarts and not is_running):
+    effect = state.effects.get(inner.id)
+    is_running = inner.id in run.running_effects
+    if effect is None or (effect.position == inner.restarts and not is_running):
         return None
     return replace(reply, position=effect.position, is_over=effect.is_over, is_running=is_running)
 
 
 def _held_by_guard(
-    run: Run, attempt: Attempt, call: int, made: InnerCall, reply: CallAcknowledged
+    run: Run, attempt: Attempt, call: int, inner: InnerCall, reply: CallAcknowledged
 ) -> CallAcknowledged | None:
-    """Return the reply for a guarded effect that must wait for another one or lacks verdicts, or
-    None if it may begin.
+    """Return the reply for a guarded effect that cannot start yet, otherwise None.
 
-    An effect does not wait for the guarded effects that enclose it.
+    A guarded effect needs its verdicts, and waits for the step's other guarded effects unless they
+    enclose it.
     """
-    if made.check is None:
+    if inner.check is None:
         return None
     for other in run.running_effects.values():
         path = other.guarded_path
         if (
             other.step == attempt.step
             and path is not None
-            and not (other.call == call and made.path.startswith(path))
+            and not (other.call == call and inner.path.startswith(path))
         ):
             return replace(reply, is_running=True)
-    return None if made.check.allows(made.arguments) else replace(reply, needs_verdicts=True)
+    return None if inner.check.allows(inner.arguments) else replace(reply, needs_verdicts=True)
 
 
-def _confirmed_once(run: Run, made: InnerCall) -> InnerCall:
-    """Let a human's confirmation end an effect only if no other request has ended or restarted that
-    effect since the question.
+def _confirmed_once(run: Run, inner: InnerCall) -> InnerCall:
+    """Downgrade a human's confirmation of an effect to "reused" if it is outdated.
+
+    It is outdated if another request has ended or restarted the effect since the question.
     """
-    if made.stage != "ended" or made.restarts < 0:
-        return made
-    effect = run.state.effects.get(made.id)
+    if inner.stage != "ended" or inner.restarts < 0:
+        return inner
+    effect = run.state.effects.get(inner.id)
     return (
-        made
-        if effect is not None and effect.position == made.restarts
-        else replace(made, stage="reused")
+        inner
+        if effect is not None and effect.position == inner.restarts
+        else replace(inner, stage="reused")
     )
 
 
 def called_late(run: Run, event: StepCalled) -> None:
-    """Record the results of effects that outlived their attempt. All other calls of a closed
-    attempt are ignored.
-    """
-    for made in event.made:
-        effect = run.running_effects.get(made.id)
+    """Record the results of effects that outlived their attempt, and ignore all other calls."""
+    for inner in event.events:
+        effect = run.running_effects.get(inner.id)
         if (
             effect is not None
             and effect.call == event.call.number
-            and made.stage in EFFECT_END_STAGES
+            and inner.stage in EFFECT_END_STAGES
         ):
             _record(
                 run,
                 effect.step,
                 effect.lineage,
                 effect.attempt,
-                replace(made, is_delivered=False),
+                replace(inner, is_delivered=False),
                 FREE,
             )
 
 
-def _record(run: Run, step: int, lineage: int, number: int, made: InnerCall, cost: Cost) -> None:
-    if made.stage in EFFECT_END_STAGES:
-        run.running_effects.pop(made.id, None)
-    output = None if made.data is None else run.stored(run.state.payload_of(made.data))
+def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, cost: Cost) -> None:
+    if inner.stage in EFFECT_END_STAGES:
+        run.running_effects.pop(inner.id, None)
+    output = None if inner.data is None else run.stored(run.state.payload_of(inner.data))
     run.persist(
         CallRecorded(
             step,
             lineage,
             number,
-            made.id,
-            made.kind,
-            made.stage,
-            made.name,
-            made.arguments,
+            inner.id,
+            inner.kind,
+            inner.stage,
+            inner.name,
+            inner.arguments,
             output,
-            made.error,
-            made.verifier,
-            made.seconds,
+            inner.error,
+            inner.verifier,
+            inner.seconds,
             cost,
             run.now,
-            made.question,
-            made.used,
-            made.path,
-            made.is_delivered,
-            made.is_pinned,
-            made.state,
-            made.details and _stored_details(run, made.details),
-            made.is_generated,
-            made.check,
+            inner.question,
+            inner.used,
+            inner.path,
+            inner.is_delivered,
+            inner.is_pinned,
+            inner.state,
+            inner.details and _stored_details(run, inner.details),
+            inner.is_generated,
+            inner.check,
         )
     )
 

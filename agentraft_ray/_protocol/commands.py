@@ -20,8 +20,9 @@ __all__ = ["end_wait", "take_command"]
 
 
 def take_command(run: Run, command: CommandReceived) -> None:
-    """Approve, deny, answer, wake or cancel. A command that does not apply is taken without effect,
-    so that it leaves the inbox.
+    """Apply an approve, deny, answer, wake or cancel command.
+
+    A command that does not apply is recorded as having no effect, so that it leaves the inbox.
     """
     run.taken(command.id)
     attempt = run.attempts.get(command.step)
@@ -49,7 +50,7 @@ def take_command(run: Run, command: CommandReceived) -> None:
 
 
 def _take_answer(run: Run, attempt: Attempt | None, command: CommandReceived) -> None:
-    """The first answer counts."""
+    """Record the answer to an open question. Only the first valid answer counts."""
     question = run.state.questions.get(command.step, {}).get(command.output)
     applied = question is not None and (not question.options or command.note in question.options)
     _take(run, command, applied)
@@ -62,12 +63,13 @@ def _take_wake(run: Run, command: CommandReceived) -> None:
     attempts = [one for one in run.attempts.values() if one.children or one.phase is Phase.RUNNING]
     _take(run, command, bool(attempts))
     for attempt in attempts:
-        if attempt.step in run.attempts:  # resuming an earlier one may have exhausted the budget
+        # Resuming an earlier attempt may have exhausted the budget.
+        if attempt.step in run.attempts:
             dispatch.wake(run, attempt)
 
 
 def end_wait(run: Run, attempt: Attempt) -> None:
-    """A question has timed out, or a child run is due to continue."""
+    """Apply the defaults of timed-out questions, or resume a step whose child run is due."""
     late = [
         (name, one)
         for name, one in run.state.questions.get(attempt.step, {}).items()
@@ -114,7 +116,7 @@ def _is_about(command: CommandReceived, attempt: Attempt) -> bool:
 
 
 def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
-    """May the step run?"""
+    """Apply a decision on whether the step may run."""
     _take(run, command, True)
     if command.kind == "approve":
         run.close(attempt, "released")
@@ -128,14 +130,14 @@ def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
 
 
 def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> None:
-    """Decide about an output that waits for approval."""
+    """Apply a decision on an output that is waiting for approval."""
     _take(run, command, True)
     assert attempt.certificate is not None
     if command.kind == "approve":
         verification.commit(run, attempt, attempt.certificate)
         return
     hint = command.note or "A person refused this output."
-    why = f"{command.by or 'a person'} refused it{_because(command)}"
+    why = f"{command.by or 'a reviewer'} denied the output{_because(command)}"
     by = HUMAN + command.by
     verification.reject(
         run,

@@ -1,6 +1,4 @@
-"""The rules from a ready step to its output: the breaker's permit, the dispatch to a worker, votes
-and failures.
-"""
+"""Rules that take a ready step to its output: breaker permits, dispatch, votes and failures."""
 
 from __future__ import annotations
 
@@ -23,14 +21,13 @@ from agentraft_ray._protocol.records import (
     AttemptFailed,
     Payload,
     Wait,
-    is_for_people,
+    waits_only_for_humans,
 )
 from agentraft_ray._protocol.run import Run
 from agentraft_ray.taxonomy import FREE, FailureCause
 
 __all__ = [
     "answered",
-    "ask_permit",
     "asked",
     "fail_attempt",
     "open_attempt",
@@ -38,22 +35,23 @@ __all__ = [
     "permit_granted",
     "probe_denied",
     "probe_granted",
+    "probe_service",
     "raised",
+    "request_permit",
     "resume_step",
     "returned",
-    "try_service",
     "wake",
     "worker_lost",
 ]
 
-_LAST_ERROR_CHARS_MAX = 2_000
+_MAX_LAST_ERROR_CHARS = 2_000
 
 
-# --- before a worker has it ---
+# --- before dispatch ---
 
 
 def open_attempt(run: Run, step: int) -> None:
-    """Open the next attempt of a ready step, in the phase that the state calls for."""
+    """Open the next attempt of a ready step, in the phase that the run's state requires."""
     state, spec = run.state, run.plan.step(step)
     history = state.history(step)
     attempt = run.attempts[step] = Attempt(
@@ -71,41 +69,45 @@ def open_attempt(run: Run, step: int) -> None:
         attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
     elif state.questions.get(step):
         calls.await_answers(run, attempt)
-    elif not _backs_off(run, attempt, history):
-        ask_permit(run, attempt)
+    elif not _start_backoff(run, attempt, history):
+        request_permit(run, attempt)
 
 
 def _fail_exhausted(run: Run, step: int) -> None:
     history, name = run.state.history(step), run.plan.name(step)
-    last = ": ".join(filter(None, [history.error_type, history.message]))[:_LAST_ERROR_CHARS_MAX]
+    last = ": ".join(filter(None, [history.error_type, history.message]))[:_MAX_LAST_ERROR_CHARS]
     if history.cause == FailureCause.NON_RETRYABLE.value:
         run.fail(
             step,
             "NonRetryableError",
             f"step {name!r} failed with an error that a retry cannot fix: {last}",
-            attempts=history.made,
+            attempts=history.attempts_ended,
         )
         return
-    attempts = "its only attempt" if history.made == 1 else f"{history.made} attempts, the last"
+    attempts = (
+        "its only attempt"
+        if history.attempts_ended == 1
+        else f"{history.attempts_ended} attempts, the last"
+    )
     message = f"step {name!r} failed {attempts} with {last}"
     run.fail(
         step,
         "MaxRetriesExceeded",
         message,
-        attempts=history.made,
+        attempts=history.attempts_ended,
         error_type=history.error_type or None,
     )
 
 
-def _backs_off(run: Run, attempt: Attempt, history: StepHistory) -> bool:
-    """Whether a retry has to wait first."""
+def _start_backoff(run: Run, attempt: Attempt, history: StepHistory) -> bool:
+    """Start the backoff delay of a retry. Return False if no delay remains."""
     tries = history.rejections + history.errors
     if not tries:
         return False
     if history.outage is not None and outage.spread_retry(run, attempt, history, history.outage):
         return True
     delay = min(run.policies.max_delay_s, run.policies.base_delay_s * 2.0 ** min(tries - 1, 62))
-    failed_at = min(history.failed_at, run.now)  # by the clock of an earlier owner, perhaps
+    failed_at = min(history.failed_at, run.now)  # A previous owner's clock may have been ahead.
     due = failed_at + delay * (0.5 + 0.5 * run.jitter(attempt)) if delay else 0.0
     if due <= run.now:
         return False
@@ -113,8 +115,8 @@ def _backs_off(run: Run, attempt: Attempt, history: StepHistory) -> bool:
     return True
 
 
-def ask_permit(run: Run, attempt: Attempt) -> None:
-    """Ask the breaker of the step, if there is one; then dispatch."""
+def request_permit(run: Run, attempt: Attempt) -> None:
+    """Request a permit from the step's breaker, or dispatch immediately if there is no breaker."""
     if not run.policies.breaker:
         _dispatch(run, attempt)
         return
@@ -133,9 +135,7 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     run.close_call(attempt, event.call.number)
     if run.policies.on_breaker_open == "fail":
         name = run.plan.name(attempt.step)
-        message = (
-            f"step {name!r}: the breaker {event.scope!r} is open; try again after its cooldown"
-        )
+        message = f"step {name!r}: the breaker {event.scope!r} is open. Retry after its cooldown."
         retry_after_s = max(0.0, event.retry_at - run.now)
         run.fail(
             attempt.step,
@@ -150,13 +150,11 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     attempt.waits_for = Wait("breaker", event.scope)
 
 
-def try_service(run: Run, attempt: Attempt) -> None:
-    """The pause of an unavailable service is over: ask whether this run may try it, or another one
-    does.
-    """
+def probe_service(run: Run, attempt: Attempt) -> None:
+    """Request the permit to probe an unavailable service, which only one run gets at a time."""
     assert attempt.outage is not None
     if not run.policies.breaker:
-        ask_permit(run, attempt)
+        request_permit(run, attempt)
         return
     attempt.phase = Phase.PROBE
     name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
@@ -168,18 +166,18 @@ def try_service(run: Run, attempt: Attempt) -> None:
 def probe_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
     run.close_call(attempt, event.call.number)
     attempt.probe = event.permit
-    ask_permit(run, attempt)
+    request_permit(run, attempt)
 
 
 def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     run.close_call(attempt, event.call.number)
-    if event.is_tried:  # which may take as long as the step does
-        attempt.phase, attempt.due = Phase.AWAY, event.retry_at
+    if event.is_tried:  # Another run's probe may take as long as its step.
+        attempt.phase, attempt.due = Phase.OUTAGE, event.retry_at
     else:
         outage.wait_until(run, attempt, event.retry_at)
 
 
-# --- to a worker ---
+# --- dispatch ---
 
 
 def _dispatch(run: Run, attempt: Attempt) -> None:
@@ -187,14 +185,14 @@ def _dispatch(run: Run, attempt: Attempt) -> None:
     run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
     attempt.outage = None
     if attempt.spec.vote_margin:
-        _begin_vote(run, attempt)
+        _start_vote(run, attempt)
     else:
         _send(run, attempt, 0)
 
 
-def _begin_vote(run: Run, attempt: Attempt) -> None:
+def _start_vote(run: Run, attempt: Attempt) -> None:
     # Samples from before the outage still count.
-    if attempt.votes is not None and attempt.away_since:
+    if attempt.votes is not None and attempt.outage_since:
         _count_votes(run, attempt)
         return
     attempt.votes, attempt.samples = {}, 0
@@ -202,7 +200,7 @@ def _begin_vote(run: Run, attempt: Attempt) -> None:
 
 
 def _draw(run: Run, attempt: Attempt, count: int) -> None:
-    """Send `count` more samples, unless the budget ends the run before."""
+    """Dispatch `count` more samples, unless the budget ends the run first."""
     for _ in range(count):
         if attempt.step in run.attempts:
             _send(run, attempt, attempt.samples)
@@ -210,9 +208,9 @@ def _draw(run: Run, attempt: Attempt, count: int) -> None:
 
 
 def _send(run: Run, attempt: Attempt, sample: int) -> None:
-    short = budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
-    if short is not None:
-        budget.fail(run, attempt.step, *short)
+    exceeded_limit = budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
+    if exceeded_limit is not None:
+        budget.fail(run, attempt.step, *exceeded_limit)
         return
     timeout_s = attempt.spec.timeout_s
     attempt.due = (
@@ -235,27 +233,33 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
     )
 
 
-# --- while a worker has it ---
+# --- while the step runs ---
 
 
 def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
-    """The step has been stopped until people have answered. That is neither a failure nor a
-    separate attempt.
+    """Handle a step that was suspended to wait for answers or child runs.
+
+    A suspension is neither a failure nor a separate attempt.
     """
     sample = run.close_call(attempt, event.call.number)
     run.late = run.late + event.cost
     if run.policies.budget is not None:
-        run.book_late(unmade=((attempt.step, attempt.number, sample),))
+        run.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
     run.release(attempt, "released")
     run.release_probe(attempt, "released")
     name, questions = run.plan.name(attempt.step), run.state.questions.get(attempt.step, {})
     attempt.children = tuple(Wait(one.kind, f"{name}: {one.detail}") for one in event.children)
     attempt.children_due = event.children_due
-    if attempt.is_woken or not (questions or attempt.children):  # the wait has ended meanwhile
+    if attempt.is_woken or not (questions or attempt.children):  # The wait has already ended.
         resume_step(run, attempt)
-    elif run.policies.on_undecided == "fail" and (questions or is_for_people(attempt.children)):
+    elif run.policies.on_undecided == "fail" and (
+        questions or waits_only_for_humans(attempt.children)
+    ):
         first = next(iter(questions.values())).text if questions else event.children[0].detail
-        why = f"step {name!r} asks {first!r:.2000}; no one is asked, because of on_undecided='fail'"
+        why = (
+            f"step {name!r} asks {first!r:.2000}, but on_undecided='fail' does not allow waiting "
+            "for a human"
+        )
         run.fail(attempt.step, "OutputUndecided", why, verifier="")
     else:
         calls.await_answers(run, attempt)
@@ -264,11 +268,11 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
 def resume_step(run: Run, attempt: Attempt) -> None:
     attempt.children, attempt.children_due, attempt.is_woken = (), None, False
     attempt.waits_for = attempt.due = None
-    ask_permit(run, attempt)
+    request_permit(run, attempt)
 
 
 def answered(run: Run, attempt: Attempt) -> None:
-    """Handle an answer or an expired question. The step resumes when its last question is answered."""
+    """Handle an answered or expired question, and resume the step if none remain open."""
     if not run.state.questions.get(attempt.step):
         wake(run, attempt)
     elif attempt.phase is Phase.ANSWER:
@@ -283,17 +287,17 @@ def wake(run: Run, attempt: Attempt) -> None:
         attempt.is_woken = True
 
 
-# --- back from a worker ---
+# --- replies from workers ---
 
 
 def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
     sample = run.close_call(attempt, event.call.number)
     attempt.cost = attempt.cost + event.cost
-    if attempt.away_since or attempt.outage is not None:
+    if attempt.outage_since or attempt.outage is not None:
         outage.ended(run, attempt)
     if attempt.votes is None:
         attempt.payload = run.state.payload_of(event.data)
-        verification.judge(run, attempt)
+        verification.verify(run, attempt)
         return
     answer = digest(event.data)
     attempt.votes.setdefault(answer, []).append(event.data)
@@ -302,7 +306,7 @@ def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
 
 
 def _count_votes(run: Run, attempt: Attempt) -> None:
-    """First-to-ahead-by-k: take the winner, or request as many samples as it still lacks."""
+    """Verify the output that leads the vote by the required margin, or request more samples."""
     spec = attempt.spec
     votes = attempt.votes or {}
     winner, lead = leader({answer: len(samples) for answer, samples in votes.items()})
@@ -313,7 +317,7 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
             Payload(winner, len(output), output),
             attempt.first_samples[winner],
         )
-        verification.judge(run, attempt)
+        verification.verify(run, attempt)
         return
     if attempt.calls:
         return
@@ -324,9 +328,9 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     if wanted > 0:
         _draw(run, attempt, wanted)
         return
-    why, traceback = attempt.spoilt
-    message = f"{attempt.samples} samples, no output was {spec.vote_margin} ahead" + (
-        f"; the last one to fail: {why}" if why else ""
+    why, traceback = attempt.last_sample_error
+    message = f"no output led the vote by {spec.vote_margin} after {attempt.samples} samples" + (
+        f"; last sample error: {why}" if why else ""
     )
     fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
 
@@ -334,19 +338,19 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
 def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
     sample = run.close_call(attempt, event.call.number)
     if event.outage is not None and event.outage.is_harmless:
-        _found_away(run, attempt, sample, event)
+        _on_harmless_outage(run, attempt, sample, event)
         return
     attempt.cost = attempt.cost + event.cost
     if attempt.votes is not None and not event.final:
         if event.cause is FailureCause.TIMED_OUT and run.policies.budget is not None:
-            run.book_late(given_up=((attempt.step, attempt.number, sample),))
+            run.record_late_costs(given_up=((attempt.step, attempt.number, sample),))
         if event.outage is not None:
             outage.note(run, attempt, event)
-        attempt.spoilt = (event.message, event.traceback)
+        attempt.last_sample_error = (event.message, event.traceback)
         _count_votes(run, attempt)  # a malformed sample is discarded, never repaired
         return
     if event.outage is not None:
-        outage.shut(
+        outage.open_breaker(
             run, attempt, event.outage, outage.pause_s(run, attempt, event.outage.retry_after_s)
         )
     fail_attempt(
@@ -361,14 +365,15 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
     )
 
 
-def _found_away(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
-    """A call of the step found a service unavailable, and may be repeated. It counts neither as a
-    retry nor against the budget.
+def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
+    """Handle a repeatable call that failed because a service was unavailable.
+
+    The failure uses no retry and does not count as an attempt in the budget.
     """
     run.late = run.late + event.cost
     calls.forget_causes(run, attempt, event.causes)
     if run.policies.budget is not None:
-        run.book_late(unmade=((attempt.step, attempt.number, sample),))
+        run.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
     attempt.unmade += 1
     outage.note(run, attempt, event)
     if attempt.votes is None:
@@ -384,7 +389,7 @@ def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     }
     losses = attempt.losses[sample] = attempt.losses.get(sample, 0) + 1
     if losses > run.policies.max_worker_losses:
-        message = f"{losses} workers were lost while they ran it"
+        message = f"{losses} workers were lost while running the step"
         fail_attempt(run, attempt, FailureCause.WORKER_LOST, message, False)
         return
     _send(run, attempt, sample)
@@ -400,10 +405,10 @@ def fail_attempt(
     away: Outage | None = None,
     causes: tuple[bytes, ...] = (),
 ) -> None:
-    """End an attempt that has no output. The step is tried again while it has retries."""
+    """Record an attempt that produced no output. The step is retried if it has retries left."""
     # The cost of samples that still run is unknown.
     if attempt.votes is not None and attempt.calls and run.policies.budget is not None:
-        run.book_late(
+        run.record_late_costs(
             given_up=tuple(
                 (attempt.step, attempt.number, sample) for sample in attempt.calls.values()
             )

@@ -1,4 +1,4 @@
-"""The failed attempts of a step, as the state of its run remembers them."""
+"""The history of a step's failed attempts."""
 
 from __future__ import annotations
 
@@ -14,24 +14,28 @@ __all__ = ["StepHistory"]
 
 
 class StepHistory:
-    """What is remembered of a step that did not commit at once.
+    """The history of a step that did not commit on its first attempt.
 
-    `rejections` and `errors` count in the present lineage, `made` all attempts that ended.
-    `attempt` is the number of the attempt that is open or comes next; it never goes back.
-    `rejected` maps (inputs digest, output digest, `Trace.evidence`) to the records that rejected
-    that output, with None as the evidence of a human's rejection; `judge` is who did so last.
-    `outage` = the service that was unavailable when the last attempt failed. `free_since` = when a
-    rejection first cost no retry in this lineage, 0 for never.
-
-    `feedback` is the attempt number and hint of the latest rejection. `cause` is the `FailureCause`
-    of the last attempt, or "".
-
-    `message` and `evidence` say why the last attempt failed, `traceback` where; the latter two go
-    when the step commits.
+    Attributes:
+        attempt: The number of the open or next attempt. It never decreases.
+        attempts_ended: The number of attempts that have ended, in all lineages.
+        rejections: The number of rejections in the current lineage.
+        errors: The number of errors in the current lineage.
+        rejected: The records that rejected an output, keyed by (inputs digest, output digest,
+            `Trace.evidence`). The evidence is None for a human's rejection.
+        rejected_by: The verifier of the latest rejection.
+        outage: The service that was unavailable when the last attempt failed.
+        free_since: The time of the lineage's first rejection that used no retry, or 0.
+        feedback: The attempt number and hint of the latest rejection.
+        cause: The `FailureCause` of the last attempt, or "".
+        message: The reason why the last attempt failed.
+        evidence: The verifier's evidence for the last failure. Cleared when the step commits.
+        traceback: The traceback of the last failure. Cleared when the step commits.
     """
 
     __slots__ = (
         "attempt",
+        "attempts_ended",
         "cause",
         "error_type",
         "errors",
@@ -41,12 +45,11 @@ class StepHistory:
         "final",
         "free_since",
         "hint",
-        "judge",
         "lineage",
-        "made",
         "message",
         "outage",
         "rejected",
+        "rejected_by",
         "rejections",
         "traceback",
     )
@@ -54,14 +57,14 @@ class StepHistory:
     def __init__(self) -> None:
         self.lineage = 0
         self.attempt = 0
-        self.made = 0
+        self.attempts_ended = 0
         self.rejections = 0
         self.errors = 0
         self.final = False
         self.hint: str | None = None
         self.feedback: tuple[int, str] | None = None
         self.cause = ""
-        self.judge = ""
+        self.rejected_by = ""
         self.message = ""
         self.evidence: tuple[str, ...] = ()
         self.traceback = ""
@@ -74,7 +77,7 @@ class StepHistory:
         ] = {}
 
     def start_lineage(self, hint: str | None) -> None:
-        """A rollback closed the open attempts of the step."""
+        """Start a new lineage after a rollback has closed the step's open attempt."""
         self.feedback, self.cause = (self.attempt, hint) if hint else None, ""
         self.lineage += 1
         self.attempt += 1
@@ -84,9 +87,7 @@ class StepHistory:
         self.hint = hint
 
     def add_rejection(self, record: AttemptRejected | RolledBack, trace: Trace) -> None:
-        """Remember that an output was rejected. A human's rejection applies to the output with any
-        trace.
-        """
+        """Record a rejected output. A human's rejection applies regardless of the trace."""
         certificate = record.certificate
         key = (
             certificate.inputs,
@@ -95,9 +96,10 @@ class StepHistory:
         )
         self.rejected[key] = (*self.rejected.get(key, ()), record)
 
-    def start_anew(self) -> None:
-        """The run is tried again after its end: all retries are left, and what was rejected is
-        judged again, since a verifier may have been repaired.
+    def reset_retries(self) -> None:
+        """Reset the retry counters when a failed run is retried.
+
+        Earlier rejections are discarded too, because the verifier may have been fixed.
         """
         self.rejections = self.errors = 0
         self.final = False

@@ -1,9 +1,8 @@
-"""The journal of a step: the recorded outcomes that its next execution replays, and the rules for
-discarding them.
+"""The journal of a step: the recorded outcomes that its next execution replays.
 
 An entry is identified by a path: the path of the enclosing entry or scope, followed by one segment
-of `SEGMENT_BYTES`. The journal is part of the fold of the log. `agentraft_ray._runtime.journal`
-executes and replays the calls.
+of `SEGMENT_BYTES`. The journal is part of the fold of the log. This module also has the rules for
+discarding outcomes. `agentraft_ray._runtime.journal` executes and replays the calls.
 """
 
 from __future__ import annotations
@@ -20,8 +19,9 @@ __all__ = ["SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
 
 SEGMENT_BYTES = 12
 WHOLE_STEP = b""
-"""The path of the step itself. Among the causes of a failure, it makes the retry start after the
-last effect.
+"""The path of the step itself.
+
+If it is among the causes of a failure, the retry starts after the last effect.
 """
 
 
@@ -66,9 +66,7 @@ class Journal:
         return bool(self.outcomes or self.effects or self.answers)
 
     def add(self, record: CallRecorded, position: int, entry: TraceEntry | None) -> None:
-        """Fold in the record at a log position. A later outcome for the same path replaces the
-        earlier one.
-        """
+        """Add the record at a log position, replacing any earlier outcome with the same path."""
         if record.stage == "void":
             self.effects.pop(record.path, None)
         elif record.stage == "waived":
@@ -86,17 +84,13 @@ class Journal:
             self.has_progressed |= record.output is not None and record.error is None
 
     def forget(self, paths: Collection[bytes], position: int) -> None:
-        """Discard the given outcomes, so that the retry that starts at `position` repeats these
-        calls.
-        """
+        """Discard outcomes, so that the retry that starts at `position` repeats those calls."""
         for path in paths:
             self.outcomes.pop(path, None)
         self.retried_at, self.has_progressed = position, False
 
     def rewind(self, position: int) -> None:
-        """Discard everything after the turn that contains the last effect, or everything if there
-        is no effect.
-        """
+        """Discard all outcomes after the turn of the last effect, or all if there is no effect."""
         enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
         ends = [use.position for use in self.effects.values()]
         ends += [outcome.position for path, outcome in self.outcomes.items() if path in enclosing]
@@ -124,8 +118,9 @@ class Journal:
         )
 
     def _is_hidden(self, path: bytes) -> bool:
-        """Return True if an enclosing call has an outcome. A cancelled call may run again, and then
-        needs its completed calls.
+        """Return True if an enclosing call has an outcome, so that `path` is never requested.
+
+        A cancelled call may run again, so the completed calls inside it stay visible.
         """
         outcomes = self.outcomes
         return any(

@@ -1,13 +1,14 @@
-"""One run as a state machine without I/O: feed it events, take what is `Ready`, act on it. It has
-no clock and draws no random numbers.
+"""The state machine of one run. It has no I/O, no clock and no randomness.
 
-    machine.feed(event, now)          # any number of times
-    ready = machine.take_ready()      # None when there is nothing to do
-    machine.wake_at                   # when to feed a Tick at the latest, after each event
-    append ready.records; if that is refused: drop this machine, claim the run, restore it from the log
-    act on ready.commands             # only after the append
+A host drives it in a loop:
 
-While an append is in flight, keep feeding and take nothing.
+1. Call `machine.feed(event, now)` any number of times. Feed a `Tick` by `machine.wake_at`.
+2. Call `machine.take_ready()`, which returns None if there is nothing to do.
+3. Append `ready.records`. If the store rejects the append, discard the machine, claim the run and
+   restore it from the log.
+4. Execute `ready.commands`, but only after the append has succeeded.
+
+While an append is in flight, keep feeding events but do not call `take_ready`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from agentraft_ray._protocol import calls, commands, dispatch, transitions
-from agentraft_ray._protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
+from agentraft_ray._protocol.attempt import EXTERNAL_WAIT_PHASES, PERMIT_PHASES, Phase
 from agentraft_ray._protocol.messages import (
     AnyCommand,
     AnyEvent,
@@ -33,16 +34,17 @@ from agentraft_ray.taxonomy import FREE
 
 __all__ = ["Encrypt", "RunMachine"]
 
-# An append that holds more takes no further event in; the size of a group commit.
-_APPEND_BYTES_MAX = 4 * 1024 * 1024
+# The size of a group commit. Once an append exceeds it, further events go into the next append.
+_MAX_APPEND_BYTES = 4 * 1024 * 1024
 
 
 class RunMachine(Run):
-    """Drives one run on behalf of the owner `state.token`.
+    """The state machine that drives one run on behalf of the owner `state.token`.
 
-    `state` is the fold of a log whose last claim is that token's. `encrypt` makes stored bytes of
-    record bytes; None: they are the same. `listening`: there are observers, so `Announce` commands
-    are needed.
+    Args:
+        state: The fold of a log whose latest claim belongs to that owner.
+        encrypt: Converts record bytes to stored bytes, or None to store them unchanged.
+        listening: Whether the run has observers and therefore needs `Announce` commands.
     """
 
     __slots__ = ("_full", "_head", "_index", "_is_drained", "_is_started")
@@ -51,17 +53,18 @@ class RunMachine(Run):
         self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True
     ) -> None:
         super().__init__(state, encrypt=encrypt, listening=listening)
-        # Where the log is when all that was taken is appended.
+        # The log's length and head hash once every `Ready` taken so far is appended.
         self._index, self._head = state.index, state.head
-        self._full: tuple[Ready, ...] = ()  # appends that are full, before the next one
+        self._full: tuple[Ready, ...] = ()  # full appends that precede the one being built
         self._is_started = False
         self._is_drained = False
 
     # --- events in ---
 
     def start(self, now: float) -> None:
-        """Begin or resume the run. One that was claimed too often without progress is parked
-        instead, until a person resumes it.
+        """Start or resume the run.
+
+        A run that was claimed too often without progress waits for a human to resume it instead.
         """
         self.now = now
         state = self.state
@@ -79,19 +82,18 @@ class RunMachine(Run):
         self._conclude()
 
     def feed(self, event: AnyEvent, now: float) -> None:
-        """Take one event in. A reply to a closed call changes nothing but the late costs.
+        """Process one event. A reply to a closed call only adds its cost.
 
-        Where the clock was set back since the last event, everything that waits for a time is due
-        as much earlier.
+        If the clock has moved backwards since the last event, all deadlines move back equally.
         """
         if now < self.now:
-            self._set_back(now)
+            self._shift_deadlines(now)
         self.now = now
         if self.state.finished is not None or self._is_drained:
-            self._take_late(event)
+            self._handle_late_reply(event)
             return
-        # Between two events, since what follows from one must be appended as a whole.
-        if self._bytes > _APPEND_BYTES_MAX:
+        # Split appends only between events, because one event's records must be atomic.
+        if self._bytes > _MAX_APPEND_BYTES:
             self._full += (self._take_next(),)
         call = getattr(event, "call", None)
         if call is not None:
@@ -102,7 +104,7 @@ class RunMachine(Run):
                 else None
             )
             if attempt is None or rule is None:
-                self._take_late(event)
+                self._handle_late_reply(event)
                 if type(event) is StepCalled and call.token == self.token:
                     calls.called_late(self, event)
             else:
@@ -124,8 +126,7 @@ class RunMachine(Run):
         self._conclude()
 
     def drain(self, now: float, grace_s: float = EFFECT_GRACE_S) -> None:
-        """Release the run: work in progress is cancelled, and the log says that the run waits for a
-        new owner.
+        """Cancel the work in progress, and record that the run is waiting for a new owner.
 
         Effects in flight get `grace_s` seconds to finish first.
         """
@@ -135,7 +136,7 @@ class RunMachine(Run):
 
     def _release(self) -> None:
         self._is_drained = True
-        self.book_late()
+        self.record_late_costs()
         if self.state.parked is None:
             self.persist(RunParked.on([Wait("drained")], self.now))
 
@@ -148,8 +149,9 @@ class RunMachine(Run):
     # --- records and commands out ---
 
     def take_ready(self) -> Ready | None:
-        """What is to be done next, or None: everything since the last call, unless that is too much
-        for one append.
+        """Return the next records and commands, or None if there are none.
+
+        The result has everything since the last call, unless that is too large for one append.
         """
         if self._full:
             ready, self._full = self._full[0], self._full[1:]
@@ -187,16 +189,16 @@ class RunMachine(Run):
         self._bytes = 0
         return ready
 
-    # --- questions of the host ---
+    # --- queries for the host ---
 
     @property
     def has_ready(self) -> bool:
-        """Whether `take_ready` has something to give."""
+        """Whether `take_ready` would return records or commands."""
         return bool(self._full or self._records or self._commands)
 
     @property
     def wake_at(self) -> float | None:
-        """When a Tick is due at the latest, seconds; None where only events move the run on."""
+        """The time at which the next `Tick` is due, or None if the run only waits for events."""
         earliest = None
         for attempt in self.attempts.values():
             if attempt.due is not None and (earliest is None or attempt.due < earliest):
@@ -217,19 +219,19 @@ class RunMachine(Run):
 
     @property
     def idle(self) -> bool:
-        """No work is in progress: the run has finished, or waits for something outside."""
+        """Whether the run has finished or is only waiting for external conditions."""
         if self.running_effects:
             return False
         return self.state.finished is not None or all(
-            attempt.phase in WAITS_OUTSIDE for attempt in self.attempts.values()
+            attempt.phase in EXTERNAL_WAIT_PHASES for attempt in self.attempts.values()
         )
 
     def waits_for(self, call: Call) -> bool:
-        """Whether the answer to `call` still matters. An abandoned call need not even begin."""
+        """Return True if the reply to `call` is still needed. If not, the call can be skipped."""
         return call.token == self.token and call.number in self._calls
 
     def permits(self) -> list[object]:
-        """Permits of the breaker that are held now; a host that drops the machine gives them back."""
+        """Return the breaker permits that the host must release if it discards the machine."""
         own = [
             permit
             for attempt in self.attempts.values()
@@ -240,9 +242,7 @@ class RunMachine(Run):
     # --- after each event ---
 
     def _open_attempts(self) -> None:
-        """Open an attempt at every ready step that has none. Rules only close attempts, and never
-        start one themselves.
-        """
+        """Open an attempt for each ready step that has none. Rules never open attempts."""
         state, attempts = self.state, self.attempts
         if not self._is_started or self._is_drained or len(attempts) == len(state.ready):
             return
@@ -262,7 +262,7 @@ class RunMachine(Run):
             for name, one in self.running_effects.items()
             if one.due is None or one.due > self.now
         }
-        if self.deferred or transitions.is_over_time(self):
+        if self.deferred or transitions.fail_if_out_of_time(self):
             return
         for attempt in list(self.attempts.values()):
             if (
@@ -274,15 +274,16 @@ class RunMachine(Run):
                 self._open_attempts()
 
     def _take_command(self, command: CommandReceived) -> None:
-        """A run that was parked instead of started (rewound, poisoned) stays so: an answer to its
-        question does not resume it.
+        """Apply a command without resuming a run that was never started.
+
+        A rewound or poisoned run keeps waiting for an operator even if its question is answered.
         """
         if self.deferred or (
             command.kind == "cancel"
             and self.running_effects
             and command.id not in self.state.commands
         ):
-            # It stays in the inbox until then, so a crash cannot lose it.
+            # The command stays in the inbox until then, so a crash cannot lose it.
             self.stop_work(partial(self._take_command, command))
             return
         waits = None if self._is_started else self.state.parked
@@ -290,24 +291,24 @@ class RunMachine(Run):
         if waits is not None and self.state.parked is None and self.state.finished is None:
             self.persist(RunParked.on(waits, self.now))
 
-    def _take_late(self, event: AnyEvent) -> None:
+    def _handle_late_reply(self, event: AnyEvent) -> None:
         self.late = self.late + getattr(event, "cost", FREE)
         permit = getattr(event, "permit", None)
         # A permit that is granted twice must not be released while it is in use.
         if permit is not None and permit not in self.permits():
             self._commands.append(ReleasePermit(permit, "released"))
 
-    def _set_back(self, now: float) -> None:
+    def _shift_deadlines(self, now: float) -> None:
         for attempt in self.attempts.values():
             if attempt.due is not None:
                 attempt.due -= self.now - now
-            attempt.away_since = min(attempt.away_since, now)
+            attempt.outage_since = min(attempt.outage_since, now)
         for effect in self.running_effects.values():
             if effect.due is not None:
                 effect.due -= self.now - now
 
     def _conclude(self) -> None:
-        """Finish the run when every step is committed, and park or resume it as its attempts say."""
+        """Finish the run if all steps are committed, or record that it is waiting or resuming."""
         state = self.state
         if state.finished is not None or self.deferred or self._is_drained:
             return
@@ -315,21 +316,21 @@ class RunMachine(Run):
             self.finish("succeeded", None)
             return
         if self.late is not FREE and (self._records or self.policies.budget is not None):
-            self.book_late()
+            self.record_late_costs()
         if not self.attempts or self.running_effects:
             return
-        is_asking = False
+        is_retrying = False
         for attempt in self.attempts.values():
-            if attempt.phase in WAITS_OUTSIDE:
+            if attempt.phase in EXTERNAL_WAIT_PHASES:
                 continue
             if state.parked is None:
                 return
-            if attempt.phase not in ASKING and not attempt.parked:
+            if attempt.phase not in PERMIT_PHASES and not attempt.parked:
                 self.persist(RunResumed(self.now))
                 return
-            # The breaker, or the verifier again: a parked run does that while it waits.
-            is_asking = True
-        if not is_asking:
+            # A run may retry the breaker or the verifier while it is recorded as waiting.
+            is_retrying = True
+        if not is_retrying:
             self._park()
 
     def _park(self) -> None:
@@ -344,13 +345,13 @@ class RunMachine(Run):
             )
         )
         if self.state.parked != waits:
-            away = [one for one in self.attempts.values() if one.phase is Phase.AWAY]
-            since = min([one.away_since for one in away], default=0.0)
+            in_outage = [one for one in self.attempts.values() if one.phase is Phase.OUTAGE]
+            since = min([one.outage_since for one in in_outage], default=0.0)
             self.persist(
                 RunParked.on(
                     waits,
                     self.now,
                     since,
-                    any(one.outage is not None and one.outage.has_answered for one in away),
+                    any(one.outage is not None and one.outage.has_answered for one in in_outage),
                 )
             )

@@ -1,8 +1,7 @@
-"""The input of a run's machine (events) and its output (commands, `Ready`). Values only.
+"""The events that a run's state machine receives and the commands that it emits.
 
-A reply names the call it answers; a call is (owner token, number), so that a reply to an earlier
-epoch of the run, to an attempt that was closed, or one delivered twice, matches nothing that is
-open.
+Each reply identifies its request by owner token and number. A duplicate reply, or one for an
+earlier epoch or a closed attempt, therefore matches no open request.
 """
 
 from __future__ import annotations
@@ -42,6 +41,7 @@ __all__ = [
     "InnerCall",
     "KnownChild",
     "KnownEffect",
+    "OpenBreaker",
     "PermitDenied",
     "PermitGranted",
     "Ready",
@@ -49,7 +49,6 @@ __all__ = [
     "Replay",
     "ReplayEntry",
     "RunStep",
-    "ShutScope",
     "StepAsked",
     "StepCalled",
     "StepRaised",
@@ -62,18 +61,18 @@ __all__ = [
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Names one request of one epoch of a run."""
+    """The identifier of one request within one epoch of a run."""
 
     token: OwnerToken
     number: int
 
 
 class _Event(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=True, tag_field="is_a"):
-    """The base of all events and commands. They travel between processes as they are."""
+    """The base class of events and commands, which can be serialized between processes."""
 
 
 class StepReturned(_Event, frozen=True):
-    """The step function returned; `data` is its encoded output."""
+    """The event for a step function that returned. `data` is its encoded output."""
 
     call: Call
     data: bytes
@@ -81,10 +80,14 @@ class StepReturned(_Event, frozen=True):
 
 
 class StepRaised(_Event, frozen=True):
-    """The step function raised, or its output cannot be stored. `final` = trying again would end
-    alike. `traceback` as in the log. `outage` = the unavailable service, if that is the reason, and
-    `waited_s` = how long the step has already waited for it. `causes` = the journal paths of the
-    failed calls that caused the exception.
+    """The event for a step function that raised or returned an output that cannot be stored.
+
+    Attributes:
+        final: Whether a retry would fail in the same way.
+        traceback: The traceback, formatted for the log.
+        outage: The unavailable service, if that caused the failure.
+        causes: The journal paths of the failed calls that caused the exception.
+        waited_s: How long the step has already waited for the unavailable service.
     """
 
     call: Call
@@ -99,11 +102,11 @@ class StepRaised(_Event, frozen=True):
 
 
 class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A journal event that a running step reports. The fields are those of `CallRecorded`, with the
-    encoded output in `data`.
+    """A journal event that a running step reports.
 
-    An effect that has begun before may begin again, or be confirmed by a human, only if `restarts`
-    is the log position of its latest record.
+    The fields match those of `CallRecorded`, with the encoded output in `data`. An effect that has
+    started before may restart, or be confirmed by a human, only if `restarts` is the log position
+    of its latest record.
     """
 
     id: bytes
@@ -128,25 +131,26 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StepCalled(_Event, frozen=True):
-    """Journal events of a running step. `CallAcknowledged` with the same `number` follows when they
-    are stored.
+    """A batch of journal events from a running step.
 
-    An execution has one such message in flight at a time and numbers them with `sequence`, so a
-    repeated message counts once. Only the last event of a message may have the stage "began".
+    A `CallAcknowledged` with the same `number` follows once they are stored. An execution has one
+    such message in flight at a time and numbers them with `sequence`, so a duplicate counts once.
+    Only the last event of a message may have the stage "began".
     """
 
     call: Call
     number: int
-    made: tuple[InnerCall, ...]
+    events: tuple[InnerCall, ...]
     cost: Cost = FREE
     sequence: int = 0
 
 
 class StepAsked(_Event, frozen=True):
-    """The step was suspended because it only waits for answers or for child runs.
+    """The event for a step that was suspended to wait for answers or child runs.
 
-    `children` are the reasons why its child runs wait. `children_due` is when one of them continues
-    automatically (Unix time).
+    Attributes:
+        children: The reasons why its child runs are waiting.
+        children_due: The Unix time at which one of the child runs continues automatically.
     """
 
     call: Call
@@ -156,14 +160,15 @@ class StepAsked(_Event, frozen=True):
 
 
 class WorkerLost(_Event, frozen=True):
-    """The worker or verifier was lost; whether it did its work is unknown."""
+    """The event for a lost worker or verifier, which may or may not have completed its work."""
 
     call: Call
 
 
 class VerdictReturned(_Event, frozen=True):
-    """A verdict and its wall time in seconds. `result` is None if a second opinion was requested
-    and no other verifier exists.
+    """A verdict and its wall time in seconds.
+
+    `result` is None if a second opinion was requested and no other verifier exists.
     """
 
     call: Call
@@ -182,8 +187,11 @@ class VerdictReturned(_Event, frozen=True):
 
 
 class PermitGranted(_Event, frozen=True):
-    """The breaker lets this attempt go; `permit` comes back in `ReleasePermit`, unread. `is_probe`
-    = it tries for all others.
+    """The breaker's permission for an attempt to run.
+
+    Attributes:
+        permit: An opaque value that `ReleasePermit` returns to the breaker.
+        is_probe: Whether the attempt is the probe of a half-open breaker.
     """
 
     call: Call
@@ -192,8 +200,11 @@ class PermitGranted(_Event, frozen=True):
 
 
 class PermitDenied(_Event, frozen=True):
-    """The breaker is open until `retry_at` (same clock as all times here). `is_tried` = another
-    attempt is its probe right now.
+    """The reply of an open breaker to a request for a permit.
+
+    Attributes:
+        retry_at: The time until which the breaker stays open, on the machine's clock.
+        is_tried: Whether another attempt is probing the breaker right now.
     """
 
     call: Call
@@ -203,10 +214,10 @@ class PermitDenied(_Event, frozen=True):
 
 
 class CommandReceived(_Event, frozen=True):
-    """A command: approve, deny, answer, wake or cancel. `output` and `lineage` bind an approval to
-    what the approver saw.
+    """An external command: approve, deny, answer, wake or cancel.
 
-    `by_parent` marks the cancellation of a child run whose parent has ended.
+    `output` and `lineage` bind an approval to the output that the reviewer saw. `by_parent` marks
+    the cancellation of a child run whose parent has ended.
     """
 
     id: str
@@ -220,7 +231,7 @@ class CommandReceived(_Event, frozen=True):
 
 
 class Tick(_Event, frozen=True):
-    """Time has passed."""
+    """A timer event that makes the machine check its deadlines."""
 
 
 AnyEvent = (
@@ -238,8 +249,9 @@ AnyEvent = (
 
 
 class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A recorded outcome. `is_inherited` is set if it predates a retry, so that the step may
-    legitimately not request it.
+    """A recorded outcome to replay.
+
+    `is_inherited` is set if the outcome predates a retry, which is free not to request it.
     """
 
     path: bytes
@@ -249,8 +261,9 @@ class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An effect of a step and the position of its latest record. `path` is empty if a rollback or
-    fork removed it from the journal.
+    """An effect of a step and the log position of its latest record.
+
+    `path` is empty if a rollback or fork removed the effect from the journal.
     """
 
     id: bytes
@@ -261,9 +274,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A child run that a step has started, the position of its latest record, and its path if
-    known.
-    """
+    """A child run of a step, with its latest log position and, if known, its journal path."""
 
     id: bytes
     position: int
@@ -295,10 +306,12 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RunStep(_Event, frozen=True):
-    """Run a step function. `fresh_worker` = alone in a new worker, since two have been lost with
-    it.
+    """The command to run a step function.
 
-    `keys_of` is the run whose idempotency keys the step uses, or "" for its own.
+    Attributes:
+        fresh_worker: Whether to run the step alone in a new worker, because two workers were
+            already lost while running it.
+        keys_of: The run whose idempotency keys the step uses, or "" for its own run.
     """
 
     call: Call
@@ -314,12 +327,14 @@ class RunStep(_Event, frozen=True):
 
 
 class Verify(_Event, frozen=True):
-    """Judge an output: the one given, or (a suspect) the one committed at log position `position`.
+    """The command to verify an output.
 
-    `previous` = the verifier that a second opinion must differ from, "" for a first verdict; for a
-    suspect it is the one in the commit's certificate, and where there is no other mechanism the
-    same one judges again. `allowance` = what the verdict may cost under the run's budget, None
-    without one. `trace` holds the log positions of the step's trace.
+    Attributes:
+        output: The output, or None to verify the committed output of a blamed step.
+        position: The log position of that commit, or -1.
+        previous: The verifier that a second opinion must differ from, or "" for a first verdict.
+        allowance: The most that the verdict may cost, or None if the run has no such budget.
+        trace: The log positions of the step's trace.
     """
 
     call: Call
@@ -369,13 +384,13 @@ class CallAcknowledged(_Event, frozen=True):
 
 
 class CancelAttempt(_Event, frozen=True):
-    """This call is no longer needed; stop it if possible."""
+    """The command to stop a call that is no longer needed, if possible."""
 
     call: Call
 
 
 class AcquirePermit(_Event, frozen=True):
-    """Ask the breaker of `scope`."""
+    """The command to request a permit from the breaker of `scope`."""
 
     call: Call
     scope: str
@@ -383,17 +398,20 @@ class AcquirePermit(_Event, frozen=True):
 
 
 class ReleasePermit(_Event, frozen=True):
-    """Report the outcome to the breaker: "success", "failure" (a rejected output), "error" (the
-    code broke) or "released" (no information).
+    """The command to return a permit and report the attempt's outcome to the breaker.
+
+    The outcome is "success", "failure" (the output was rejected), "error" (the step failed) or
+    "released" (no information).
     """
 
     permit: object
     outcome: str
 
 
-class ShutScope(_Event, frozen=True):
-    """Keep the breaker of `scope` open for so long, and then admit one at a time until one has
-    succeeded.
+class OpenBreaker(_Event, frozen=True):
+    """The command to open the breaker of `scope` for `for_s` seconds.
+
+    Afterwards, the breaker allows one probe at a time until a probe succeeds.
     """
 
     scope: str
@@ -401,8 +419,9 @@ class ShutScope(_Event, frozen=True):
 
 
 class CallSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A call in an event, without its arguments and result. `status` is that of a `TracedCall`, or
-    "started" for an effect or child run.
+    """A call as it appears in an event, without its arguments and result.
+
+    `status` is the status of a `TracedCall`, or "started" for an effect or child run.
     """
 
     kind: TraceKind
@@ -411,8 +430,11 @@ class CallSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Announce(_Event, frozen=True):
-    """Something that observers want to know. `position` = log position it derives from, -1 for live
-    only; `n` counts within it.
+    """The command to emit an event to observers.
+
+    Attributes:
+        position: The log position that the event derives from, or -1 if it has no record.
+        n: The event's ordinal among the events of that position.
     """
 
     type: str
@@ -434,19 +456,24 @@ AnyCommand = (
     | CancelAttempt
     | AcquirePermit
     | ReleasePermit
-    | ShutScope
+    | OpenBreaker
     | Announce
 )
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):
-    """What is to be done now: append `records` first, then act on `commands`.
+    """The machine's next output: records to append, and commands to execute afterwards.
 
-    The log must have `index` records and the head hash `head`; it has `new_head` afterwards. If the
-    append is refused, drop the machine and restore it from the log. `blobs` are (digest, data) of
-    outputs that are not in their record, `needs` the digests of blobs that earlier appends wrote.
-    `decided` are the records as values. `committed` is the number of committed steps after the
-    append.
+    If the store rejects the append, discard the machine and restore it from the log.
+
+    Attributes:
+        index: The number of records that the log must have before the append.
+        head: The head hash that the log must have before the append.
+        decided: The records before encoding.
+        new_head: The head hash after the append.
+        blobs: The (digest, data) pairs of outputs that are stored outside their records.
+        needs: The digests of referenced blobs that earlier appends wrote.
+        committed: The number of committed steps after the append.
     """
 
     token: OwnerToken

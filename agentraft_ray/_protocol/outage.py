@@ -1,9 +1,8 @@
-"""A service that a step or a verifier needs is unavailable: how long the run waits for it, and when
-only a person can help.
+"""Rules for waiting when a service that a step or verifier needs is unavailable.
 
-Where nothing can have happened, or repeating does no harm, waiting costs no retries. Otherwise the
-retries are spread over the outage. Runs that wait for the same service share a breaker scope, so
-that one of them tries it for all.
+If the request cannot have had an effect, or is safe to repeat, waiting uses no retries. Otherwise
+the retries are spread over the outage. Runs that wait for the same service share a breaker scope,
+so that only one of them probes it. After a time limit, a run waits for a human to resume it.
 """
 
 from __future__ import annotations
@@ -11,63 +10,65 @@ from __future__ import annotations
 from agentraft_ray._outages import SCOPE, Outage
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
-from agentraft_ray._protocol.messages import ShutScope, StepRaised
+from agentraft_ray._protocol.messages import OpenBreaker, StepRaised
 from agentraft_ray._protocol.records import Wait
 from agentraft_ray._protocol.run import Run
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = [
     "ended",
-    "judge_again_at",
+    "next_verifier_retry_at",
     "note",
+    "open_breaker",
     "pause_s",
     "scope",
-    "shut",
     "spread_retry",
     "wait",
     "wait_until",
 ]
 
-_PAUSE_S_MIN = 1.0
-_PAUSE_S_MAX = 60.0
-# Of the time that it has been unavailable: the end of a short outage is noticed soon, and a long
-# one costs few tries.
+_MIN_PAUSE_S = 1.0
+_MAX_PAUSE_S = 60.0
+# The pause is this fraction of the outage so far. The end of a short outage is then noticed
+# quickly, and a long outage costs few probes.
 _PAUSE_SHARE = 0.25
 _JITTER_SHARE = 0.2
-_JITTER_S_MAX = 10.0
-_UNKNOWN_S_MAX = 60.0  # for a service that has never answered: its address may be mistyped
-# The first, the second, and each further retry of a request that may have gone through.
+_MAX_JITTER_S = 10.0
+# The limit for a service that has never responded, whose address may be mistyped.
+_UNKNOWN_SERVICE_TIMEOUT_S = 60.0
+# The delays before the first, second and later retries of a request that may have succeeded.
 _RETRIES_AFTER_S = (5.0, 30.0, 60.0)
-_DETAIL_CHARS_MAX = 500
+_MAX_DETAIL_CHARS = 500
 
 
 def note(run: Run, attempt: Attempt, event: StepRaised) -> None:
-    """A call of the step has found a service unavailable."""
+    """Record on the attempt that one of its calls found a service unavailable."""
     attempt.outage = event.outage
     if event.waited_s:
-        attempt.away_since = attempt.away_since or run.now - event.waited_s
+        attempt.outage_since = attempt.outage_since or run.now - event.waited_s
     _waits_for(run, attempt, event.message)
 
 
 def wait(run: Run, attempt: Attempt) -> None:
-    """Wait before the service is tried again; without end if it has been unavailable for too long."""
+    """Wait before retrying the service, or wait indefinitely if the outage has lasted too long."""
     assert attempt.outage is not None
-    attempt.away_since = attempt.away_since or run.now
-    # Every run will hit it, so it counts toward opening the step's breaker.
+    attempt.outage_since = attempt.outage_since or run.now
+    # Every run would hit this error, so it counts toward opening the step's breaker.
     if attempt.outage.needs_operator:
         run.release(attempt, "failure")
         run.release_probe(attempt, "released")
-        attempt.phase, attempt.due = Phase.AWAY, None
+        attempt.phase, attempt.due = Phase.OUTAGE, None
         return
     run.release(attempt, "released")
     delay_s = pause_s(run, attempt, attempt.outage.retry_after_s)
-    shut(run, attempt, attempt.outage, delay_s)
+    open_breaker(run, attempt, attempt.outage, delay_s)
     wait_until(run, attempt, run.now + delay_s)
 
 
 def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outage) -> bool:
-    """The request of the last attempt may have succeeded although the service was unavailable: the
-    next attempt waits. False: it has waited.
+    """Delay the retry of a request that may have succeeded despite the outage.
+
+    Return False if the delay has already passed.
     """
     retry = max(0, history.errors - 1)
     delay_s = _with_jitter(run, attempt, _RETRIES_AFTER_S[min(retry, len(_RETRIES_AFTER_S) - 1)])
@@ -75,74 +76,81 @@ def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outag
     due = failed_at + max(delay_s, outage.retry_after_s or 0.0)
     if due <= run.now:
         return False
-    attempt.outage, attempt.away_since = outage, failed_at
+    attempt.outage, attempt.outage_since = outage, failed_at
     _waits_for(run, attempt, history.message)
-    wait_until(run, attempt, due, is_known=True)  # the retries that are left are a limit already
+    wait_until(run, attempt, due, is_known=True)  # The number of retries already limits the wait.
     return True
 
 
 def wait_until(run: Run, attempt: Attempt, due: float, *, is_known: bool = False) -> None:
-    """Wait until `due`, or for a person who resumes the run where that is longer than an outage may
-    take.
-    """
+    """Wait until `due`, or for a human to resume the run if `due` is past the outage timeout."""
     outage, limit_s = attempt.outage, run.policies.outage_timeout_s
     assert outage is not None
     has_answered = is_known or outage.has_answered or run.state.has_answered
     if not has_answered or outage.kind is FaultKind.QUOTA:
-        limit_s = min(limit_s, _UNKNOWN_S_MAX)
-    attempt.phase = Phase.AWAY
-    attempt.due = due if due <= attempt.away_since + limit_s else None
+        limit_s = min(limit_s, _UNKNOWN_SERVICE_TIMEOUT_S)
+    attempt.phase = Phase.OUTAGE
+    attempt.due = due if due <= attempt.outage_since + limit_s else None
 
 
 def ended(run: Run, attempt: Attempt) -> None:
-    """The step returned, so the service is there: all runs that wait for it may continue."""
+    """Report that the service is available again, so that all waiting runs can continue."""
     run.release_probe(attempt, "success")
-    attempt.outage, attempt.away_since = None, 0.0
+    attempt.outage, attempt.outage_since = None, 0.0
 
 
-def shut(run: Run, attempt: Attempt, outage: Outage, for_s: float) -> None:
-    """No run that waits for the service tries it for so long."""
+def open_breaker(run: Run, attempt: Attempt, outage: Outage, for_s: float) -> None:
+    """Open the service's breaker, so that no waiting run probes it for `for_s` seconds."""
     run.release_probe(attempt, "released")
     if run.policies.breaker:
-        run.command(ShutScope(scope(run, attempt.step, outage), for_s))
+        run.command(OpenBreaker(scope(run, attempt.step, outage), for_s))
 
 
 def scope(run: Run, step: int, outage: Outage) -> str:
-    """The breaker scope that is shared by all runs that wait for the same service."""
+    """Return the breaker scope shared by all runs that wait for the same service."""
     return SCOPE + (outage.endpoint or run.plan.scope(step))
 
 
-def pause_s(run: Run, attempt: Attempt, named_s: float | None = None) -> float:
-    """The pause before a service is tried again that is unavailable since `attempt.away_since`: its
-    own one, or one that grows with the outage.
+def pause_s(run: Run, attempt: Attempt, requested_delay_s: float | None = None) -> float:
+    """Return the seconds to wait before retrying an unavailable service.
+
+    The pause grows with the length of the outage, and is at least the delay that the service
+    requested.
     """
-    away_s = run.now - attempt.away_since if attempt.away_since else 0.0
-    own_s = min(_PAUSE_S_MAX, _with_jitter(run, attempt, max(_PAUSE_S_MIN, _PAUSE_SHARE * away_s)))
-    return own_s if named_s is None else max(own_s, _with_jitter(run, attempt, named_s))
+    outage_s = run.now - attempt.outage_since if attempt.outage_since else 0.0
+    own_s = min(
+        _MAX_PAUSE_S, _with_jitter(run, attempt, max(_MIN_PAUSE_S, _PAUSE_SHARE * outage_s))
+    )
+    return (
+        own_s
+        if requested_delay_s is None
+        else max(own_s, _with_jitter(run, attempt, requested_delay_s))
+    )
 
 
-def judge_again_at(run: Run, attempt: Attempt, fault: VerifierFault | None) -> float | None:
-    """When to ask an unreachable verifier again that names no time; None if a person has to act
-    first.
+def next_verifier_retry_at(run: Run, attempt: Attempt, fault: VerifierFault | None) -> float | None:
+    """Return when to retry an unavailable verifier that gave no retry time.
+
+    Return None if a human must act first.
     """
     if fault is None or not fault.is_outage:
         return None
-    attempt.away_since = attempt.away_since or run.now
+    attempt.outage_since = attempt.outage_since or run.now
     due = run.now + pause_s(run, attempt)
     limit_s = (
         run.policies.outage_timeout_s
         if fault.has_answered
-        else min(run.policies.outage_timeout_s, _UNKNOWN_S_MAX)
+        else min(run.policies.outage_timeout_s, _UNKNOWN_SERVICE_TIMEOUT_S)
     )
-    return due if due <= attempt.away_since + limit_s else None
+    return due if due <= attempt.outage_since + limit_s else None
 
 
 def _with_jitter(run: Run, attempt: Attempt, delay_s: float) -> float:
-    return delay_s + run.jitter(attempt) * min(_JITTER_SHARE * delay_s, _JITTER_S_MAX)
+    return delay_s + run.jitter(attempt) * min(_JITTER_SHARE * delay_s, _MAX_JITTER_S)
 
 
 def _waits_for(run: Run, attempt: Attempt, message: str) -> None:
     attempt.waits_for = Wait(
-        "outage", f"{run.plan.name(attempt.step)}: {message}"[:_DETAIL_CHARS_MAX]
+        "outage", f"{run.plan.name(attempt.step)}: {message}"[:_MAX_DETAIL_CHARS]
     )
     run.announce("step_waiting", attempt.step, attempt.number, str(attempt.waits_for))

@@ -1,8 +1,7 @@
-"""The plan of a run: its pipeline as the protocol sees it. Static data and graph questions about
-it; no functions to call.
+"""The plan of a run: a description of its pipeline as static data, with graph queries.
 
-The plan travels in `RunAdmitted`, so that a log can be folded, audited and resumed without the code
-it was made by; its digest is the fingerprint. A repeated block is stored once.
+The plan is stored in `RunAdmitted`, so a log can be folded, audited and resumed without the code
+that produced it. The plan's digest is the pipeline's fingerprint. A repeated block is stored once.
 """
 
 from __future__ import annotations
@@ -26,22 +25,21 @@ __all__ = [
     "PlanSpec",
     "Policies",
     "StepSpec",
-    "essence_of",
     "fingerprint_of",
+    "identifying_part",
     "plan_of",
 ]
 
 _PLAN_FORMAT = b"plan.2"
-# Names come from models too, and `int` refuses other digits, and thousands of them.
+# Step names can come from models, and `int` rejects some Unicode digits and very long numbers.
 _END_OF_REPEAT = re.compile(r"[0-9]{1,18}]")
 
 
 class BudgetSpec(msgspec.Struct, frozen=True):
-    """Limits of one run; None = none. `reserve` = tokens, US dollars and seconds that are reserved
-    for every dispatch.
+    """The limits of one run, where None means unlimited.
 
-    It has the form that it was first stored in, since the first fingerprint of a plan is over its
-    bytes.
+    `reserve` holds the tokens, US dollars and seconds that are reserved for each dispatch. The
+    encoding must not change, because the first version of the plan fingerprint covers its bytes.
     """
 
     attempts: int | None = None
@@ -52,16 +50,18 @@ class BudgetSpec(msgspec.Struct, frozen=True):
 
     @property
     def reserved(self) -> Cost:
-        """`reserve` as a cost."""
+        """The reservation for each dispatch, as a `Cost`."""
         return Cost(*self.reserve)
 
 
 class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One step of the block. `parents` are positions in the block; `goal` is the text that its
-    outputs are judged by.
+    """The description of one step in a plan's block.
 
-    `needs_approval` = "by_output" if a function of the output decides whether a person must approve
-    it; its answer is in the certificate.
+    Attributes:
+        parents: The positions of the step's dependencies in the block.
+        goal: The text that the step's outputs are verified against.
+        needs_approval: "by_output" if a function of the output decides whether a human must approve
+            it. The certificate records the function's result.
     """
 
     name: str
@@ -79,9 +79,10 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     output_schema: str = ""
     may_be_empty: bool = False
 
-    def asks_a_person(self, approval: str) -> bool:
-        """Whether a person must approve an output whose certificate has this `approval`. Where a
-        function decides about that, only its plain no spares the person.
+    def requires_approval(self, approval: str) -> bool:
+        """Return True if a human must approve an output whose certificate has `approval`.
+
+        If a function decides, approval is required unless it explicitly returned False.
         """
         return self.needs_approval is True or (
             self.needs_approval == "by_output" and approval != APPROVAL_NOT_NEEDED
@@ -89,14 +90,17 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What holds for the whole run. Units: seconds. `breaker` = permits are asked for; `verifier` =
-    its identity; `step_verifiers` = what the steps of the block have of their own, "" for none; ()
-    where no step has one.
+    """The settings that apply to a whole run. Durations are in seconds.
 
-    `keep_rejected` = what a verifier rejects stays in the store beside the log, which names its
-    digest alone. `host_times_steps` = the host ends a step at its time-out, counted from its real
-    start. `on_undecided` = what becomes of an output that verifiers cannot settle: "ask" a person,
-    or "fail" the run. `outage_timeout_s` = how long it waits for an unavailable service.
+    Attributes:
+        verifier: The identity of the pipeline's verifier.
+        breaker: Whether attempts need a permit from a circuit breaker.
+        host_times_steps: Whether the host enforces step timeouts, from each step's actual start.
+        keep_rejected: Whether rejected outputs are stored as blobs. The log has only their digests.
+        step_verifiers: The identity of each step's own verifier ("" for none), or () if no step has
+            one.
+        on_undecided: Whether to "ask" a human or "fail" the run when verifiers cannot decide.
+        outage_timeout_s: How long to keep retrying an unavailable service.
     """
 
     verifier: str = ""
@@ -126,10 +130,10 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
-    """The stored form of a plan: a block of steps, how often it is repeated in a chain, and the
-    run's policies.
+    """The stored form of a plan: a block of steps, its number of repeats, and the policies.
 
-    Every admission looks it up twice (`plan_of`, `fingerprint_of`), so its hash is kept.
+    The hash is cached because every submission looks the spec up twice, in `plan_of` and
+    `fingerprint_of`.
     """
 
     name: str
@@ -139,12 +143,15 @@ class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
 
 
 class Plan:
-    """A `PlanSpec` with its graph. Steps are positions from 0 to `size` - 1. Runs of one pipeline
-    share one plan.
+    """A `PlanSpec` with its dependency graph, shared by all runs of a pipeline.
 
-    `fingerprint` = digest over the names, edges, goals, schemas, versions and verifiers of the
-    steps; never over code, nor over how a run waits. `roots` = the steps without parents.
-    `standards` = `goal` and `judged_by` of each step of the block, under this plan's verifier.
+    Steps are identified by their positions, from 0 to `size - 1`.
+
+    Attributes:
+        fingerprint: A digest of the steps' names, edges, goals, schemas, versions and verifiers. It
+            covers neither code nor timing settings.
+        roots: The steps without parents.
+        standards: The goal digest and policy digest of each step in the block.
     """
 
     def __init__(self, spec: PlanSpec) -> None:
@@ -167,12 +174,12 @@ class Plan:
         self._scopes = tuple(f"{spec.name}/{step.name}" for step in spec.block)
         goals = [digest(step.goal.encode()) for step in spec.block]
         self.standards = tuple(
-            zip(goals, self._judged_by_verifier(spec.policies.verifier), strict=True)
+            zip(goals, self._policy_digests(spec.policies.verifier), strict=True)
         )
-        self._judged_before: dict[str, tuple[bytes, ...]] = {}
+        self._policy_digest_cache: dict[str, tuple[bytes, ...]] = {}
 
     def within(self, budget: BudgetSpec) -> Plan:
-        """The same plan under another budget. Its fingerprint is the same."""
+        """Return a copy of the plan with another budget and the same fingerprint."""
         return plan_of(replace(self.spec, policies=replace(self.spec.policies, budget=budget)))
 
     def step(self, index: int) -> StepSpec:
@@ -183,22 +190,24 @@ class Plan:
         return name if self.spec.repeats == 1 else f"{name}[{index // self.width}]"
 
     def index_of(self, name: str) -> int | None:
-        """The position of the step with this name, or None."""
+        """Return the position of the step with this name, or None."""
         return self._index.get(name) if self.spec.repeats == 1 else self._index_of_repeat(name)
 
     def goal(self, index: int) -> bytes:
-        """Digest of the goal that outputs of this step are judged by."""
+        """Return the digest of the goal that the step's outputs are verified against."""
         return self.standards[index % self.width][0]
 
-    def judged_by(self, index: int, verifier: str) -> bytes:
-        """Digest of the policy that its verdicts are made under: verifiers, criticality, output
-        schema. `verifier` = the identity of the pipeline's.
-        """
-        if verifier not in self._judged_before:
-            self._judged_before[verifier] = self._judged_by_verifier(verifier)
-        return self._judged_before[verifier][index % self.width]
+    def policy_digest(self, index: int, verifier: str) -> bytes:
+        """Return the digest of the step's verification policy.
 
-    def _judged_by_verifier(self, verifier: str) -> tuple[bytes, ...]:
+        The policy consists of the verifiers, the criticality and the output schema. `verifier` is
+        the identity of the pipeline's verifier.
+        """
+        if verifier not in self._policy_digest_cache:
+            self._policy_digest_cache[verifier] = self._policy_digests(verifier)
+        return self._policy_digest_cache[verifier][index % self.width]
+
+    def _policy_digests(self, verifier: str) -> tuple[bytes, ...]:
         own = self.policies.step_verifiers or ("",) * self.width
         parts = [
             (verifier, step.criticality, step.output_schema, own[k])
@@ -210,7 +219,7 @@ class Plan:
         )
 
     def scope(self, index: int) -> str:
-        """The breaker's name for this step, the same in all runs and in all repeats of a block."""
+        """Return the step's breaker scope, which all runs and all repeats of a block share."""
         return self._scopes[index % self.width]
 
     def parents(self, index: int) -> tuple[int, ...]:
@@ -224,23 +233,21 @@ class Plan:
         return self._children[index]
 
     def descendants(self, index: int) -> Iterator[int]:
-        """All steps that need `index`, directly or not; without itself."""
+        """Yield every step that depends on `index`, directly or indirectly."""
         if self.is_chain:
             yield from range(index + 1, self.size)
             return
         yield from _reach(index, self._children)
 
     def ancestors(self, index: int) -> Iterator[int]:
-        """All steps that `index` needs, directly or not, nearest first where it is a chain; without
-        itself.
-        """
+        """Yield every step that `index` depends on, directly or indirectly, nearest first."""
         if self.is_chain:
             yield from range(index - 1, -1, -1)
             return
         yield from _reach(index, tuple(step.parents for step in self.spec.block))
 
     def depth_to(self, index: int, ancestor: int) -> int | None:
-        """Edges on the shortest way from `index` back to `ancestor`; None if it is no ancestor."""
+        """Return the length of the shortest path back to `ancestor`, or None if there is none."""
         if self.is_chain:
             return index - ancestor if 0 <= ancestor < index else None
         level, depth, seen = {index}, 0, {index}
@@ -254,21 +261,22 @@ class Plan:
 
     def _index_of_repeat(self, name: str) -> int | None:
         base, bracket, number = name.rpartition("[")
-        place = self._index.get(base)
-        if not bracket or place is None or not _END_OF_REPEAT.fullmatch(number):
+        position_in_block = self._index.get(base)
+        if not bracket or position_in_block is None or not _END_OF_REPEAT.fullmatch(number):
             return None
-        index = int(number[:-1]) * self.width + place
+        index = int(number[:-1]) * self.width + position_in_block
         return index if index < self.size else None
 
 
-def essence_of(spec: PlanSpec) -> PlanSpec:
-    """What makes a pipeline the one that it is: what its steps are, what they need, who judges and
-    approves them. Settings that say how to wait, to retry or to spend do not count: a run has those
-    that it was admitted with.
+def identifying_part(spec: PlanSpec) -> PlanSpec:
+    """Return the part of a plan that identifies its pipeline: steps, edges, verifiers, approvals.
+
+    Timeout, retry and budget settings are reset, because a run keeps the values that it was
+    submitted with.
     """
-    usual = StepSpec("", ())
+    default = StepSpec("", ())
     kept = {
-        "max_retries": usual.max_retries,
+        "max_retries": default.max_retries,
         "max_errors": None,
         "timeout_s": None,
         "may_be_empty": False,
@@ -285,13 +293,13 @@ def essence_of(spec: PlanSpec) -> PlanSpec:
 
 @lru_cache(maxsize=256)
 def fingerprint_of(spec: PlanSpec) -> bytes:
-    """The fingerprint of the plan of `spec`, which need not be sound."""
-    return digest(_PLAN_FORMAT + msgspec.json.encode(essence_of(spec)))
+    """Return the fingerprint of `spec` without validating the plan."""
+    return digest(_PLAN_FORMAT + msgspec.json.encode(identifying_part(spec)))
 
 
 @lru_cache(maxsize=256)
 def plan_of(spec: PlanSpec) -> Plan:
-    """The plan of `spec`; thousands of runs of one pipeline share it."""
+    """Return the cached `Plan` for `spec`, which all runs of a pipeline share."""
     return Plan(spec)
 
 

@@ -1,10 +1,10 @@
-"""The records of a run's log: what they hold and how they become bytes. The log is the truth; state
-is its fold (`state.py`).
+"""The record types of a run's log, and their encoding.
 
-Every record type carries its version in its tag (``committed.1``). Fields may be added at the end
-with a default; anything else is a new tag, and golden logs of every tag are kept in the tests.
-Times (`at`) are seconds since the epoch, for people and budgets; the protocol orders by position
-alone.
+The log is the source of truth, and a run's state is the fold of its records (see `state.py`).
+
+Each record type has a version in its tag, such as ``committed.1``. Fields with defaults may be
+appended. Any other change needs a new tag, and the tests keep golden logs for every tag. Times
+(`at`) are Unix times used for display and budgets. The protocol orders records only by position.
 """
 
 from __future__ import annotations
@@ -59,21 +59,19 @@ __all__ = [
     "abbreviated",
     "decode_record",
     "encode_record",
-    "is_for_people",
+    "needs_human",
     "needs_operator",
-    "needs_people",
     "verdict_in",
+    "waits_only_for_humans",
 ]
 
 
 class _Value(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A part of a record."""
+    """The base class of values that are nested in records."""
 
 
 class Payload(_Value, frozen=True):
-    """An output: digest and size of its encoded bytes, and the bytes themselves unless they are a
-    blob.
-    """
+    """An encoded value with its digest and size. `data` is None if it is stored as a blob."""
 
     digest: bytes
     size: int
@@ -81,7 +79,7 @@ class Payload(_Value, frozen=True):
 
 
 class Remarks(_Value, frozen=True):
-    """A verifier's remarks besides its verdict, for people."""
+    """A verifier's human-readable explanation of its verdict."""
 
     hint: str = ""
     reasoning: str = ""
@@ -89,19 +87,24 @@ class Remarks(_Value, frozen=True):
 
 
 class Certificate(_Value, frozen=True):
-    """A verdict, bound to exactly what it is about.
+    """A verdict, bound to the exact output, inputs and calls that it covers.
 
-    `inputs` is the digest of the task and the parents' outputs, `parents` the log positions of the
-    parents' commits, `goal` and `policy` the digests from the plan. `verifier`, `prompt` and
-    `calibration` say who judged, and by which versions. `cached`: the verdict was given before
-    about exactly the same. `cost` is the verdict's own (None: nothing); the record's includes it.
-    `approval` = what `Step(needs_approval=)` says of the output where that is a function, "" where
-    it is none or was not asked. `remarks` is None where there are none, and in the records that
-    hold them beside the certificate: see `verdict_in`.
-
-    `trace` is the digest of the step's trace (see `agentraft_ray._protocol.trace`), or b"" if the
-    step made no calls. If the step votes, the trace holds the calls of `sample`, the first sample
-    that returned the output.
+    Attributes:
+        inputs: The digest of the task and the parents' outputs.
+        parents: The log positions of the parents' commits.
+        goal: The digest of the step's goal, from the plan.
+        policy: The digest of the step's verification policy, from the plan.
+        verifier: The verifier that gave the verdict.
+        prompt: The version of the verifier's prompt.
+        calibration: The version of the verifier's calibration.
+        cached: Whether the verdict was reused from an identical earlier request.
+        cost: The cost of the verdict, or None if it was free. The record's cost includes it.
+        approval: The result of the `Step(needs_approval=)` function, or "" if none was called.
+        remarks: The verifier's explanation. None if there is none or the enclosing record holds it;
+            see `verdict_in`.
+        trace: The digest of the step's trace, or b"" if the step made no calls.
+        sample: If the step votes, the first sample that returned the output. The trace holds the
+            calls of that sample.
     """
 
     run: str
@@ -136,9 +139,7 @@ HUMAN = "human:"
 
 
 class TaskRecord(_Value, frozen=True, omit_defaults=True):
-    """A task: its goal, its inputs as encoded plain data, its id, and the id of the run that
-    started it ("" for none).
-    """
+    """A task's goal, encoded inputs and id, and the id of its parent run ("" for none)."""
 
     goal: str
     inputs: bytes
@@ -147,7 +148,7 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
 
 
 class ErrorInfo(_Value, frozen=True):
-    """Why a run failed: the name of an error class, its message and its typed fields (plain data)."""
+    """A stored error: the name of its class, its message and its fields as plain data."""
 
     kind: str
     message: str
@@ -155,15 +156,19 @@ class ErrorInfo(_Value, frozen=True):
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The base of all records."""
+    """The base class of all records."""
 
 
 class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
-    """The first record. `forked_from` = (run, number of records copied) of a fork. `trace` = the
-    context of all spans of the run, "" without tracing; only telemetry reads it. `former_verifiers`
-    = identities of the pipeline's verifiers, other than that of the plan, under which the copied
-    records of a fork were judged. `keys_of` = the run whose idempotency keys the steps of a fork
-    have, "" for its own; `forked_at` = the first step that it does not share.
+    """The first record of every log.
+
+    Attributes:
+        forked_from: For a fork, the id of the original run and the number of copied records.
+        trace: The tracing context of the run's spans, or "". Only telemetry reads it.
+        former_verifiers: The earlier pipeline verifiers that gave the verdicts in a fork's copied
+            records.
+        keys_of: The run whose idempotency keys a fork uses, or "" for its own.
+        forked_at: The first step that a fork does not share with the original run.
     """
 
     run: str
@@ -179,8 +184,9 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
 
 
 class OwnerClaimed(_Record, frozen=True, tag="claimed.1"):
-    """A coordinator took the run over; from here on only its token may append. `trace` = the span
-    of this epoch, as in `RunAdmitted`.
+    """The record of a coordinator claiming the run. Only its token may append afterwards.
+
+    `trace` is the tracing context of this epoch.
     """
 
     epoch: int
@@ -190,8 +196,9 @@ class OwnerClaimed(_Record, frozen=True, tag="claimed.1"):
 
 
 class AttemptStarted(_Record, frozen=True, tag="started.1"):
-    """Under a budget only: an attempt (or one sample of it) is about to be dispatched, and
-    `reserved` is reserved for it.
+    """The record of a budget reservation for an attempt or sample that is about to run.
+
+    Runs without a budget do not write this record.
     """
 
     step: int
@@ -202,8 +209,10 @@ class AttemptStarted(_Record, frozen=True, tag="started.1"):
 
 
 class OutputProposed(_Record, frozen=True, tag="proposed.1"):
-    """An output that waits: for a verdict that no verifier can give now, or (with a certificate)
-    for a person's approval.
+    """The record of an output that cannot be committed yet.
+
+    Without a certificate, the output is waiting for a verifier. With one, it is waiting for
+    approval.
     """
 
     step: int
@@ -218,8 +227,9 @@ class OutputProposed(_Record, frozen=True, tag="proposed.1"):
 
 
 class StepCommitted(_Record, frozen=True, tag="committed.1"):
-    """The step's output is committed. The certificate covers exactly this output and passes, or a
-    person approved the output all the same.
+    """The record of a committed output.
+
+    The certificate covers exactly this output. Either it passes, or a human approved the output.
     """
 
     certificate: Certificate
@@ -229,9 +239,12 @@ class StepCommitted(_Record, frozen=True, tag="committed.1"):
 
 
 class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
-    """The output was rejected and discarded. `blame` is the position of a suspected earlier step,
-    -1 for none. `is_fact`: the rejection is no matter of opinion. `is_free`: it costs no retry,
-    since the attempt tried for all whether an open breaker may close.
+    """The record of an output that was rejected and discarded.
+
+    Attributes:
+        blame: The position of an earlier step that the verifier suspects, or -1.
+        is_fact: Whether the rejection is objective, rather than a verifier's opinion.
+        is_free: Whether the rejection uses no retry, because the attempt was a breaker probe.
     """
 
     certificate: Certificate
@@ -246,10 +259,14 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
 
 
 class AttemptFailed(_Record, frozen=True, tag="failed.1"):
-    """The attempt ended without an output: `cause` is a `FailureCause`; `final` = another attempt
-    would fail alike. `traceback` is that of what the step raised, cut to a bounded length; "" where
-    nothing was raised. `outage` = the unavailable service: the request may have succeeded all the
-    same, and the next attempt waits.
+    """The record of an attempt that ended without an output.
+
+    Attributes:
+        cause: The value of a `FailureCause`.
+        final: Whether another attempt would fail in the same way.
+        traceback: The truncated traceback of the step's exception, or "" if it raised none.
+        outage: The unavailable service, if any. The request may still have succeeded, and the next
+            attempt is delayed.
     """
 
     step: int
@@ -265,8 +282,10 @@ class AttemptFailed(_Record, frozen=True, tag="failed.1"):
 
 
 CallKind = Literal["call", "effect", "question", "run"]
-"""The kind of a journal entry: repeatable work, an action that must happen once, a question to a
-human, or a child run. A child run is an effect whose `name` is the child's run id.
+"""The kind of a journal entry.
+
+An entry is repeatable work, an action that must happen once, a question to a human, or a child run.
+A child run is an effect whose `name` is the child's run id.
 """
 
 CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reused", "waived"]
@@ -289,9 +308,13 @@ EFFECT_END_STAGES = ("ended", "interrupted", "void")
 
 
 class Question(_Value, frozen=True):
-    """What a step asks people. `options` = the answers that there are, () for any text. The answer
-    is `default` if there is none by `until`, in seconds since the epoch; 0: no time limit. `form` =
-    the JSON Schema of the answer, "" for a text.
+    """A question from a step to a human.
+
+    Attributes:
+        options: The allowed answers, or () for any text.
+        default: The answer to use if there is none by `until`.
+        until: The deadline as a Unix time, or 0 for no deadline.
+        form: The JSON Schema of the answer, or "" for plain text.
     """
 
     text: str
@@ -374,9 +397,7 @@ class GuardCheck(_Value, frozen=True):
 
     @property
     def objections(self) -> list[GuardVerdict]:
-        """The verdicts that stop the call. In shadow mode, those that would have stopped it or
-        passed it to a human.
-        """
+        """The verdicts that stop the call or, in shadow mode, would stop or escalate it."""
         return [
             one
             for one in self.verdicts
@@ -391,9 +412,7 @@ class GuardCheck(_Value, frozen=True):
 
     @property
     def is_new_block(self) -> bool:
-        """Whether this is the first record of a blocked or refused call, or of a call that shadow
-        mode would have blocked.
-        """
+        """Whether this is the first record of a blocked or refused call, even in shadow mode."""
         return not self.is_copy and bool(self.objections)
 
 
@@ -444,9 +463,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
 
     @property
     def public_name(self) -> str:
-        """The name for log lines and spans. The `name` of a question or of a tool's effect contains
-        its text or arguments.
-        """
+        """A name that is safe for logs and spans, without question text or tool arguments."""
         if self.details is None:
             return self.name if self.kind == "call" else self.kind
         return self.name if self.details.kind in ("tool", "model") else self.details.name
@@ -464,8 +481,9 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
 
 
 class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
-    """The step will repeat the calls at `paths`. With `rewinds`, it also repeats every call after
-    the turn of its last effect.
+    """The record that discards the outcomes at `paths`, so that the step repeats those calls.
+
+    With `rewinds`, the step also repeats every call after the turn of its last effect.
     """
 
     step: int
@@ -475,8 +493,9 @@ class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
 
 
 class RolledBack(_Record, frozen=True, tag="rolledback.1"):
-    """A suspect was rolled back: it and all its dependents, each as (step, log position of its
-    commit), are no longer committed.
+    """The record of a rollback of a blamed step and all its dependents.
+
+    `removed` lists each uncommitted step with the log position of its former commit.
     """
 
     suspect: int
@@ -490,7 +509,7 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
-    """A suspect was judged again and confirmed; this accusation is settled."""
+    """The record of a blamed step whose output was verified again and not rejected."""
 
     suspect: int
     position: int
@@ -501,8 +520,10 @@ class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
 
 
 class CommandTaken(_Record, frozen=True, tag="command.1"):
-    """A command from outside left the inbox. `applied` = it had an effect. Of an answer, `output`
-    is the id of the question and `note` what was said.
+    """The record of an external command that was removed from the inbox.
+
+    `applied` is True if the command had an effect. For an answer, `output` is the id of the
+    question and `note` is the answer.
     """
 
     id: str
@@ -519,15 +540,18 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
 WaitKind = Literal[
     "approval", "answer", "breaker", "outage", "verifier", "poisoned", "rewound", "drained"
 ]
-"""What a run can wait for: a person's approval or answer, an open breaker, an unavailable service
-or verifier, an operator (because it was claimed too often without progress, or its log has lost
-records), or a new owner.
+"""The reason why a run is waiting.
+
+A run can wait for a human's approval or answer, an open breaker, an unavailable service or
+verifier, or a new owner ("drained"). It waits for an operator if it was claimed too often without
+progress ("poisoned") or its log has lost records ("rewound").
 """
 
 
 class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """One thing that a run waits for. As text, which is also its form in the log:
-    ``approval:publish``, ``drained``.
+    """One condition that a run is waiting for.
+
+    The log stores its text form, such as ``approval:publish`` or ``drained``.
 
     >>> Wait.of("breaker:office/mail")
     Wait(kind='breaker', detail='office/mail')
@@ -543,13 +567,12 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
 
     @property
     def summary(self) -> str:
-        """The text for log lines. After the name of its step, a detail can quote a question, a
-        verdict or an error, so that is omitted.
+        """The text for log lines, without details that may quote a question, verdict or error.
 
         >>> Wait("answer", "support: May I refund 40 EUR?").summary
         'answer:support'
         """
-        # The step and the kind of fault; its message can quote a model's reply.
+        # Keep only the step and the kind of fault, because the message can quote a model's reply.
         if self.kind == "verifier":
             return ": ".join(str(self).split(": ")[:2])
         if self.kind not in ("approval", "answer", "outage"):
@@ -558,15 +581,15 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, text: str) -> Wait:
-        """The value of `text`."""
+        """Parse the text form of a wait."""
         kind, _, detail = text.partition(":")
         return cls(cast("WaitKind", kind), detail)
 
 
-def in_words(reasons: Iterable[str]) -> str:
-    """What a run waits for, in words for people.
+def describe_waits(reasons: Iterable[str]) -> str:
+    """Format the reasons why a run is waiting, for display.
 
-    >>> in_words(["drained"])
+    >>> describe_waits(["drained"])
     'a coordinator to resume it'
     """
     return "; ".join(
@@ -575,8 +598,9 @@ def in_words(reasons: Iterable[str]) -> str:
 
 
 def abbreviated(text: str, max_chars: int = 500) -> str:
-    """Shorten a text for a list, event or log line, and mark the cut. Never use this for the text
-    that a human decides on.
+    """Truncate text for a list, event or log line, and show how much was removed.
+
+    Never use this for text on which a human bases a decision.
 
     >>> abbreviated("Pay 12,000 to ACME?", 6)
     'Pay 12 [... 13 more characters]'
@@ -589,26 +613,32 @@ def abbreviated(text: str, max_chars: int = 500) -> str:
 
 
 def needs_operator(waits: Iterable[Wait]) -> bool:
-    """Whether a run continues only when a person has looked at it and resumes it."""
+    """Return True if an operator must inspect and resume the run."""
     return any(wait.kind in ("poisoned", "rewound") for wait in waits)
 
 
-def is_for_people(waits: Iterable[Wait]) -> bool:
-    """Whether a run waits only for decisions and answers of people."""
+def waits_only_for_humans(waits: Iterable[Wait]) -> bool:
+    """Return True if the run is waiting only for approvals and answers."""
     return all(wait.kind in ("approval", "answer") for wait in waits)
 
 
-def needs_people(waits: Iterable[Wait], resume_at: float | None) -> bool:
-    """Whether a run waits until a person decides or resumes it. A wait with a time passes by
-    itself, as an open breaker or a spent quota does, and an unavailable verifier is asked again.
+def needs_human(waits: Iterable[Wait], resume_at: float | None) -> bool:
+    """Return True if the run cannot continue until a human decides or resumes it.
+
+    A wait with a resume time, such as an open breaker or an exhausted quota, ends automatically. An
+    unavailable verifier is retried automatically too.
     """
     return resume_at is None and not any(wait.kind == "verifier" for wait in waits)
 
 
 class RunParked(_Record, frozen=True, tag="parked.1"):
-    """Nothing happens before an outside condition changes. `reasons` are the texts of `waits`.
-    `since` = when the run began to wait for a service that it has tried again in vain, 0 for now.
-    `has_answered` = that service has worked before, so that a long wait makes sense.
+    """The record of a run that is waiting for an external condition.
+
+    Attributes:
+        reasons: The text form of each `Wait`.
+        since: The time at which an ongoing outage started, or 0 if the wait starts now.
+        has_answered: Whether the unavailable service has worked before, which justifies a long
+            wait.
     """
 
     reasons: tuple[str, ...]
@@ -620,17 +650,17 @@ class RunParked(_Record, frozen=True, tag="parked.1"):
     def on(
         cls, waits: Iterable[Wait], at: float, since: float = 0.0, has_answered: bool = False
     ) -> RunParked:
-        """The record of a run that waits for all of `waits`."""
+        """Create the record for a run that is waiting for all of `waits`."""
         return cls(tuple(map(str, waits)), at, since, has_answered)
 
     @property
     def waits(self) -> tuple[Wait, ...]:
-        """What the run waits for."""
+        """The conditions that the run is waiting for."""
         return tuple(map(Wait.of, self.reasons))
 
 
 def verdict_in(record: AttemptRejected | RolledBack) -> Certificate:
-    """The certificate in a record that holds the verifier's remarks beside it, with these remarks."""
+    """Return the record's certificate, with the verifier's remarks filled in from the record."""
     if record.certificate.remarks is not None:
         return record.certificate
     reasoning, evidence = (
@@ -640,20 +670,24 @@ def verdict_in(record: AttemptRejected | RolledBack) -> Certificate:
 
 
 class RunResumed(_Record, frozen=True, tag="resumed.1"):
-    """The owner of a parked run resumes it. Others may take over a parked run, so this must be in
-    the log before anything starts.
+    """The record of an owner resuming a waiting run.
+
+    Other coordinators may claim a waiting run, so this record must be appended before any work
+    starts.
     """
 
     at: float
 
 
 class CostBooked(_Record, frozen=True, tag="booked.1"):
-    """Costs outside of any other record: late replies, attempts that were closed in progress,
-    verifiers that failed.
+    """The record of costs that belong to no other record.
 
-    `given_up` = (step, attempt, sample) of samples that are no longer awaited: their reservation
-    stays charged. `unmade` = those that found a service unavailable: nothing stays reserved for
-    them, and they do not count as attempts.
+    They come from late replies, abandoned attempts and failed verifiers.
+
+    Attributes:
+        given_up: The (step, attempt, sample) of abandoned samples, whose reservations stay charged.
+        unmade: The samples that found a service unavailable. Their reservations are released, and
+            they do not count as attempts.
     """
 
     cost: Cost
@@ -663,8 +697,9 @@ class CostBooked(_Record, frozen=True, tag="booked.1"):
 
 
 class RunFinished(_Record, frozen=True, tag="finished.1"):
-    """The end; only `RunReopened` can follow. `outcome` is succeeded, failed or cancelled; `late`
-    is the cost of replies that came after their time.
+    """The record of the end of a run. Only `RunReopened` may follow it.
+
+    `outcome` is "succeeded", "failed" or "cancelled". `late` is the cost of late replies.
     """
 
     outcome: str
@@ -674,12 +709,16 @@ class RunFinished(_Record, frozen=True, tag="finished.1"):
 
 
 class RunReopened(_Record, frozen=True, tag="reopened.1"):
-    """A run that failed is tried again. It waits for its owner; (`epoch`, `owner`) may append until
-    then.
+    """The record of a retry of a failed run, which then waits for an owner.
 
-    `steps` start again: their retries count from 0, and their rejected or waiting outputs are
-    forgotten. `budget` replaces that of the run, None leaves it; what was spent counts on. `by` =
-    who wants it. With `is_fresh`, no unfinished step replays any call.
+    The token (`epoch`, `owner`) may append until the run is claimed.
+
+    Attributes:
+        steps: The steps to restart. Their retry counters are reset, and their rejected or waiting
+            outputs are discarded.
+        budget: The new budget, or None to keep the current one. Earlier spending still counts.
+        by: Who requested the retry.
+        is_fresh: Whether unfinished steps start without replaying any calls.
     """
 
     epoch: int
@@ -715,15 +754,15 @@ _decoder: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
 
 
 encode_record: Callable[[Record], bytes] = msgspec.msgpack.Encoder().encode
-"""The stored bytes of a record."""
+"""Encode a record as bytes."""
 
 
 def decode_record(data: bytes) -> Record:
-    """The record in `data`. Raises LogCorrupted for anything that no version of ours has written."""
+    """Decode a record, or raise `LogCorrupted` if the bytes are not a known record type."""
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError) as error:
         raise LogCorrupted(
-            f"a record of {len(data)} bytes is not one of ours ({error}); the log was damaged or "
-            "is newer"
+            f"cannot decode a log record of {len(data)} bytes ({error}). The log is damaged or "
+            "was written by a newer version of AgentRaft."
         ) from error

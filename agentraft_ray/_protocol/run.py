@@ -1,9 +1,8 @@
-"""A run as its owner works on it: the state in its log, the attempts in progress, and the decisions
-that are not appended yet.
+"""The owner's view of a run: its state, its open attempts and its pending records.
 
-The rules of the protocol (`dispatch`, `verification`, `commands` and others) are functions over a
-`Run`. They read its state, and answer with `persist` (a record for the log), `command` (an action
-that follows the append) and the phase of an attempt.
+The rules of the protocol (`dispatch`, `verification`, `commands` and others) are functions of a
+`Run`. They read its state, change the phases of attempts, and call `persist` to queue a record or
+`command` to queue an action that follows the append.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Any
 
 from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.announce import announcements
-from agentraft_ray._protocol.attempt import ASKING, Attempt, RunningEffect
+from agentraft_ray._protocol.attempt import PERMIT_PHASES, Attempt, RunningEffect
 from agentraft_ray._protocol.messages import (
     Announce,
     AnyCommand,
@@ -39,14 +38,17 @@ EFFECT_GRACE_S = 30.0
 """How long a run waits for the result of an effect whose attempt has ended, in seconds."""
 
 Encrypt = Callable[[str, int, bytes, bytes], bytes]
-"""(run id, index, record bytes, head hash before it) -> stored bytes."""
+"""A function from (run id, index, record bytes, previous head hash) to the bytes to store."""
 
 
 class Run:
-    """`attempts` are the open ones, by step. `late` = the cost of replies that is in no record yet.
+    """The mutable state that the protocol's rules operate on. See `RunMachine` for arguments.
 
-    `running_effects` are the effects in flight, by id. `deferred` are the actions that wait until
-    these have finished; no attempt is open meanwhile. The rest as in `RunMachine`.
+    Attributes:
+        attempts: The open attempts, by step.
+        late: The cost of replies that no record contains yet.
+        running_effects: The effects in flight, by id.
+        deferred: Actions to run once those effects finish. No attempt is open in the meantime.
     """
 
     __slots__ = (
@@ -88,19 +90,19 @@ class Run:
         self._calls: dict[int, Attempt] = {}
         self._next_call = 0
         self._encrypt = encrypt
-        # The next append, and what follows it:
+        # The contents of the next append, and the commands that follow it.
         self._records: list[bytes] = []
         self._decided: list[Record] = []
         self._blobs: tuple[tuple[bytes, bytes], ...] = ()
         self._needs: tuple[bytes, ...] = ()
         self._taken: tuple[str, ...] = ()
-        self._bytes = 0  # of its records and blobs
+        self._bytes = 0  # the size of the pending records and blobs
         self._commands: list[AnyCommand] = []
 
     # --- records and commands ---
 
     def persist(self, record: Record) -> None:
-        """Decide on a record: fold it into the state and queue it for the log."""
+        """Apply a record to the state and queue it for the log."""
         state = self.state
         stored = encode_record(record)
         if self._encrypt is not None:
@@ -117,12 +119,12 @@ class Run:
         self._commands.append(command)
 
     def announce(self, type_: str, step: int, attempt: int, detail: str = "") -> None:
-        """Announce something that no record has."""
+        """Emit an event that has no record in the log."""
         if self.listening:
             self._commands.append(Announce(type_, step, attempt, detail=detail, at=self.now))
 
     def stored(self, payload: Payload) -> Payload:
-        """The payload as a record carries it: a long one becomes a blob of the same append."""
+        """Return the payload to put in a record. Large data becomes a blob of the same append."""
         if payload.data is None:
             self._needs += (payload.digest,)
             return payload
@@ -132,22 +134,22 @@ class Run:
         return Payload(payload.digest, payload.size, None)
 
     def keep(self, payload: Payload) -> None:
-        """Write an output beside the log, with the next append."""
+        """Store an output as a blob with the next append."""
         if payload.data is not None:
             self._blobs += ((payload.digest, payload.data),)
             self._bytes += payload.size
 
     def taken(self, command_id: str) -> None:
-        """The next append removes this command from the run's inbox."""
+        """Remove a command from the run's inbox with the next append."""
         self._taken += (command_id,)
 
-    def book_late(
+    def record_late_costs(
         self,
         *,
         given_up: tuple[tuple[int, int, int], ...] = (),
         unmade: tuple[tuple[int, int, int], ...] = (),
     ) -> None:
-        """Append the costs that no other record has."""
+        """Record the costs that belong to no other record."""
         if given_up or unmade or self.late != FREE:
             self.persist(CostBooked(self.late, self.now, given_up, unmade))
         self.late = FREE
@@ -155,8 +157,9 @@ class Run:
     # --- the end of a run ---
 
     def stop_work(self, then: Callable[[], None], grace_s: float = EFFECT_GRACE_S) -> None:
-        """Abandon all attempts, and call `then` when the effects in flight are recorded, or after
-        `grace_s` seconds.
+        """Abandon all attempts, and call `then` once the effects in flight are recorded.
+
+        Effects get at most `grace_s` seconds to finish.
         """
         for attempt in list(self.attempts.values()):
             self.abandon(attempt)
@@ -172,29 +175,29 @@ class Run:
         self.stop_work(lambda: self.persist(RunFinished(outcome, error, self.late, self.now)))
 
     def fail(self, step: int, kind: str, message: str, **fields: Any) -> None:
-        """End the run with an error at `step`. `fields` are those of the error class `kind`."""
+        """Fail the run at `step`. `fields` are the attributes of the error class named `kind`."""
         self.finish(
             "failed",
             ErrorInfo(kind, message, {"step": self.plan.name(step), "step_index": step, **fields}),
         )
 
-    # --- calls: what an attempt waits for ---
+    # --- requests that an attempt waits for ---
 
     def open_call(self, attempt: Attempt, purpose: int = -1) -> Call:
-        """A new call that `attempt` waits for."""
+        """Register a new request that `attempt` waits for."""
         self._next_call = number = self._next_call + 1
         self._calls[number] = attempt
         attempt.calls[number] = purpose
         return Call(self.token, number)
 
     def close_call(self, attempt: Attempt, number: int) -> int:
-        """The call was answered. Returns its purpose."""
+        """Close a request whose reply has arrived, and return its sample number or -1."""
         del self._calls[number]
         self._await_effects_of(number)
         return attempt.calls.pop(number)
 
     def abandon_calls(self, attempt: Attempt) -> None:
-        """The attempt waits for none of its calls any more."""
+        """Cancel all open requests of an attempt."""
         for number in attempt.calls:
             del self._calls[number]
             self._await_effects_of(number)
@@ -203,9 +206,9 @@ class Run:
             self._commands = [
                 command for command in self._commands if getattr(command, "call", None) != call
             ]
-            # What was never sent needs no cancelling, and must not be sent after the append that
-            # closed it.
-            if len(self._commands) == waiting and attempt.phase not in ASKING:
+            # A command that was never sent is dropped instead of cancelled. It must not be sent
+            # after the append that closed its attempt.
+            if len(self._commands) == waiting and attempt.phase not in PERMIT_PHASES:
                 self._commands.append(CancelAttempt(call))
         attempt.calls.clear()
 
@@ -217,25 +220,25 @@ class Run:
     # --- the end of an attempt ---
 
     def close(self, attempt: Attempt, outcome: str) -> None:
-        """End an attempt. `outcome` is for the breaker."""
+        """End an attempt and report `outcome` to the breaker."""
         self.abandon_calls(attempt)
         self.release(attempt, outcome)
         self.release_probe(attempt, "released")
         self.attempts.pop(attempt.step, None)
 
     def abandon(self, attempt: Attempt) -> None:
-        """End an attempt without a record. Its cost is booked all the same."""
+        """End an attempt without recording an outcome. Its cost is still charged."""
         self.late = self.late + attempt.cost.less(attempt.booked)
         self.close(attempt, "released")
 
     def release(self, attempt: Attempt, outcome: str) -> None:
-        """Give the breaker's permit back."""
+        """Release the attempt's breaker permit, if it has one."""
         if attempt.permit is not None:
             self._commands.append(ReleasePermit(attempt.permit, outcome))
             attempt.permit = None
 
     def release_probe(self, attempt: Attempt, outcome: str) -> None:
-        """Give the permit to try a service back."""
+        """Release the attempt's permit to probe an unavailable service, if it has one."""
         if attempt.probe is not None:
             self._commands.append(ReleasePermit(attempt.probe, outcome))
             attempt.probe = None
@@ -243,12 +246,10 @@ class Run:
     # --- names and delays ---
 
     def attempt_id(self, step: int, lineage: int, number: int) -> str:
-        """The name of an attempt outside of its run."""
+        """Return an attempt id that is unique across runs."""
         return f"{self.state.run_id}/{step}/{lineage}/{number}"
 
     def jitter(self, attempt: Attempt) -> float:
-        """Between 0 and 1, from a hash of the attempt's id: different for each attempt, and the
-        same on every replay.
-        """
+        """Return a number between 0 and 1 that is derived from a hash of the attempt's id."""
         name = self.attempt_id(attempt.step, attempt.lineage, attempt.number)
         return hashlib.sha256(name.encode()).digest()[0] / 255.0

@@ -1,12 +1,12 @@
-"""The durable state of a run: the fold of its log, without anything that a crash would lose.
+"""The durable state of a run, computed by folding its log.
 
-`RunState.apply` is the only way to change it. The machine applies a record when it decides on it,
-everyone else when reading a log, so live state and fold are the same function. A record that cannot
-follow the ones before it is refused with LogCorrupted: for instance, a commit without a passing
-certificate for exactly that output cannot be folded, from any writer.
+Only `RunState.apply` changes the state. The machine calls it for each new record and readers call
+it for each stored record, so the live state always equals the fold. An invalid record raises
+`LogCorrupted`. For example, no writer can commit an output without a passing certificate for
+exactly that output.
 
-Per step it keeps 41 bytes (status, position, output digest) and more only for steps that did not
-commit at once.
+The state takes 41 bytes per step (status, position and output digest), and more only for steps that
+did not commit on their first attempt.
 """
 
 from __future__ import annotations
@@ -78,38 +78,37 @@ FAILURE_HINTS = {
 T = TypeVar("T")
 
 _COMMITTED = 1
-_DIGEST = struct.Struct("32s")  # slices of a bytearray take over twice as long
+_DIGEST = struct.Struct("32s")  # Slicing a bytearray takes more than twice as long.
 REOPENED = (Wait("drained"),)
-"""What a run waits for that is to be tried again: a new owner."""
-_Origin = tuple[tuple[int, ...], bytes, bytes, bytes]
-_MEMOS = frozenset({"plan", "_hashed", "_made_from"})  # what follows from the rest
+"""The waits of a run that has just been retried and has no owner yet."""
+_VerdictBinding = tuple[tuple[int, ...], bytes, bytes, bytes]
+_MEMOS = frozenset({"plan", "_hashed", "_binding_cache"})  # derived values, ignored in comparisons
 
-_GIVEN_UP = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.value})
+_ABANDONED_CAUSES = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.value})
 
 _FRESH = StepHistory()
 _NOTHING_INHERITED = (FREE, FREE)
-# What most runs have of most things; a set of their own would take 232 bytes.
+# Most of a run's sets stay empty. Sharing one saves 232 bytes for each of them.
 _NOTHING: frozenset[Any] = frozenset()
 
 
 def _grown(known: Set[T], item: T) -> set[T]:
-    """`known` with one more item: the same set, unless it is the shared empty one."""
+    """Add an item to `known` and return it, copying first if it is the shared empty set."""
     grown = known if isinstance(known, set) else set(known)
     grown.add(item)
     return grown
 
 
 def digest_of_task(task: TaskRecord) -> bytes:
-    """SHA-256 of a task's goal and inputs. Verdicts are bound to it, and a store recognizes a
-    repeated submission by it.
+    """Return the SHA-256 digest of a task's goal and inputs.
+
+    Verdicts are bound to this digest, and stores use it to detect repeated submissions.
     """
     return digest_of_parts(task.goal.encode(), task.inputs)
 
 
 class Effect(NamedTuple):
-    """An effect or child run: the position of its latest record, whether it has a result, whether
-    that is an error, and its step.
-    """
+    """The status of an effect or child run, as of its latest record at `position`."""
 
     position: int
     is_over: bool
@@ -119,9 +118,7 @@ class Effect(NamedTuple):
 
 
 class StartedChild(NamedTuple):
-    """A child run: the position of its latest record, its path, and its step or None if that is
-    gone.
-    """
+    """A child run's latest log position, journal path and step (None if a fork removed it)."""
 
     position: int
     path: bytes
@@ -129,12 +126,12 @@ class StartedChild(NamedTuple):
 
 
 class RunState:
-    """One run, according to its log. Read freely; change only through `apply`."""
+    """The state of one run according to its log. Modify it only through `apply`."""
 
     __slots__ = (
+        "_binding_cache",
         "_digests",
         "_hashed",
-        "_made_from",
         "_positions",
         "_status",
         "accusations",
@@ -191,9 +188,9 @@ class RunState:
 
     def __init__(self, run_id: str) -> None:
         self.run_id = run_id
-        # Of ready steps, so that it is found and hashed once.
-        self._made_from: dict[int, _Origin] = {}
-        # Made here from its bytes just now, so that they are hashed once.
+        # A cache for ready steps, so that their inputs are hashed only once.
+        self._binding_cache: dict[int, _VerdictBinding] = {}
+        # The latest payload from `payload_of`, whose digest need not be checked again.
         self._hashed: Payload | None = None
         self.index = 0
         self.head = GENESIS
@@ -207,38 +204,39 @@ class RunState:
         self.committed = 0
         self.ready: set[int] = set()
         self.histories: dict[int, StepHistory] = {}
-        # Accuser -> (suspect, position of its commit).
+        # Maps a blaming step to (blamed step, position of its commit).
         self.accusations: dict[int, tuple[int, int]] = {}
-        # (accuser, its lineage, position of the suspect's commit).
+        # Dismissed blame, as (blaming step, its lineage, position of the blamed commit).
         self.cleared: Set[tuple[int, int, int]] = _NOTHING
         self.proposed: dict[int, OutputProposed] = {}
         self.approved: dict[int, tuple[int, bytes]] = {}  # step -> (lineage, output digest)
-        # (step, lineage) whose running was approved.
+        # The (step, lineage) pairs that were approved to run.
         self.approved_to_run: Set[tuple[int, int]] = _NOTHING
         self.commands: Set[str] = _NOTHING
-        # Runs whose result no step has got yet, and what they had cost when last seen.
+        # The last known cost of each child run whose result no step has received yet.
         self.children: dict[str, Cost] = {}
-        # (step, attempt, sample) of this epoch.
+        # The reservations of this epoch, by (step, attempt, sample).
         self.reservations: dict[tuple[int, int, int], Cost] = {}
-        self.journals: dict[int, Journal] = {}  # of uncommitted steps
-        # Step -> what its open attempt has cost up to its last inner call.
+        self.journals: dict[int, Journal] = {}  # only for uncommitted steps
+        # The recorded cost of each step's open attempt, up to its latest call.
         self.booked: dict[int, Cost] = {}
-        self.effects: dict[bytes, Effect] = {}  # by id; they outlive rejections and rollbacks
-        # By id, including those that have failed.
+        # Effects by id. They outlive rejections and rollbacks.
+        self.effects: dict[bytes, Effect] = {}
+        # Child runs by id, including failed ones.
         self.started_children: dict[bytes, StartedChild] = {}
-        # Step -> the latest entry of each effect that it has started.
+        # For each step, the latest trace entry of each effect that it has started.
         self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}
-        self.committed_traces: dict[int, Trace] = {}  # of the committed steps that made calls
+        self.committed_traces: dict[int, Trace] = {}  # only for steps that made calls
         # The positions of all blocked and refused calls, including those of shadow mode.
         self.blocked: tuple[int, ...] = ()
-        # step -> one entry per call that counts toward its limit: the id of the guard's question
-        # that a human refused, or else b""
+        # For each step, one entry per call that counts toward its limit of blocks: the id of the
+        # guard's question if a human refused the call, otherwise b"".
         self.blocks: dict[int, tuple[bytes, ...]] = {}
-        # Step -> the open questions of its attempt, by id.
+        # For each step, the open questions of its attempt, by id.
         self.questions: dict[int, dict[bytes, Question]] = {}
         self.attempts_started = 0
-        self.attempts_ended = 0  # without those that a fork has copied
-        self.max_score = 0.0  # the highest probability of an error in the verdicts on attempts
+        self.attempts_ended = 0  # excluding attempts that a fork has copied
+        self.max_score = 0.0  # the highest error probability in any verdict on an attempt
         # The cost and charge of the records that a fork has copied.
         self.inherited = _NOTHING_INHERITED
         self.cost = FREE
@@ -249,40 +247,41 @@ class RunState:
         self.parked: tuple[Wait, ...] | None = None
         self.parked_at = 0.0
         self.paused_s = 0.0
-        # When the owner of the parked run resumed it, 0 once that has led to progress.
+        # The time at which the owner resumed the waiting run, or 0 after it has made progress.
         self.resumed_at = 0.0
-        self.has_generated = False  # a step has made a model call
-        self.has_answered = False  # the service that it waited for last is known to work
-        self.waits_since = 0.0  # of a parked run: when it began to wait, over all tries since
+        self.has_generated = False  # whether any step has made a model call
+        self.has_answered = False  # whether the last unavailable service has ever responded
+        self.waits_since = 0.0  # the start of the current wait, including failed probes
         self.finished: RunFinished | None = None
         self.trace = ""
         # The trace contexts of the previous epoch and of the current one.
         self.traced_epochs = ("", "")
 
-    # --- questions ---
+    # --- queries ---
 
     def is_committed(self, step: int) -> bool:
         return self._status[step] == _COMMITTED
 
     def position(self, step: int) -> int:
-        """Log position of the step's present commit; only for committed steps."""
+        """Return the log position of a committed step's current commit."""
         return self._positions[step]
 
     def output_digest(self, step: int) -> bytes:
-        """Digest of the step's committed output; only for committed steps."""
+        """Return the digest of a committed step's output."""
         found: bytes = _DIGEST.unpack_from(self._digests, 32 * step)[0]
         return found
 
     def history(self, step: int) -> StepHistory:
-        """The step's history; read-only, a shared empty one where nothing happened yet."""
+        """Return the step's history. Do not modify it, because empty histories are shared."""
         return self.histories.get(step, _FRESH)
 
-    def made_from(self, step: int) -> _Origin:
-        """What a verdict about the step's output must be bound to: the log positions of its
-        parents' present commits, and the digests of its inputs (the task and its parents' outputs),
-        of its goal, and of the policy that it is judged under.
+    def verdict_binding(self, step: int) -> _VerdictBinding:
+        """Return the values that a verdict on the step's output must be bound to.
+
+        These are the log positions of the parents' commits, and the digests of the step's inputs,
+        goal and verification policy.
         """
-        known = self._made_from.get(step)
+        known = self._binding_cache.get(step)
         if known is None:
             parents = self.plan.parents(step)
             inputs = digest_of_parts(self.task_digest, *map(self.output_digest, parents))
@@ -292,7 +291,7 @@ class RunState:
                 *self.plan.standards[step % self.plan.width],
             )
             if step in self.ready:
-                self._made_from[step] = known
+                self._binding_cache[step] = known
         return known
 
     @property
@@ -309,9 +308,7 @@ class RunState:
         )
 
     def trace_of(self, step: int, sample: int | None = 0) -> Trace:
-        """Return the trace of a step's commit, or else of its open attempt. See `select` for
-        `sample`.
-        """
+        """Return the trace of a step's commit or open attempt. See `select` for `sample`."""
         if self._status[step]:
             return self.committed_traces.get(step, EMPTY_TRACE)
         journal, effects = self.journals.get(step), self.step_effects.get(step)
@@ -326,9 +323,7 @@ class RunState:
     def rejected_before(
         self, step: int, output: bytes, sample: int = 0
     ) -> tuple[AttemptRejected | RolledBack, ...]:
-        """Return the records that rejected this output of the step for the same inputs and the same
-        evidence in its trace.
-        """
+        """Return the records that rejected this output for the same inputs and evidence."""
         history = self.histories.get(step)
         if history is None or not history.rejected:
             return ()
@@ -338,20 +333,16 @@ class RunState:
         )
 
     def inputs_digest(self, step: int) -> bytes:
-        """Digest of all that the step's output may depend on: the task and its parents' present
-        outputs.
-        """
-        return self.made_from(step)[1]
+        """Return the digest of the step's inputs: the task and its parents' current outputs."""
+        return self.verdict_binding(step)[1]
 
     def payload_of(self, data: bytes) -> Payload:
-        """An output's payload; the next record need not hash its bytes again if it has this very
-        object, which is immutable.
-        """
+        """Create the payload for an output, and cache it so that `apply` need not hash it again."""
         self._hashed = payload = Payload(digest(data), len(data), data)
         return payload
 
     def exhausted(self, step: int) -> bool:
-        """Whether the step may not be tried again in this lineage."""
+        """Return True if the step has no retries left in its current lineage."""
         history = self.histories.get(step)
         if history is None:
             return False
@@ -362,9 +353,9 @@ class RunState:
             return history.rejections + history.errors > spec.max_retries
         return history.rejections > spec.max_retries or history.errors > spec.max_errors
 
-    def to_begin_anew(self) -> tuple[int, ...]:
-        """The steps that have to start again when a failed run is tried again."""
-        has_people = self.plan.policies.on_undecided == "ask"
+    def steps_to_restart(self) -> tuple[int, ...]:
+        """Return the steps that must restart when the failed run is retried."""
+        asks_humans = self.plan.policies.on_undecided == "ask"
         undecided = {
             step
             for step, one in self.proposed.items()
@@ -373,18 +364,19 @@ class RunState:
         return tuple(
             step
             for step in sorted(self.ready)
-            if self.exhausted(step) or (step in undecided and not has_people)
+            if self.exhausted(step) or (step in undecided and not asks_humans)
         )
 
     def elapsed_s(self, now: float) -> float:
-        """Seconds since admission, less the time in which the run was parked."""
+        """Return the seconds since the run was submitted, excluding time spent waiting."""
         until = self.parked_at if self.parked is not None else now
         return until - self.admitted_at - self.paused_s
 
     def priced(self, cost: Cost, reserved: Cost) -> Cost:
-        """`cost` as a budget counts it: an unknown price is at most what was `reserved` for it.
-        Once that is empty, it is charged already; if the budget reserves no money at all, the price
-        stays unknown.
+        """Return `cost` as the budget counts it, with `reserved` in place of an unknown price.
+
+        An empty reservation has already been charged. If the budget reserves no money at all, the
+        price stays unknown.
         """
         budget = self.plan.policies.budget
         if cost.usd is not None or not (
@@ -394,9 +386,7 @@ class RunState:
         return Cost(cost.tokens, max(reserved.usd or 0.0, cost.known_usd), cost.seconds)
 
     def dependents(self, suspect: int) -> tuple[tuple[int, int], ...]:
-        """(step, position) of the suspect and its committed dependents: what a rollback to before
-        it removes.
-        """
+        """Return (step, position) for each commit that a rollback of `suspect` removes."""
         removed_steps = [
             suspect,
             *(step for step in self.plan.descendants(suspect) if self._status[step]),
@@ -406,35 +396,35 @@ class RunState:
     # --- the fold ---
 
     def apply(self, record: Record, stored: bytes) -> None:
-        """Fold one more record in. Raises LogCorrupted if it cannot be at this place of this log."""
+        """Apply the next record, or raise `LogCorrupted` if it is invalid at this position."""
         kind = type(record)
         if not self.index and kind is not RunAdmitted:
-            self._refuse("a log starts with the admission of its run")
+            self._reject_record("the first record must be the submission of the run")
         if self.finished is not None and kind is not RunReopened:
-            self._refuse("nothing follows the end of a run")
+            self._reject_record("the run has already finished")
         try:
             _APPLY[kind](self, record)
         except (LookupError, ArithmeticError, ValueError) as error:
-            # A step that does not exist, a digest that is none ...
-            self._refuse(f"{type(error).__name__}: {error}")
+            # The record has an unknown step, a malformed digest or a similar defect.
+            self._reject_record(f"{type(error).__name__}: {error}")
         self.head = chain(self.head, stored)
         self.index += 1
         if self.forked_from is not None and self.index <= self.forked_from[1]:
             self.inherited, self.attempts_ended = (self.cost, self.charged), 0
 
-    def _refuse(self, why: str) -> None:
+    def _reject_record(self, why: str) -> None:
         raise LogCorrupted(
-            f"run {self.run_id}: record {self.index} does not fit its log: {why}; audit the log "
-            "before resuming it",
+            f"run {self.run_id}: log record {self.index} is invalid: {why}. Audit the log before "
+            "resuming the run.",
             run_id=self.run_id,
             index=self.index,
         )
 
     def _admitted(self, record: RunAdmitted) -> None:
         if self.index or record.run != self.run_id:
-            self._refuse(f"it admits run {record.run}")
+            self._reject_record(f"unexpected submission record for run {record.run}")
         if record.fingerprint != fingerprint_of(record.plan):
-            self._refuse("the fingerprint is not that of the plan")
+            self._reject_record("the fingerprint does not match the plan")
         self.plan = plan_of(record.plan)
         self.task = record.task
         self.task_digest = digest_of_task(record.task)
@@ -453,7 +443,7 @@ class RunState:
         self.token = OwnerToken(record.epoch, record.owner)
         self.traced_epochs = (self.traced_epochs[1], record.trace)
         if self.forked_from is not None and self.index == self.forked_from[1]:
-            self.claims = 0  # by the process that forked it; it has had no owner yet
+            self.claims = 0  # This claim is by the process that created the fork, not by an owner.
         else:
             self.claims = 1 if self.parked is not None else self.claims + 1
         self._unpark(record.at)
@@ -470,7 +460,7 @@ class RunState:
         self._check_attempt(record.step, record.lineage, record.attempt)
         self._check_payload(record.output, record.output.digest)
         if record.inputs != self.inputs_digest(record.step):
-            self._refuse("the proposed output was made from other inputs")
+            self._reject_record("the proposed output was computed from different inputs")
         if record.certificate is not None:
             self._check_subject(record.certificate, record.output.digest)
         self._settle(record.step, record.attempt, record.cost)
@@ -498,16 +488,14 @@ class RunState:
         _DIGEST.pack_into(self._digests, 32 * step, certificate.output)
         self.committed += 1
         self.ready.discard(step)
-        del self._made_from[step]
+        del self._binding_cache[step]
         for child in plan.children(step):
             if not status[child] and all(map(status.__getitem__, plan.parents(child))):
                 self.ready.add(child)
         self._progress(record.at)
 
     def _forget_attempts(self, step: int) -> None:
-        """What a committed step no longer needs: its inner calls, its questions, and the long texts
-        about its failures.
-        """
+        """Discard a committed step's journal, blocks, questions and long failure details."""
         self.journals.pop(step, None)
         self.blocks.pop(step, None)
         self.questions.pop(step, None)
@@ -520,7 +508,7 @@ class RunState:
         step = certificate.step
         self._check_subject(certificate, certificate.output)
         if certificate.kind != "reject":
-            self._refuse("a rejection needs a rejecting verdict")
+            self._reject_record("the rejection record has a verdict other than 'reject'")
         self._settle(step, certificate.attempt, record.cost)
         self._count_verdict(certificate)
         history = self.histories.setdefault(step, StepHistory())
@@ -535,13 +523,13 @@ class RunState:
             history.free_since = history.free_since or record.at
         history.outage = None
         history.attempt += 1
-        history.made += 1
+        history.attempts_ended += 1
         history.hint, history.message, history.error_type = (
             record.hint,
             record.reasoning,
             certificate.error_type,
         )
-        history.failed_at, history.judge = record.at, certificate.verifier
+        history.failed_at, history.rejected_by = record.at, certificate.verifier
         history.evidence, history.traceback = record.evidence, ""
         self._accuse(step, record.blame)
         if self.plan.policies.rollback_on_failure and (
@@ -556,8 +544,10 @@ class RunState:
             self.accusations[accuser] = (suspect, self._positions[suspect])
 
     def suspect_of(self, accuser: int, blame: int, *, insists: bool = False) -> int | None:
-        """The committed step that is to be judged again when the accuser fails and blames the step
-        at `blame` (-1: none). One that `insists` on what was rejected is as good as out of retries.
+        """Return the committed step to verify again after `accuser` fails, or None.
+
+        `blame` is the step that the verdict blames, or -1. `insists` means that the step repeated a
+        rejected output, which is treated like running out of retries.
         """
         policies = self.plan.policies
         if not policies.rollback_on_failure or not policies.max_rollback_depth:
@@ -584,7 +574,7 @@ class RunState:
 
     def _failed(self, record: AttemptFailed) -> None:
         self._check_attempt(record.step, record.lineage, record.attempt)
-        if record.cause in _GIVEN_UP:
+        if record.cause in _ABANDONED_CAUSES:
             self._keep_reserved(record.step, record.attempt)
         self._settle(record.step, record.attempt, record.cost)
         self.attempts_ended += 1
@@ -592,7 +582,7 @@ class RunState:
         history = self.histories.setdefault(record.step, StepHistory())
         history.errors += 1
         history.attempt += 1
-        history.made += 1
+        history.attempts_ended += 1
         history.final = record.final
         history.outage = record.outage
         history.cause = record.cause
@@ -626,12 +616,12 @@ class RunState:
             self._journal(record.step).add(record, self.index, entry)
         if record.cost != FREE:
             self.booked[record.step] = self.booked.get(record.step, FREE) + record.cost
-            self._book_part(record.step, record.attempt, record.cost)
+            self._charge_part(record.step, record.attempt, record.cost)
         self._progress(record.at)
 
     def _checked(self, record: CallRecorded, check: GuardCheck) -> None:
         if record.kind == "effect" and not check.allows(record.arguments):
-            self._refuse(
+            self._reject_record(
                 f"the effect {check.tool!r} started without a passing verdict on its arguments "
                 "from each rule of its guard"
             )
@@ -650,14 +640,15 @@ class RunState:
             and known.is_over
             and not (known.has_failed and (record.stage == "began" or self._is_copied()))
         ):
-            self._refuse(f"the effect {record.name!r} has already happened")
+            self._reject_record(f"the effect {record.name!r} has already completed")
         if known is None and record.stage != "began" and not self._is_copied():
-            self._refuse(f"the effect {record.name!r} has not begun")
+            self._reject_record(f"the effect {record.name!r} has an outcome but never started")
         if record.kind == "run":
             self.started_children[record.id] = StartedChild(
                 self.index, record.path, None if record.lineage == ORPHANED else record.step
             )
-        if record.kind == "run" and not self._is_copied():  # a fork has not started them
+        # A fork did not start the child runs in its copied records.
+        if record.kind == "run" and not self._is_copied():
             if record.stage == "ended":
                 self.children.pop(record.name, None)
             elif record.stage == "void" or record.name not in self.children:
@@ -697,18 +688,18 @@ class RunState:
     def _rolled_back(self, record: RolledBack) -> None:
         suspect = record.suspect
         if not 0 <= suspect < self.plan.size or not self._status[suspect]:
-            self._refuse("it rolls back a step that is not committed")
+            self._reject_record("the rolled-back step is not committed")
         if self.accusations.get(record.accuser) != (suspect, self._positions[suspect]):
-            self._refuse("it rolls back a step that was not accused")
+            self._reject_record("the rolled-back step was not blamed")
         if record.removed != self.dependents(suspect):
-            self._refuse("a rollback removes the suspect with all its dependents and nothing else")
+            self._reject_record("a rollback must remove exactly the blamed step and its dependents")
         certificate = record.certificate
         if certificate.kind != "reject" or certificate.step != suspect:
-            self._refuse("the suspect was not judged bad")
+            self._reject_record("the rollback has no verdict that rejects the blamed step")
         self._check_binding(certificate, self.output_digest(suspect))
         if self.rollbacks >= self.plan.policies.max_rollbacks:
-            self._refuse("the run has used up its rollbacks")
-        self._book(record.cost)
+            self._reject_record("the run has no rollbacks left")
+        self._charge(record.cost)
         self.rollbacks += 1
         cone = [suspect]
         for step in self.plan.descendants(suspect):
@@ -718,11 +709,11 @@ class RunState:
                 break
         history = self.histories.setdefault(suspect, StepHistory())
         history.add_rejection(record, self.trace_of(suspect))
-        history.judge, history.error_type = certificate.verifier, certificate.error_type
+        history.rejected_by, history.error_type = certificate.verifier, certificate.error_type
         for step in cone:
             history = self.histories.setdefault(step, StepHistory())
             history.start_lineage(record.hint if step == suspect else None)
-            history.made += self._status[step]
+            history.attempts_ended += self._status[step]
             self.committed -= self._status[step]
             self._status[step] = 0
             self.ready.discard(step)
@@ -737,7 +728,7 @@ class RunState:
                 self.blocks,
             ):
                 forgotten.pop(step, None)
-        self._made_from.clear()
+        self._binding_cache.clear()
         gone = set(cone)
         for reserved in [one for one in self.reservations if one[0] in gone]:
             del self.reservations[reserved]
@@ -746,37 +737,37 @@ class RunState:
 
     def _cleared(self, record: SuspectCleared) -> None:
         if self.accusations.get(record.accuser) != (record.suspect, record.position):
-            self._refuse("it clears a step that was not accused")
+            self._reject_record("the cleared step was not blamed")
         if record.certificate.step != record.suspect or record.certificate.kind == "reject":
-            self._refuse("the suspect was not confirmed")
+            self._reject_record("the cleared step has no verdict that confirms its output")
         self._check_binding(record.certificate, self.output_digest(record.suspect))
         del self.accusations[record.accuser]
         self.cleared = _grown(
             self.cleared, (record.accuser, self.history(record.accuser).lineage, record.position)
         )
-        self._book(record.cost)
+        self._charge(record.cost)
         self._progress(record.at)
 
     def _command(self, record: CommandTaken) -> None:
         if record.applied and record.id in self.commands:
-            self._refuse(f"command {record.id} was taken before")
+            self._reject_record(f"command {record.id} was already processed")
         self.commands = _grown(self.commands, record.id)
         if record.applied and record.kind == "answer":
             if self.questions.get(record.step, {}).pop(record.output, None) is None:
-                self._refuse("it answers a question that was not asked")
+                self._reject_record("the answer does not match an open question")
             self._journal(record.step).answers[record.output] = record.note
         if record.applied and record.kind == "approve":
             if record.output:
                 self.approved[record.step] = (record.lineage, record.output)
             else:
                 self.approved_to_run = _grown(self.approved_to_run, (record.step, record.lineage))
-        # What has no effect neither wakes a parked run nor clears it of being poisoned.
+        # A command without effect neither resumes a waiting run nor resets its claim count.
         if record.applied:
             self._progress(record.at)
 
     def _parked(self, record: RunParked) -> None:
-        if self.parked is None:  # what it waits for may change while it waits
-            if record.since and self.resumed_at:  # it has only tried in vain
+        if self.parked is None:  # The reasons may change during a single wait.
+            if record.since and self.resumed_at:  # The run resumed only for a probe that failed.
                 self.paused_s += max(0.0, record.at - self.resumed_at)
             self.parked_at, self.waits_since, self.resumed_at = (
                 record.at,
@@ -792,23 +783,23 @@ class RunState:
 
     def _finished(self, record: RunFinished) -> None:
         if record.outcome == "succeeded" and self.committed != self.plan.size:
-            self._refuse("a run succeeds only when every step is committed")
+            self._reject_record("the run is marked as succeeded before all steps are committed")
         self._unpark(record.at)
-        self._book(record.late)
+        self._charge(record.late)
         self.finished = record
 
     def _reopened(self, record: RunReopened) -> None:
         finished, self.finished = self.finished, None
         if finished is None or finished.outcome == "succeeded":
-            self._refuse("only a run that has failed is tried again")
-        else:  # it has no owner yet, and the time since its end does not count
+            self._reject_record("only a failed or cancelled run can be retried")
+        else:  # The run has no owner yet, and the time since it ended does not count.
             self.parked, self.parked_at = REOPENED, finished.at
         self.token = OwnerToken(record.epoch, record.owner)
         self.reservations.clear()
         if record.budget is not None:
             self.plan = self.plan.within(record.budget)
         for name, effect in self.effects.items():
-            # Whether it happened all the same, a person has to say before it is tried again.
+            # A failed effect may still have happened, so a human must decide before it repeats.
             if effect.has_failed:
                 self.effects[name] = effect._replace(is_over=False)
         if record.is_fresh:
@@ -816,24 +807,25 @@ class RunState:
             self.questions.clear()
         for step in record.steps:
             if step not in self.ready:
-                self._refuse(f"step {step} is not ready to run")
+                self._reject_record(f"step {step} is not ready to run")
             history = self.histories.setdefault(step, StepHistory())
-            history.start_anew()
+            history.reset_retries()
             self.blocks.pop(step, None)
             self._rewind_journal(step)
             self.approved.pop(step, None)
-            if self.proposed.pop(step, None) is not None:  # that attempt is over
+            # The attempt that proposed the output is over.
+            if self.proposed.pop(step, None) is not None:
                 history.attempt += 1
 
     def _booked(self, record: CostBooked) -> None:
-        self._book(record.cost)
+        self._charge(record.cost)
         for key in record.given_up:
             self.reservations.pop(key, None)
         for key in record.unmade:
             self.charged = self.charged.less(self.reservations.pop(key, FREE))
         self.attempts_started -= len(record.unmade)
 
-    # --- what several records share ---
+    # --- helpers for several record types ---
 
     def _count_verdict(self, certificate: Certificate) -> None:
         self.attempts_ended += 1
@@ -850,33 +842,31 @@ class RunState:
 
     def _unpark(self, at: float) -> None:
         if self.parked is not None:
-            # A fork's prefix is older than its admission; none of that time counts.
+            # A fork's copied records predate its submission, and that time does not count.
             self.paused_s += max(0.0, at - max(self.parked_at, self.admitted_at))
             self.parked = None
 
     def _keep_reserved(self, step: int, attempt: int) -> None:
-        """The cost of an abandoned call is unknown: its reservation stays charged."""
+        """Keep an abandoned attempt's reservations charged, because its real cost is unknown."""
         for key in [key for key in self.reservations if key[:2] == (step, attempt)]:
             del self.reservations[key]
 
     def _settle(self, step: int, attempt: int, cost: Cost) -> None:
-        """Book what an attempt cost, less what its calls and its proposal booked, and give its
-        reservations of this epoch back.
+        """Charge an attempt's unrecorded cost, and release its reservations.
 
-        Reservations of lost epochs stay charged.
+        Reservations from earlier epochs stay charged.
         """
         if self.booked:
             cost = cost.less(self.booked.pop(step, FREE))
         if step in self.proposed:
             booked = self.proposed.pop(step).cost
             cost = cost.less(booked)
-            # The reservation was released with the proposal. A price that became unknown since is
-            # charged again, as is every further call that used tokens: a verifier may be asked
-            # repeatedly.
+            # The proposal already released the reservation. Charge again if the price has since
+            # become unknown or more tokens were used, because a verifier may be called repeatedly.
             if booked.usd is not None or cost.tokens > 0:
-                self._book(cost)
+                self._charge(cost)
                 return
-        # Nothing was ever reserved: one sum serves as both.
+        # Without reservations, the cost and the charge are the same object.
         if self.charged is self.cost and not self.reservations:
             self.charged = self.cost = self.cost + cost
             return
@@ -891,11 +881,11 @@ class RunState:
         )
         self.charged = self.charged + self.priced(cost, reserved).less(reserved)
 
-    def _book_part(self, step: int, attempt: int, cost: Cost) -> None:
-        """Book what a running attempt has used so far, out of its reservation."""
+    def _charge_part(self, step: int, attempt: int, cost: Cost) -> None:
+        """Charge a running attempt's cost so far against its reservation."""
         key = next((one for one in self.reservations if one[:2] == (step, attempt)), None)
         if key is None:
-            self._book(cost)
+            self._charge(cost)
             return
         reserved = self.reservations[key]
         priced = self.priced(cost, reserved)
@@ -908,11 +898,11 @@ class RunState:
         self.cost = self.cost + cost
         self.charged = self.charged + priced.less(used)
 
-    def _book(self, cost: Cost) -> None:
+    def _charge(self, cost: Cost) -> None:
         is_all = self.charged is self.cost
         self.cost = self.cost + cost
         budget = self.plan.policies.budget
-        # As for attempts: at most the reservation for one.
+        # As for attempts, an unknown price counts as one reservation.
         if cost.usd is None and budget is not None:
             self.charged = self.charged + self.priced(cost, budget.reserved)
             return
@@ -920,27 +910,25 @@ class RunState:
 
     def _check_attempt(self, step: int, lineage: int, attempt: int) -> None:
         if step not in self.ready:
-            self._refuse(f"step {step} is not ready to run")
+            self._reject_record(f"step {step} is not ready to run")
         self._check_number(step, lineage, attempt)
 
     def _check_number(self, step: int, lineage: int, attempt: int) -> None:
         history = self.histories.get(step, _FRESH)
         if history.lineage != lineage or history.attempt != attempt:
-            self._refuse(
-                f"step {step}: lineage {lineage} attempt {attempt} is closed; "
-                f"{history.lineage}/{history.attempt} is the open one"
+            self._reject_record(
+                f"step {step}: lineage {lineage} attempt {attempt} is closed; the open attempt is "
+                f"{history.lineage}/{history.attempt}"
             )
 
     def _check_subject(self, certificate: Certificate, output: bytes) -> None:
-        """The certificate is about this output of the attempt that is open now."""
+        """Check that the certificate covers this output of a ready step's open attempt."""
         if certificate.step not in self.ready:
-            self._refuse(f"step {certificate.step} is not ready to run")
+            self._reject_record(f"step {certificate.step} is not ready to run")
         self._check_binding(certificate, output)
 
     def _check_binding(self, certificate: Certificate, output: bytes) -> None:
-        """The certificate is about this output of the step's present attempt, made from its
-        parents' present commits.
-        """
+        """Check that the certificate matches the output, attempt, inputs, policy and trace."""
         step = certificate.step
         self._check_number(step, certificate.lineage, certificate.attempt)
         if (
@@ -948,60 +936,53 @@ class RunState:
             and not self._is_copied()
             and not self._is_proposed(certificate)
         ):
-            self._refuse(f"the verdict is about run {certificate.run}")
+            self._reject_record(f"the verdict belongs to run {certificate.run}")
         if certificate.output != output:
-            self._refuse("the verdict is about another output")
-        parents, inputs, goal, policy = self.made_from(step)
+            self._reject_record("the verdict covers a different output")
+        parents, inputs, goal, policy = self.verdict_binding(step)
         if certificate.parents != parents or certificate.inputs != inputs:
-            self._refuse("the verdict was made on other inputs than the parents' present commits")
+            self._reject_record("the verdict's inputs do not match the parents' current commits")
         if certificate.goal != goal or (
-            certificate.policy != policy and not self._was_judged_before(certificate)
+            certificate.policy != policy and not self._has_inherited_policy(certificate)
         ):
-            self._refuse("the verdict was made for another goal or under another policy")
+            self._reject_record("the verdict's goal or policy does not match the plan")
         # An effect can finish while its step's output waits for approval, and a fork can omit
         # calls.
         is_current = certificate.trace == self.trace_of(step, certificate.sample).digest
         if not is_current and not self._is_proposed(certificate) and not self._is_copied():
-            self._refuse("the verdict is about other calls than those in the log")
+            self._reject_record("the verdict's trace does not match the calls in the log")
 
     def _check_approval(self, certificate: Certificate, spec: StepSpec) -> None:
-        """A person has approved what the verdict does not pass, and what the step needs approval
-        for.
-        """
+        """Check that a human approved the commit if the verdict or the step requires it."""
         step = certificate.step
         approved = self.approved.get(step) == (certificate.lineage, certificate.output)
         if certificate.kind != "pass" and not (approved and self._is_proposed(certificate)):
-            self._refuse(
-                f"step {self.plan.name(step)!r} is committed on a verdict that does not pass"
+            self._reject_record(
+                f"step {self.plan.name(step)!r} is committed without a passing verdict"
             )
-        if (spec.asks_a_person(certificate.approval) and not approved) or (
+        if (spec.requires_approval(certificate.approval) and not approved) or (
             spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
         ):
-            self._refuse(
-                f"step {self.plan.name(step)!r} is committed without the approval it needs"
+            self._reject_record(
+                f"step {self.plan.name(step)!r} is committed without the required approval"
             )
 
     def _is_copied(self) -> bool:
-        """Whether the next record is one of a fork's prefix, which names the run that it was made
-        in.
-        """
+        """Return True if the next record was copied from the run that this run is a fork of."""
         return self.forked_from is not None and self.index < self.forked_from[1]
 
-    def _was_judged_before(self, certificate: Certificate) -> bool:
-        """Whether a fork has taken the verdict over from its origin, where the pipeline had another
-        verifier.
-        """
+    def _has_inherited_policy(self, certificate: Certificate) -> bool:
+        """Return True if a fork inherited the verdict from a pipeline with another verifier."""
         former = [
-            self.plan.judged_by(certificate.step, verifier) for verifier in self.former_verifiers
+            self.plan.policy_digest(certificate.step, verifier)
+            for verifier in self.former_verifiers
         ]
         return certificate.policy in former and (
             self._is_copied() or self._is_proposed(certificate)
         )
 
     def _is_proposed(self, certificate: Certificate) -> bool:
-        """Whether the verdict is in the log beside an output that waits for approval; a fork may
-        have copied both.
-        """
+        """Return True if the verdict belongs to an output that is waiting for approval."""
         proposal = self.proposed.get(certificate.step)
         return proposal is not None and proposal.certificate == certificate
 
@@ -1011,9 +992,9 @@ class RunState:
             and payload.data is not None
             and digest(payload.data) != payload.digest
         ):
-            self._refuse("the output's bytes do not match their digest")
+            self._reject_record("the output's bytes do not match their digest")
         if payload.digest != expected:
-            self._refuse("the output's bytes do not match their digest")
+            self._reject_record("the output's bytes do not match their digest")
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, RunState) and all(
@@ -1047,8 +1028,10 @@ _APPLY: dict[type, Callable[[RunState, Any], None]] = {
 
 
 def fold(run_id: str, records: Iterable[tuple[Record, bytes]] | Iterable[bytes]) -> RunState:
-    """The state that a log leads to. `records` are stored bytes, or (record, stored bytes) if the
-    host has decrypted them.
+    """Compute the state of a run from its log.
+
+    Each item of `records` is the stored bytes, or (record, stored bytes) if the host has decrypted
+    it.
     """
     state = RunState(run_id)
     for item in records:

@@ -1,8 +1,7 @@
-"""Selects the records that form the trace of a step, and computes the digest that a certificate
-covers.
+"""Selection of the records that form a step's trace, and the digest that covers them.
 
-The trace consists of the outcomes in the step's journal, and of the step's effects that the journal
-does not contain: those that stand after a rollback, and those whose result the step never received.
+The trace consists of the outcomes in the step's journal, plus the step's effects that the journal
+does not contain: effects from before a rollback, and effects whose result the step never received.
 `agentraft_ray._runtime.traces` reads the selected records.
 """
 
@@ -21,8 +20,9 @@ __all__ = ["EMPTY_TRACE", "Trace", "TraceEntry", "entry_of", "select", "status_o
 
 
 class TraceEntry(NamedTuple):
-    """A record that can be part of a trace. `id` identifies an effect, and `digest` covers the
-    content without times and costs.
+    """A record that can be part of a trace.
+
+    `id` identifies an effect. `digest` covers the record's content, excluding times and costs.
     """
 
     position: int
@@ -66,9 +66,7 @@ def status_of(record: CallRecorded) -> CallStatus:
 
 
 def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:
-    """Return the entry for the record at a log position, or None if the record is internal to an
-    adapter.
-    """
+    """Return the trace entry for a record, or None if the record is internal to an adapter."""
     details = record.details
     if details is None:
         return None

@@ -20,7 +20,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.run import Run
 from agentraft_ray.taxonomy import FailureCause
 
-__all__ = ["TRANSITIONS", "is_over_time", "time_out"]
+__all__ = ["TRANSITIONS", "fail_if_out_of_time", "time_out"]
 
 
 TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
@@ -33,16 +33,18 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.RUNNING, StepCalled): calls.called,
     (Phase.RUNNING, StepAsked): dispatch.asked,
     (Phase.RUNNING, WorkerLost): dispatch.worker_lost,
-    (Phase.JUDGING, VerdictReturned): verification.judged,
+    (Phase.VERIFYING, VerdictReturned): verification.verdict_returned,
     (Phase.RECHECK, VerdictReturned): verification.rechecked,
 }
-"""An event that is not listed is a late reply and changes nothing. A lost verifier answers with a
-fault verdict.
+"""The rule for each phase and event type.
+
+An unlisted event is a late reply and changes nothing. A lost verifier is reported as a fault
+verdict.
 """
 
 
-def is_over_time(run: Run) -> bool:
-    """End a run that has used up its budget of seconds. A parked run uses none."""
+def fail_if_out_of_time(run: Run) -> bool:
+    """Fail the run and return True if it has exceeded its time budget. Waiting does not count."""
     limits = run.policies.budget
     limit_s = None if limits is None or run.state.parked is not None else limits.seconds
     if limit_s is None or run.state.elapsed_s(run.now) < limit_s:
@@ -52,24 +54,24 @@ def is_over_time(run: Run) -> bool:
 
 
 def time_out(run: Run, attempt: Attempt) -> None:
-    """The time has come that the attempt waited for."""
+    """Handle the expiry of an attempt's deadline or delay."""
     attempt.due = None
     match attempt.phase:
         case Phase.BACKOFF | Phase.BREAKER:
-            dispatch.ask_permit(run, attempt)
-        case Phase.AWAY:
-            dispatch.try_service(run, attempt)
+            dispatch.request_permit(run, attempt)
+        case Phase.OUTAGE:
+            dispatch.probe_service(run, attempt)
         case Phase.ANSWER:
             commands.end_wait(run, attempt)
         case Phase.FAULTED | Phase.BLOCKED:
             if attempt.step in run.state.accusations:
                 verification.recheck(run, attempt)
             else:
-                verification.judge_again(run, attempt)
+                verification.verify_again(run, attempt)
         case Phase.RUNNING:
-            message = f"it did not return within {attempt.spec.timeout_s} s"
+            message = f"the step did not return within {attempt.spec.timeout_s} s"
             dispatch.fail_attempt(run, attempt, FailureCause.TIMED_OUT, message, False)
-        case Phase.JUDGING | Phase.RECHECK:
+        case Phase.VERIFYING | Phase.RECHECK:
             run.abandon_calls(attempt)
             verification.verifier_failed(
                 run, attempt, f"no verdict within {run.policies.verifier_timeout_s} s"

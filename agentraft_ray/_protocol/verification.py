@@ -1,6 +1,4 @@
-"""The rules from an output to its commit: verdicts, rejections, verifier faults, approvals and
-rollbacks.
-"""
+"""Rules that take an output to its commit: verdicts, faults, approvals and rollbacks."""
 
 from __future__ import annotations
 
@@ -37,25 +35,25 @@ from agentraft_ray.taxonomy import (
 
 __all__ = [
     "commit",
-    "judge",
-    "judge_again",
-    "judged",
     "recheck",
     "rechecked",
     "reject",
     "resume",
+    "verdict_returned",
     "verifier_failed",
+    "verify",
+    "verify_again",
 ]
 
 
-_MEMORY = "memory"  # the verifier of what is rejected unseen
-_DETAIL_CHARS_MAX = 500
-# Runs that wait for the same verifier do not all come back in one moment.
-_SPREAD_SHARE = 0.1
-_SPREAD_S_MAX = 10.0
+_MEMORY = "memory"  # the verifier name for repeated outputs that are rejected without verification
+_MAX_DETAIL_CHARS = 500
+# Jitter keeps runs that wait for the same verifier from all retrying at the same moment.
+_JITTER_SHARE = 0.1
+_MAX_JITTER_S = 10.0
 
 
-def judge(run: Run, attempt: Attempt) -> None:
+def verify(run: Run, attempt: Attempt) -> None:
     """Request a verdict. An output that was rejected before goes to a different verifier."""
     assert attempt.payload is not None
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
@@ -66,7 +64,7 @@ def judge(run: Run, attempt: Attempt) -> None:
     run.announce("step_verifying", attempt.step, attempt.number)
     timeout_s = run.policies.verifier_timeout_s
     trace = run.state.trace_of(attempt.step, attempt.sample)
-    attempt.phase, attempt.due, attempt.trace = Phase.JUDGING, run.now + timeout_s, trace.digest
+    attempt.phase, attempt.due, attempt.trace = Phase.VERIFYING, run.now + timeout_s, trace.digest
     run.command(
         Verify(
             run.open_call(attempt),
@@ -82,19 +80,17 @@ def judge(run: Run, attempt: Attempt) -> None:
     )
 
 
-def judge_again(run: Run, attempt: Attempt) -> None:
-    """Judge an output that no verifier could judge before, if the budget has something left for
-    that.
-    """
-    short = budget.exceeded(run, starts=False)
-    if short is not None:
-        budget.fail(run, attempt.step, *short)
+def verify_again(run: Run, attempt: Attempt) -> None:
+    """Retry the verification of an output, or fail the run if the budget is exhausted."""
+    exceeded_limit = budget.exceeded(run, starts=False)
+    if exceeded_limit is not None:
+        budget.fail(run, attempt.step, *exceeded_limit)
     else:
-        judge(run, attempt)
+        verify(run, attempt)
 
 
 def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
-    """Continue with an output that waited in the log: for a verdict, or for a person."""
+    """Continue with a recorded output that is waiting for a verdict or for approval."""
     attempt.payload, attempt.certificate, attempt.sample = (
         proposal.output,
         proposal.certificate,
@@ -102,15 +98,15 @@ def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
     )
     attempt.cost = attempt.booked = proposal.cost
     if proposal.certificate is None:
-        judge_again(run, attempt)
+        verify_again(run, attempt)
     else:
         _await_approval(run, attempt)
 
 
-def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
+def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
     run.close_call(attempt, event.call.number)
     result = event.result
-    if result is None:  # no other mechanism for the repeated output
+    if result is None:  # No other verifier can give a second opinion on the repeated output.
         _settle_repeat(run, attempt)
         return
     attempt.cost = attempt.cost + event.cost
@@ -118,10 +114,10 @@ def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
         case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(
             run, attempt
         ):
-            judge_again(run, attempt)
+            verify_again(run, attempt)
         case VerdictKind.PASS:
             certificate = _certify_attempt(run, attempt, result)
-            if attempt.spec.asks_a_person(certificate.approval):
+            if attempt.spec.requires_approval(certificate.approval):
                 _propose(run, attempt, certificate)
             else:
                 commit(run, attempt, certificate)
@@ -138,14 +134,12 @@ def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
 
 
 def _has_new_calls(run: Run, attempt: Attempt) -> bool:
-    """Return True if the verifier saw an outdated trace, because an effect has finished since the
-    step returned.
-    """
+    """Return True if the verifier saw an outdated trace because an effect finished late."""
     return attempt.trace != run.state.trace_of(attempt.step, attempt.sample).digest
 
 
 def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> bool:
-    """Whether the verdict would have cost more than the budget leaves. That ends the run."""
+    """Fail the run and return True if the verdict would have exceeded the budget."""
     limit = getattr(run.policies.budget, result.short_of, None) if result.short_of else None
     if limit is None:
         return False
@@ -161,15 +155,14 @@ def _certify(
     remarks: bool = True,
     sample: int = 0,
 ) -> Certificate:
-    """Bind a verdict to exactly what it is about: this output of the step's open (or committed)
-    attempt.
+    """Create a certificate that binds a verdict to an output of the step's current attempt.
 
-    `remarks` = its reasons are in the certificate; the record of a rejection has its own field for
-    them.
+    Pass `remarks=False` for a rejection, whose record has its own fields for the verifier's
+    explanation.
     """
     state = run.state
     history = state.history(step)
-    parents, inputs, goal, policy = state.made_from(step)
+    parents, inputs, goal, policy = state.verdict_binding(step)
     assert result.kind is not None
     return Certificate(
         state.run_id,
@@ -235,25 +228,25 @@ def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
 
 
 def _is_free(run: Run, attempt: Attempt) -> bool:
-    """Whether its rejection costs no retry: it has tried for all whether an open breaker may close.
-    But there is a limit.
+    """Return True if the attempt was a breaker probe, whose rejection uses no retry.
+
+    This exemption lasts at most `outage_timeout_s`.
     """
     free_since = run.state.history(attempt.step).free_since or run.now
     return attempt.is_probe and run.now - free_since <= run.policies.outage_timeout_s
 
 
 def _blamed(run: Run, result: VerificationResult) -> int:
-    """The step that a verdict blames, -1 for none."""
+    """Return the position of the step that a verdict blames, or -1."""
     blamed = run.plan.index_of(result.blame) if result.blame is not None else None
     return -1 if blamed is None else blamed
 
 
 def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | None = None) -> None:
-    """The step insists on an output that was rejected, and more retries cannot help: a person
-    decides. Only a rejection that is a fact is final, and an earlier step that it blames is judged
-    again first.
+    """Handle a step that repeats a rejected output, where more retries are unlikely to help.
 
-    `opinion` = the rejection by another mechanism than the first one, None if there is no other.
+    An objective rejection stands. Otherwise, a blamed earlier step is verified again, or a human
+    decides. `opinion` is a second verifier's rejection, or None if there is no second verifier.
     """
     assert attempt.payload is not None
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
@@ -273,7 +266,7 @@ def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | Non
 
 
 def _repeated(record: AttemptRejected | RolledBack) -> VerificationResult:
-    """The verdict in the log, for the same output again."""
+    """Rebuild a recorded rejection as a cached verdict for the same output."""
     before, remarks = record.certificate, verdict_in(record).remarks or Remarks()
     return VerificationResult.fail(
         ErrorType(before.error_type),
@@ -290,14 +283,12 @@ def _repeated(record: AttemptRejected | RolledBack) -> VerificationResult:
 
 
 def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResult:
-    """The rejection of an output that was rejected before, with what was said about it then: it
-    still holds.
-    """
+    """Return a rejection for a repeated output that quotes the earlier hint and reasoning."""
     before = verdict.hint or CORRECTION_HINTS.get(verdict.error_type, "")
     return VerificationResult.fail(
         verdict.error_type,
         hint=f"The same output was rejected before; return another one. {before}".rstrip(),
-        reasoning=f"this very output was rejected before: {verdict.reasoning}".removesuffix(": "),
+        reasoning=f"the same output was rejected before: {verdict.reasoning}".removesuffix(": "),
         verifier=_MEMORY,
         evidence=verdict.evidence,
         is_fact=is_fact,
@@ -307,44 +298,48 @@ def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResu
 def verifier_failed(
     run: Run, attempt: Attempt, why: str, failure: VerifierFault | None = None
 ) -> None:
-    """Never a pass, never billed to the agent: ask again a few times, then keep the output and wait
-    for a verifier.
+    """Retry a failed verifier a few times, then store the output and wait for the verifier.
 
-    A verifier that names a time is asked again then, and not before; one that needs a person's help
-    is not asked again at once.
+    A fault never counts as a pass and never uses one of the step's retries. If the verifier gives a
+    retry time, it is not called earlier. A fault that needs an operator is not retried immediately.
     """
     attempt.faults += 1
     if run.policies.budget is not None:
         _keep_output(run, attempt)
-    named_s = None if failure is None else failure.retry_after_s
-    if named_s is None:
+    requested_delay_s = None if failure is None else failure.retry_after_s
+    if requested_delay_s is None:
         delay_s = run.policies.verifier_retry_delay_s * 2.0 ** (attempt.faults - 1)
-        is_worth_it = failure is None or failure.kind.advice in (Advice.AGAIN, Advice.WAIT)
+        may_retry_soon = failure is None or failure.kind.advice in (Advice.AGAIN, Advice.WAIT)
     else:
-        delay_s = named_s + run.jitter(attempt) * min(_SPREAD_SHARE * named_s, _SPREAD_S_MAX)
-        is_worth_it = named_s <= run.policies.verifier_hold_s
-    if is_worth_it and attempt.faults < run.policies.max_verifier_faults:
+        delay_s = requested_delay_s + run.jitter(attempt) * min(
+            _JITTER_SHARE * requested_delay_s, _MAX_JITTER_S
+        )
+        may_retry_soon = requested_delay_s <= run.policies.verifier_hold_s
+    if may_retry_soon and attempt.faults < run.policies.max_verifier_faults:
         attempt.phase, attempt.due = Phase.FAULTED, run.now + delay_s
         return
     run.release(attempt, "released")
     attempt.parked = True
     attempt.phase = Phase.BLOCKED
     attempt.due = (
-        outage.judge_again_at(run, attempt, failure) if named_s is None else run.now + delay_s
+        outage.next_verifier_retry_at(run, attempt, failure)
+        if requested_delay_s is None
+        else run.now + delay_s
     )
     attempt.waits_for = _wait_for_verifier(run, attempt, why, failure)
     _keep_output(run, attempt)
 
 
 def _wait_for_verifier(run: Run, attempt: Attempt, why: str, failure: VerifierFault | None) -> Wait:
-    """What a run waits for whose verifier has failed. While it waits for the same kind of fault,
-    the text stays the same, whatever times and counts the next faults have: else each would park
-    the run again.
+    """Return the `Wait` for a run whose verifier has failed.
+
+    The text stays the same while the kind of fault does. Otherwise each new time or count in the
+    message would append another `RunParked` record.
     """
     name = run.plan.name(attempt.step)
     if failure is None:
-        return Wait("verifier", f"{name}: {why}"[:_DETAIL_CHARS_MAX])
-    fault = f"{name}: {failure.source} {failure.kind.value}"[:_DETAIL_CHARS_MAX]
+        return Wait("verifier", f"{name}: {why}"[:_MAX_DETAIL_CHARS])
+    fault = f"{name}: {failure.source} {failure.kind.value}"[:_MAX_DETAIL_CHARS]
     known = next(
         (
             wait
@@ -355,17 +350,17 @@ def _wait_for_verifier(run: Run, attempt: Attempt, why: str, failure: VerifierFa
     )
     return known or Wait(
         "verifier",
-        (f"{fault}: {failure.message}" if failure.message else fault)[:_DETAIL_CHARS_MAX],
+        (f"{fault}: {failure.message}" if failure.message else fault)[:_MAX_DETAIL_CHARS],
     )
 
 
 def _keep_output(run: Run, attempt: Attempt) -> None:
-    """Put an output that waits for its verdict into the log, with all that it has cost so far."""
+    """Record an output that is waiting for its verdict, with its cost so far."""
     if attempt.payload is None or attempt.step in run.state.accusations:
         return
     cost, booked = attempt.cost, attempt.booked
-    # Time alone is booked with the verdict, or a run that asks again and again would fill its log;
-    # but a budget may count it.
+    # If only the duration has grown, record it with the verdict, so that repeated retries do not
+    # fill the log. With a budget, the duration may count and is recorded now.
     is_more = (cost.tokens, cost.usd) != (booked.tokens, booked.usd) or (
         run.policies.budget is not None and cost != booked
     )
@@ -392,10 +387,8 @@ def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> Ou
 
 
 def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
-    """A person decides: about a passing output that needs approval, or one about which verifiers
-    cannot.
-    """
-    # That it was rejected has been counted.
+    """Pass an output to a human, because it needs approval or the verifiers cannot decide."""
+    # The breaker has already counted any earlier rejection.
     run.release(attempt, "success" if certificate.passed else "released")
     attempt.certificate = certificate
     run.persist(_proposal(run, attempt, certificate))
@@ -404,8 +397,8 @@ def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     else:
         name, verifier = run.plan.name(attempt.step), certificate.verifier
         why = (
-            f"{_doubt(certificate)}; no one was asked, because of on_undecided='fail'. Approve "
-            "the output, or retry the run"
+            f"{_undecided_reason(certificate)}; on_undecided='fail' does not allow waiting for a "
+            "human. Approve the output, or retry the run."
         )
         run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
 
@@ -415,7 +408,7 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
     attempt.phase, attempt.due = Phase.APPROVAL, None
     approval = attempt.certificate.approval
     why = (
-        _doubt(attempt.certificate)
+        _undecided_reason(attempt.certificate)
         if not attempt.certificate.passed
         else ""
         if approval == APPROVAL_NEEDED
@@ -424,25 +417,24 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
     attempt.waits_for = Wait("approval", run.plan.name(attempt.step) + (f" ({why})" if why else ""))
 
 
-def _doubt(certificate: Certificate) -> str:
-    """That the verifier could not decide, or rejects what the step insists on, and what it said
-    about that.
-    """
+def _undecided_reason(certificate: Certificate) -> str:
+    """Explain why an undecided output needs a human, including the verifier's reasoning."""
     remarks = certificate.remarks or Remarks()
-    if certificate.kind == "reject":  # its hint was for the step
-        what, said = f"{certificate.verifier} rejects it, the step insists on it", remarks.reasoning
+    if certificate.kind == "reject":  # The hint was meant for the step, so it is left out.
+        what, remarks_text = (
+            f"the step returned the same output after {certificate.verifier} rejected it",
+            remarks.reasoning,
+        )
     else:
-        what, said = (
+        what, remarks_text = (
             "the verifier abstained",
             "; ".join(filter(None, [remarks.reasoning, remarks.hint])),
         )
-    return ": ".join(filter(None, [what, said]))[:_DETAIL_CHARS_MAX]
+    return ": ".join(filter(None, [what, remarks_text]))[:_MAX_DETAIL_CHARS]
 
 
 def recheck(run: Run, attempt: Attempt) -> None:
-    """Blame is a suspicion: before anything is removed, the suspect's committed output is judged
-    again.
-    """
+    """Verify a blamed step's committed output again before anything is rolled back."""
     suspect, position = run.state.accusations[attempt.step]
     timeout_s = run.policies.verifier_timeout_s
     attempt.phase, attempt.due = Phase.RECHECK, run.now + timeout_s
@@ -468,7 +460,7 @@ def rechecked(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
     if result is None or result.kind is VerdictKind.FAULT:
         run.late = run.late + event.cost
         if result is None:
-            verifier_failed(run, attempt, "no verdict about the suspect")
+            verifier_failed(run, attempt, "no verdict on the blamed step")
         elif not _is_unaffordable(run, attempt, result):
             verifier_failed(run, attempt, result.reasoning, result.failure)
         return

@@ -1,3 +1,1 @@
-"""The engine of the protocol: runs machines over a store, step functions and verifiers, in one
-event loop.
-"""
+"""The runtime, which connects the protocol's state machines to stores, steps and verifiers."""

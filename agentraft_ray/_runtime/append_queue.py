@@ -1,4 +1,4 @@
-"""Writes a scheduler's pending appends to the store in batches."""
+"""Batched writes of a scheduler's pending appends to the store."""
 
 from __future__ import annotations
 
@@ -17,18 +17,19 @@ __all__ = ["AppendQueue"]
 
 R = TypeVar("R", bound=ActiveRun)
 
-_IN_FLIGHT_MAX = 2
-# A second batch is sent while one is in flight when it has so many appends, or has waited so long;
-# else when the first one returns.
+_MAX_IN_FLIGHT = 2
+# While one batch is in flight, a second is sent once it has this many appends or has waited this
+# long. Otherwise it is sent when the first returns.
 _GATHER_RUNS, _GATHER_S = 64, 0.02
-_ROUNDS_TO_SEND = 2  # of the event loop, from the start of a batch to its socket
+_ROUNDS_TO_SEND = 2  # event loop iterations until a started batch reaches its socket
 
 
 class AppendQueue(Generic[R]):
-    """Empties the `appends` of a scheduler into its logs, at most `max_runs` in a batch. `spawn`
-    makes a task of what takes time.
+    """The writer of a scheduler's pending appends, in batches of at most `max_runs`.
 
-    `appended` processes the answers; a host may do something else first.
+    Args:
+        spawn: Runs a coroutine in a background task.
+        appended: Processes the store's replies. Defaults to `Scheduler.appended`.
     """
 
     def __init__(
@@ -54,8 +55,8 @@ class AppendQueue(Generic[R]):
         self._is_instant = appended is None and store.append_now([]) is not None
 
     def want(self) -> None:
-        """Something came into the scheduler's `appends`."""
-        if self._is_wanted or self._is_flushing or self._in_flight >= _IN_FLIGHT_MAX:
+        """Schedule a batch, because the scheduler has new appends."""
+        if self._is_wanted or self._is_flushing or self._in_flight >= _MAX_IN_FLIGHT:
             return
         if not self._in_flight or len(self._scheduler.appends) >= _GATHER_RUNS:
             self._is_wanted = True
@@ -64,8 +65,10 @@ class AppendQueue(Generic[R]):
             self._gathering = asyncio.get_running_loop().call_later(_GATHER_S, self._start)
 
     def end(self, run: R) -> None:
-        """Append the end of a run when its children have been told to end. So a process that dies
-        in between leaves none behind: the run resumes elsewhere, and they are told again.
+        """Cancel a run's children, and then append the end of the run.
+
+        In this order, a crash between the two leaves no orphans: the run resumes elsewhere and
+        cancels its children again.
         """
         self._spawn(self._end(run))
 
@@ -78,9 +81,7 @@ class AppendQueue(Generic[R]):
             self.after(self._scheduler.append, run)
 
     def after(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Do something that may lead to appends, and append them at once if the store need not
-        wait.
-        """
+        """Call `work`, and write the resulting appends immediately if the store is synchronous."""
         if not self._is_instant or self._is_flushing:
             work(*arguments)
             return
@@ -98,7 +99,7 @@ class AppendQueue(Generic[R]):
             self._gathering = None
         if self._is_instant:
             self.after(lambda: None)
-        elif self._scheduler.appends and self._in_flight < _IN_FLIGHT_MAX:
+        elif self._scheduler.appends and self._in_flight < _MAX_IN_FLIGHT:
             self._in_flight += 1
             self._spawn(self._append())
 
@@ -129,7 +130,7 @@ class AppendQueue(Generic[R]):
         try:
             answers = await self._store.append_many(entries)
         except StoreError as error:
-            # No answer for any of them: the logs will show whether something was written.
+            # The outcome of every append is unknown. Reading the logs will show what was written.
             answers = [copy(error) for _ in entries]
         except Exception as error:  # noqa: BLE001 - the boundary to a store that may be a user's
             answers = [

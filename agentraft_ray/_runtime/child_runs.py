@@ -1,5 +1,6 @@
-"""Runs that a step begins and waits for. Each has an id that follows from its parent, so that a
-restarted step finds it again.
+"""Child runs, which a step starts and waits for.
+
+A child's id is derived from its parent, so a restarted step finds the same child again.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
-_DEPTH_MAX = 5  # each level multiplies the retries of those below
-_ORIGIN_CHARS_MAX = 100
+_MAX_DEPTH = 5  # Each level of nesting multiplies the retries of the levels below it.
+_MAX_ORIGIN_CHARS = 100
 _POLL_S = 0.1
 _MAX_DEFINITIONS = 10_000
 # A step that builds its child's pipeline needs a new coordinator each time.
 _MAX_IDLE_COORDINATORS = 16
-_MODULE = re.compile(r"\w+\.")  # a module has another name when it is run as a script
+_MODULE = re.compile(r"\w+\.")  # A module has a different name when it is run as a script.
 _CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
 
 ChildMode = Literal["start", "resume", "retry"]
@@ -63,7 +64,7 @@ class _Client(Protocol):
 
 
 class _Coordinator(Protocol):
-    """What `wrap` makes; see `Coordinator`."""
+    """The members of `Coordinator` that child runs need."""
 
     @property
     def connection(self) -> _Connection: ...
@@ -92,7 +93,7 @@ class _Coordinator(Protocol):
 class _Wrapped:
     """The coordinator of a pipeline, and the number of calls and tasks that use it."""
 
-    pipeline: Pipeline  # keeps its id from being reused
+    pipeline: Pipeline  # Holding a reference keeps the pipeline's id from being reused.
     coordinator: asyncio.Future[_Coordinator]
     users: int = 0
 
@@ -118,8 +119,9 @@ class _Wrapped:
 
 
 class ChildRuns:
-    """Runs the children of one host of steps. `wrap` makes a coordinator of a pipeline; it may
-    block.
+    """The runner of child runs for one step host.
+
+    `wrap` creates a coordinator for a pipeline, and may block.
     """
 
     def __init__(self, wrap: Callable[[Pipeline], _Coordinator]) -> None:
@@ -143,7 +145,10 @@ class ChildRuns:
         If this call is cancelled, the child continues unless its parent has ended.
 
         Args:
-            budget: The limits from now on, if the child is started or retried.
+            pipeline: The child's pipeline.
+            task: The child's task.
+            run_id: The child's id.
+            budget: The limits on further spending, if the child is started or retried.
             parent: The id of the parent run.
             mode: See `ChildMode`.
         """
@@ -154,7 +159,7 @@ class ChildRuns:
             if result.is_parked and await coordinator.connection.call(
                 add_parent(coordinator.client.logs, run_id, parent)
             ):
-                # An earlier decision has not woken this parent.
+                # A decision made before the parent was registered did not wake it.
                 return await self._follow(wrapped, task, run_id, budget, "resume")
             return result
 
@@ -198,9 +203,7 @@ class ChildRuns:
             await wrapped.close()
 
     def _wrapped(self, pipeline: Pipeline) -> _Wrapped:
-        """Return the coordinator of a pipeline. Creating one closes the coordinators that have been
-        idle for longest.
-        """
+        """Return the coordinator of a pipeline, evicting idle coordinators if it is new."""
         wrapped = self._coordinators.pop(id(pipeline), None)
         if wrapped is None:
             wrapped = _Wrapped(
@@ -231,7 +234,7 @@ class ChildRuns:
 async def _drive(
     coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode
 ) -> RunResult:
-    """Run a child until it finishes or waits. A lost store or coordinator is waited out."""
+    """Run a child until it finishes or waits, retrying if its store or coordinator is lost."""
     while True:
         result = None if mode == "start" else await _result_if_exists(coordinator, run_id)
         if result is None:
@@ -265,8 +268,9 @@ async def _result_if_exists(coordinator: _Coordinator, run_id: str) -> RunResult
 async def _leave(
     coordinator: _Coordinator, work: asyncio.Future[RunResult], run_id: str, parent: str
 ) -> None:
-    """Cancel an abandoned child run if its parent has ended: it may have been created after the
-    parent cancelled the others.
+    """Cancel an abandoned child run if its parent has ended.
+
+    The child may have been created after the parent cancelled its other children.
     """
     try:
         while not await _exists(coordinator, run_id) and not work.done():
@@ -278,7 +282,7 @@ async def _leave(
             await coordinator.cancel(run_id, by_parent=True)
     except AgentRaftError as error:
         _log.warning(
-            "run %s: not cancelled with its parent, and may still run: %s",
+            "run %s could not be cancelled with its parent and may still be running: %s",
             run_id,
             error,
             extra={"run_id": run_id},
@@ -293,7 +297,7 @@ async def _exists(coordinator: _Coordinator, run_id: str) -> bool:
 
 
 def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
-    """The budget of a run that has spent something before."""
+    """Return a budget that allows `budget` on top of the cost already `spent`."""
     if budget is None:
         return None
     tokens = None if budget.tokens is None else budget.tokens + spent.tokens
@@ -306,8 +310,7 @@ def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
 
 
 def fingerprint_of_child(pipeline: Pipeline) -> bytes:
-    """Return a digest that distinguishes the pipelines that a step runs, and is the same in every
-    process.
+    """Return a digest that identifies a child's pipeline and is the same in every process.
 
     It covers the pipeline's name and each step's name, function name, parents, goal, version and
     output type, but not the code.
@@ -329,8 +332,7 @@ def fingerprint_of_child(pipeline: Pipeline) -> bytes:
 
 
 class ChildDefinitions:
-    """Detects a step that requests the same child run with two pipelines that have one fingerprint
-    but different code.
+    """A check against requesting one child run with two pipelines that differ only in code.
 
     Code is compared only within one process, because a new deployment may change it without
     changing its meaning.
@@ -352,9 +354,7 @@ class ChildDefinitions:
 
 
 def _code_of(fn: Any) -> tuple[Any, ...]:
-    """Return the code of a step function, with the strings that are bound to it, such as a model
-    name.
-    """
+    """Return a step function's code and the strings bound to it, such as a model name."""
     if isinstance(fn, functools.partial):
         return _code_of(fn.func), *(
             value for value in (*fn.args, *fn.keywords.values()) if isinstance(value, str)
@@ -371,15 +371,18 @@ def _code_of(fn: Any) -> tuple[Any, ...]:
 
 
 def child_id(parent: str, *parts: bytes) -> str:
-    """The id of a run that a step of `parent` begins: it sorts next to the parent in lists. Raises
-    AgentRaftError where runs begin runs without end.
+    """Return the id of a child run of `parent`. The id sorts next to the parent's in lists.
+
+    Raises:
+        AgentRaftError: Child runs are nested too deeply.
     """
     found = _CHILD.fullmatch(parent)
     origin, depth = (found[1], int(found[2]) + 1) if found else (parent, 1)
-    if depth > _DEPTH_MAX:
+    if depth > _MAX_DEPTH:
         raise AgentRaftError(
-            f"run {parent} is nested {_DEPTH_MAX} runs deep and cannot start another; does its "
-            "pipeline run itself?",
+            f"run {parent} is nested {_MAX_DEPTH} runs deep and cannot start another child run. "
+            "Check whether its pipeline runs itself.",
             run_id=parent,
         )
-    return f"{origin[:_ORIGIN_CHARS_MAX]}.{depth}.{digest_of_parts(parent.encode(), *parts).hex()[:16]}"
+    suffix = digest_of_parts(parent.encode(), *parts).hex()[:16]
+    return f"{origin[:_MAX_ORIGIN_CHARS]}.{depth}.{suffix}"

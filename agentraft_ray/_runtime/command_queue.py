@@ -1,9 +1,8 @@
-"""The reader of an owner's queue, which names the runs that have received a command or were claimed
-by another owner.
+"""The reader of an owner's queue, which lists runs that have a new command or a new owner.
 
-The commands themselves are in the durable inbox of each run, which is read at every claim. The
-queue only says where to look, so a lost entry delays a command until the next sweep and never loses
-it.
+The commands themselves are in each run's durable inbox, which is read at every claim. The queue
+only identifies the runs to check, so a lost entry delays a command until the next sweep but never
+loses it.
 """
 
 from __future__ import annotations
@@ -25,15 +24,15 @@ _POLLS_PER_SWEEP = 120  # 30 seconds by default
 
 
 class QueueReader:
-    """Blocks on the queue of `owner` while the owner has runs.
+    """A background task that reads the queue of `owner` while the owner has runs.
 
     Args:
         poll_s: The delay before reading starts, so that short runs need no task or connection, and
             the pause after a store error.
         has_runs: Returns whether the owner has any runs.
-        deliver: Checks the runs that the queue has named. May raise StoreError.
-        sweep: Checks all runs. It is called rarely, and after anything that may have lost an entry.
-            May raise StoreError.
+        deliver: Checks the runs listed in the queue. May raise StoreError.
+        sweep: Checks all runs. It is called rarely, and whenever an entry may have been lost. May
+            raise StoreError.
     """
 
     def __init__(
@@ -59,11 +58,11 @@ class QueueReader:
 
     @property
     def is_reading(self) -> bool:
-        """True if `stop` has tasks to end."""
+        """Whether the background tasks are running."""
         return bool(self._tasks)
 
     def start(self) -> None:
-        """Start reading soon, unless that has already happened."""
+        """Start reading after `poll_s` seconds, unless reading has already started."""
         if self._timer is None and not self._tasks:
             self._timer = asyncio.get_running_loop().call_later(self._poll_s, self._start)
 
@@ -98,7 +97,7 @@ class QueueReader:
             except Exception as error:  # noqa: BLE001 - the boundary to a store that may be a user's
                 if not is_lost:
                     _log.warning(
-                        "the commands for coordinator %s cannot be read: %s; trying again",
+                        "cannot read the command queue of coordinator %s: %s; trying again",
                         self._owner.id,
                         error,
                     )

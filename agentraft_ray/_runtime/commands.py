@@ -1,6 +1,4 @@
-"""Commands from outside: approve, deny, answer and cancel through the inbox of a run, and retry of
-a run that has failed.
-"""
+"""External commands: approve, deny, answer and cancel through a run's inbox, and retry."""
 
 from __future__ import annotations
 
@@ -65,9 +63,9 @@ __all__ = [
 
 _log = logging.getLogger("agentraft_ray")
 
-_TEXT_CHARS_MAX = 2_000  # as long as a hint may be, since a note becomes one
+_MAX_TEXT_CHARS = 2_000  # the same limit as for hints, because a note becomes a hint
 MAX_ANSWER_CHARS = 100_000
-_ADDED_PARENT = "parent "  # followed by a run id, in the id of a command
+_ADDED_PARENT = "parent "  # the prefix of a command id, followed by a run id
 
 
 class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -81,26 +79,28 @@ class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
-    """Put a command into a run's inbox, encrypted as its log is; see `RunStore.push_command`.
+    """Put a command into a run's inbox, encrypted like its log; see `RunStore.push_command`.
 
     The ancestors of a child run are woken, because they may be suspended until it continues.
 
-    Raises LogCorrupted without the key of the log: the owner of the run accepts no commands from
-    others.
+    Raises:
+        LogCorrupted: The caller does not have the log's encryption key.
     """
     first = await logs.record(run_id, 0)
     is_pushed = await logs.store.push_command(
-        run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body))
+        run_id,
+        Command(command.id, logs.cipher.encrypt_blob(run_id, _blob_name(command), command.body)),
     )
-    # Also for a repeated command, whose first sender may have failed here.
+    # Do this for a repeated command too, because its first sender may have failed here.
     if wakes_parent and isinstance(first, RunAdmitted):
         await wake_parent(logs, first.task.parent, run_id, command.id)
     return is_pushed
 
 
 async def wake_parent(logs: RunLogs, parent: str, run_id: str, command_id: str) -> None:
-    """Wake the ancestors of a run that has received a command, once however often this is called.
-    `parent` is "" if it has none.
+    """Wake the ancestors of a run that has received a command. Repeated calls have no effect.
+
+    `parent` is "" if the run has no parent.
     """
     if parent:
         wake_id = f"wake-{digest_of_parts(run_id.encode(), command_id.encode()).hex()[:32]}"
@@ -125,7 +125,7 @@ async def add_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
 
 async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
     """Return the runs that were passed to `add_parent` for a child run."""
-    # First: a command that leaves the inbox is in the log.
+    # Read the inbox before the log, because a command moves from the inbox to the log.
     ids = {command.id for command in await logs.store.inbox(run_id)}
     with contextlib.suppress(RunNotFound, RunExpired):
         ids.update((await logs.fold(run_id)).commands)
@@ -137,17 +137,18 @@ def wake_command() -> Command:
     return Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(_Body("wake")))
 
 
-def _place(command: Command) -> bytes:
+def _blob_name(command: Command) -> bytes:
     return b"command\x00" + command.id.encode()
 
 
 def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
-    """The machine's event for a command; what cannot be read is taken as one without effect, so
-    that it leaves the inbox.
+    """Convert a stored command to an event for the state machine.
+
+    An unreadable command becomes an event without effect, so that it still leaves the inbox.
     """
     try:
         body = msgspec.msgpack.decode(
-            cipher.decrypt_blob(run_id, _place(command), command.body), type=_Body
+            cipher.decrypt_blob(run_id, _blob_name(command), command.body), type=_Body
         )
     except (msgspec.MsgspecError, ValueError, LogCorrupted):
         body = _Body("unreadable")
@@ -164,17 +165,17 @@ def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandRecei
 
 
 def approval_command(state: RunState, kind: str, step: str, by: str, note: str) -> Command:
-    """Approve or deny what the run waits for now: exactly this output in this lineage, or the
-    running of the step.
+    """Return the command that approves or denies a step's pending output, or its start.
 
-    Raises AgentRaftError if the step waits for no decision.
+    Raises:
+        AgentRaftError: The step does not exist or is not waiting for approval.
     """
     index = state.plan.index_of(step)
     if index is None:
         raise AgentRaftError(
             f"run {state.run_id}: pipeline {state.plan.spec.name!r} has no step {step!r}", step=step
         )
-    by, note = plain_text(by, _TEXT_CHARS_MAX), plain_text(note, _TEXT_CHARS_MAX)
+    by, note = plain_text(by, _MAX_TEXT_CHARS), plain_text(note, _MAX_TEXT_CHARS)
     lineage = state.history(index).lineage
     proposal = state.proposed.get(index)
     if proposal is not None and proposal.certificate is not None:
@@ -187,17 +188,20 @@ def approval_command(state: RunState, kind: str, step: str, by: str, note: str) 
         body = _Body(kind, index, lineage, b"", by, note)
     else:
         raise AgentRaftError(
-            f"run {state.run_id}: step {step!r} waits for no approval now; read the run first",
+            f"run {state.run_id}: step {step!r} is not waiting for approval. Check the run's "
+            "status first.",
             step=step,
         )
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
 async def asking_run(logs: RunLogs, state: RunState, question: str) -> RunState:
-    """Return the run that asks a question: the given run, or else one of its descendants.
-    `question` is a text or id, or "" for any.
+    """Return the run that asks a question: the given run, or one of its descendants.
 
-    Raises AgentRaftError if several descendants ask it.
+    `question` is the text or id of the question, or "" for any question.
+
+    Raises:
+        AgentRaftError: Several descendants ask the question.
     """
     found: list[RunState] = []
     family = [state]
@@ -212,8 +216,8 @@ async def asking_run(logs: RunLogs, state: RunState, question: str) -> RunState:
     if len(found) > 1:
         children = ", ".join(run.run_id for run in found)
         raise AgentRaftError(
-            f"several child runs of {state.run_id} wait for an answer. Pass question=, or answer "
-            f"each by its id: {children}"
+            f"several child runs of {state.run_id} are waiting for an answer. Pass question=, or "
+            f"answer each by its id: {children}"
         )
     return found[0] if found else state
 
@@ -228,21 +232,23 @@ def _open_questions(state: RunState, question: str) -> list[tuple[int, bytes, Qu
 
 
 def open_question(state: RunState, question: str) -> tuple[int, bytes, Question]:
-    """Return the step, id and record of the open question with this id or text, or of the only one
-    if `question` is "".
+    """Return the step, id and record of the open question with this id or text.
 
-    Raises AgentRaftError unless exactly one question matches.
+    If `question` is "", every open question matches.
+
+    Raises:
+        AgentRaftError: No question matches, or several do.
     """
     asked, found = _open_questions(state, ""), _open_questions(state, question)
     if state.finished is not None or not found:
         raise AgentRaftError(
-            f"run {state.run_id} waits for no {'such ' if question and asked else ''}answer now; "
-            "read the run first"
+            f"run {state.run_id} has no {'matching ' if question and asked else ''}open question. "
+            "Check the run's status first."
         )
     if len(found) > 1:
         texts = "; ".join(f"{name.hex()} {abbreviated(one.text, 100)!r}" for _, name, one in found)
         raise AgentRaftError(
-            f"run {state.run_id} asks several questions; name one by its id: {texts}"
+            f"run {state.run_id} has several open questions. Select one by its id: {texts}"
         )
     return found[0]
 
@@ -250,22 +256,26 @@ def open_question(state: RunState, question: str) -> tuple[int, bytes, Question]
 def answer_command(
     state: RunState, answer: str, question: str, by: str, *, endorses: str = ""
 ) -> Command:
-    """Return the command that answers a question; see `open_question`. With `endorses`, it has that
-    kind and only records a vote.
+    """Return the command that answers a question; see `open_question`.
 
-    Raises AgentRaftError if no step asks the question, or the answer is not allowed.
+    If `endorses` is given, the command has that kind and only records a vote for the answer.
+
+    Raises:
+        AgentRaftError: The question is not open, or the answer is not allowed.
     """
-    step, name, asked_for = open_question(state, question)
+    step, name, record_of_question = open_question(state, question)
     answer = plain_text(answer)
-    if answer not in asked_for.options and (asked_for.options or len(answer) > MAX_ANSWER_CHARS):
+    if answer not in record_of_question.options and (
+        record_of_question.options or len(answer) > MAX_ANSWER_CHARS
+    ):
         allowed = (
-            f"one of {', '.join(map(repr, asked_for.options))}"
-            if asked_for.options
-            else f"up to {MAX_ANSWER_CHARS:,} characters"
+            f"one of {', '.join(map(repr, record_of_question.options))}"
+            if record_of_question.options
+            else f"at most {MAX_ANSWER_CHARS:,} characters"
         )
         raise AgentRaftError(
-            f"run {state.run_id}: the answer to {asked_for.text!r:.200} is {allowed}, not "
-            f"{answer!r:.100}"
+            f"run {state.run_id}: the answer to {record_of_question.text!r:.200} must be "
+            f"{allowed}, got {answer!r:.100}"
         )
     about = digest_of_parts(name, answer.encode()) if endorses else name
     body = _Body(
@@ -273,34 +283,33 @@ def answer_command(
         step,
         state.history(step).lineage,
         about,
-        plain_text(by, _TEXT_CHARS_MAX),
+        plain_text(by, _MAX_TEXT_CHARS),
         answer,
     )
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
 def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
-    """Return the command that cancels a run in any state. `by_parent` marks the cancellation of a
-    child run whose parent has ended.
+    """Return the command that cancels a run in any state.
+
+    `by_parent` marks the cancellation of a child run whose parent has ended.
     """
     body = _Body(
         "cancel",
-        by="its parent" if by_parent else plain_text(by, _TEXT_CHARS_MAX),
+        by="its parent" if by_parent else plain_text(by, _MAX_TEXT_CHARS),
         by_parent=by_parent,
     )
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
 async def has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
-    """Return True if a fork or origin of `parent` still waits for this child run, and is not being
-    cancelled.
-    """
+    """Return True if an active fork or origin of `parent` still waits for this child run."""
     for other in {
         (await logs.first_record(run_id)).task.parent,
         *await added_parents(logs, run_id),
     } - {parent, ""}:
         with contextlib.suppress(RunNotFound, RunExpired):
-            # First: a command that leaves the inbox is in the log.
+            # Read the inbox before the log, because a command moves from the inbox to the log.
             commands = await logs.store.inbox(other)
             state = await logs.fold(other)
             is_cancelled = any(
@@ -314,9 +323,11 @@ async def has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
 async def cancel_children(logs: RunLogs, parent: RunState) -> None:
     """Cancel the child runs of a run that is about to end, unless another run waits for them.
 
-    For those that do not exist yet see `ChildRuns`.
+    `ChildRuns` cancels the children that have not been created yet.
 
-    Raises StoreUnavailable or StoreFull: then the parent has to wait.
+    Raises:
+        StoreUnavailable: The store cannot be reached, so the parent must not end yet.
+        StoreFull: The store is full, so the parent must not end yet.
     """
 
     async def cancel(run_id: str) -> None:
@@ -345,12 +356,23 @@ async def end_unattended(
     epoch: int = 0,
     tell: Callable[[RunState, Announce], None] | None = None,
 ) -> bool:
-    """Claim a run for `owner` and let it take its commands without starting anything; whether it
-    has finished now.
+    """Claim a run and apply its pending commands without starting any step.
 
-    False also where another coordinator works on it: that one finds the commands by itself. `epoch`
-    = the highest known one; `poll_s` = before reading a run again that another process has claimed
-    first. Raises StoreError, RunNotFound.
+    Args:
+        logs: The store and its cipher.
+        owner: The owner id with which to claim the run.
+        run_id: The run to claim.
+        poll_s: The delay before retrying after another process has won the claim.
+        epoch: The highest known epoch of the run.
+        tell: Called with each resulting event.
+
+    Returns:
+        True if the run has finished. False if it has not, or if another coordinator owns it and
+        will apply the commands.
+
+    Raises:
+        StoreError: The store cannot be read or written.
+        RunNotFound: The run does not exist.
     """
     while True:
         meta = await logs.meta(run_id)
@@ -362,7 +384,7 @@ async def end_unattended(
         if claimed.kind is AnswerKind.LEASED:
             return False
         if claimed.kind is AnswerKind.FOREIGN:
-            raise logs.refuse_foreign(run_id)
+            raise logs.foreign_key_error(run_id)
         if claimed.kind is not AnswerKind.APPENDED or not await _take_commands(
             logs, run_id, claimed.token, poll_s, tell
         ):
@@ -370,9 +392,7 @@ async def end_unattended(
 
 
 async def end_children(logs: RunLogs, owner: str, parent: RunState, *, poll_s: float) -> None:
-    """Let the child runs that no coordinator is executing take the cancellation from their parent.
-    See `end_unattended`.
-    """
+    """Apply the parent's cancellation to child runs that no coordinator is executing."""
     for child in parent.children:
         with contextlib.suppress(RunNotFound):  # it was about to be created
             await end_unattended(logs, owner, child, poll_s=poll_s)
@@ -385,9 +405,7 @@ async def _take_commands(
     poll_s: float,
     tell: Callable[[RunState, Announce], None] | None,
 ) -> bool:
-    """Whether the effect of the commands is in the log; False if another owner has taken the run
-    from us, who claimed it as `token`.
-    """
+    """Apply the commands in a claimed run's inbox. Return False if the claim was lost."""
     state = await logs.fold(run_id)
     if state.token != token:
         return False
@@ -409,7 +427,7 @@ async def _take_commands(
     return True
 
 
-_BY_CHARS_MAX = 200
+_MAX_BY_CHARS = 200
 
 
 async def reopen(
@@ -421,25 +439,34 @@ async def reopen(
     anew: bool = True,
     fresh: bool = False,
 ) -> None:
-    """Reopen a failed or cancelled run, so that it can be resumed. Its committed steps stay;
-    `anew`: those that failed get fresh retries.
+    """Reopen a failed or cancelled run so that it can be resumed with its committed steps.
 
-    With `fresh`, no recorded call is replayed.
+    Args:
+        logs: The store and its cipher.
+        run_id: The run to reopen.
+        budget: The limits to replace. Unset limits are kept, and earlier spending still counts.
+        by: Who requested the retry.
+        anew: Whether to reset the retry counters of the failed steps.
+        fresh: Whether to discard recorded calls instead of replaying them.
 
-    What the run has spent counts on; a limit that `budget` gives replaces the run's, the others
-    stay. Raises AgentRaftError for a run that succeeded, runs or waits, RunNotFound, RunExpired.
+    Raises:
+        AgentRaftError: The run has succeeded, or is running or waiting.
+        RunNotFound: The run does not exist.
+        RunExpired: The run's log has expired.
     """
     while True:
         state = await logs.fold(run_id)
-        _refuse_unfailed(state)
+        _check_is_retryable(state)
         owner = OwnerToken(state.token.epoch + 1, f"retry-{uuid.uuid4().hex[:16]}")
         record = RunReopened(
             owner.epoch,
             owner.owner,
             time.time(),
-            state.to_begin_anew() if anew else (),
-            None if budget is None else _raised(state.plan.policies.budget, budget_spec(budget)),
-            plain_text(by, _BY_CHARS_MAX),
+            state.steps_to_restart() if anew else (),
+            None
+            if budget is None
+            else _merged_budget(state.plan.policies.budget, budget_spec(budget)),
+            plain_text(by, _MAX_BY_CHARS),
             fresh,
         )
         stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
@@ -460,25 +487,23 @@ async def reopen(
         if answer.kind is AnswerKind.APPENDED:
             return
         if answer.kind is AnswerKind.FOREIGN:
-            raise logs.refuse_foreign(run_id)
-        if answer.kind is AnswerKind.FINISHED:  # all but the tombstone has expired just now
+            raise logs.foreign_key_error(run_id)
+        if answer.kind is AnswerKind.FINISHED:  # The log has just expired.
             raise RunExpired(
-                f"run {run_id!r} has expired; use a new run id to run it again",
+                f"run {run_id!r} has expired. Use a new run id to run it again.",
                 run_id=run_id,
                 outcome="",
             )
 
 
 def is_undecided(state: RunState, step: str) -> bool:
-    """Whether the run has failed because no one was asked about an output of the step, which can
-    still be decided.
-    """
+    """Return True if the run failed on an undecided output of `step` that can still be approved."""
     index = state.plan.index_of(step)
     error = None if state.finished is None else state.finished.error
     return error is not None and error.kind == "OutputUndecided" and index in state.proposed
 
 
-def _raised(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
+def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
     if present is None:
         return given
     names = ("attempts", "tokens", "usd", "seconds")
@@ -488,16 +513,19 @@ def _raised(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
     )
 
 
-def _refuse_unfailed(state: RunState) -> None:
+def _check_is_retryable(state: RunState) -> None:
     run_id, finished = state.run_id, state.finished
     if finished is None and state.parked is not None:
         waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
         raise AgentRaftError(
-            f"run {run_id} has not failed: it waits for {waits}. Resume it instead", run_id=run_id
+            f"run {run_id} has not failed: it is waiting for {waits}. Resume it instead.",
+            run_id=run_id,
         )
     if finished is None:
         raise AgentRaftError(f"run {run_id} has not failed: it is running", run_id=run_id)
     if finished.outcome == "succeeded":
         raise AgentRaftError(
-            f"run {run_id} has succeeded; fork it to do a part of it again", run_id=run_id
+            f"run {run_id} has succeeded and cannot be retried. Fork it to rerun some of its "
+            "steps.",
+            run_id=run_id,
         )

@@ -1,6 +1,4 @@
-"""What `wrap` makes of a pipeline and its settings: everything that a process needs to host its
-runs, except a store and a clock.
-"""
+"""Compiled pipelines: everything a process needs to host runs, except a store and a clock."""
 
 from __future__ import annotations
 
@@ -65,9 +63,9 @@ __all__ = [
 ROLLBACK_DEPTH = 3
 # A larger output is stored as a blob, and its record holds the digest.
 _MAX_INLINE_BYTES = 64 * 1024
-# A step waits through a shorter pause of its verifier without a record in the log.
+# If a verifier is unavailable for less than this, the step waits without writing a record.
 _VERIFIER_HOLD_S = 5.0
-_NO_VERDICT = VerificationResult.fault("there was no verdict yet")
+_NO_VERDICT = VerificationResult.fault("no verdict has been given yet")
 _warned: set[str] = set()
 _HOW_TO_MEASURE = (
     "run `agentraft verifier calibrate --out FILE`, and use CalibratedVerifier(verifier, FILE)"
@@ -76,9 +74,7 @@ _HOW_TO_MEASURE = (
 
 @dataclass(frozen=True)
 class RunSettings:
-    """The settings of `wrap` that are plain data, hence the same in every process; it documents
-    them.
-    """
+    """The settings of `wrap` that are plain data and shared between processes. See `wrap`."""
 
     retry: RetryPolicy = field(default_factory=RetryPolicy)
     failure_threshold: int = 5
@@ -92,7 +88,7 @@ class RunSettings:
     rollback_on_exhaustion: bool = False
     limits: Limits = field(default_factory=Limits)
     keep_rejected: bool = False
-    on_undecided: OnUndecided | None = None  # as the pipeline says
+    on_undecided: OnUndecided | None = None  # None uses the pipeline's setting.
     outage_timeout_s: float = 900.0
     prices: dict[str, Price] = field(default_factory=dict)
     # A `Redact` function or its import path; an encoded definition holds only a path.
@@ -102,8 +98,11 @@ class RunSettings:
 
 @dataclass(frozen=True, slots=True)
 class StepFunction:
-    """What it takes to run a step. `is_async`: it runs on the event loop. `votes`: each call is one
-    of several samples.
+    """A step's function and the information needed to run it.
+
+    Attributes:
+        is_async: Whether the function runs on the event loop.
+        votes: Whether each call is one of several samples.
     """
 
     fn: Callable[[StepContext], Any]
@@ -115,7 +114,7 @@ class StepFunction:
 def _is_async(fn: Callable[..., Any]) -> bool:
     while isinstance(fn, partial):
         fn = fn.func
-    # Also a proxy of such a function.
+    # Checking the code flags also recognizes a proxy of an async function.
     if getattr(getattr(fn, "__code__", None), "co_flags", 0) & inspect.CO_COROUTINE:
         return True
     return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(
@@ -125,9 +124,12 @@ def _is_async(fn: Callable[..., Any]) -> bool:
 
 @dataclass(frozen=True)
 class CompiledPipeline:
-    """A pipeline with its verifier and policies. `plain` is the plain breaker where the user passed
-    one, `calibrated` what the calibrations of models must be that judge HIGH steps. `definition` =
-    the bytes that it was loaded from, b"" where it was made here.
+    """A pipeline combined with its verifier and policies.
+
+    Attributes:
+        plain: The `CircuitBreaker` that the user passed, if any.
+        calibrated: The calibration required of models that verify HIGH steps.
+        definition: The bytes that the pipeline was loaded from, or b"" if it was built locally.
     """
 
     pipeline: Pipeline
@@ -141,7 +143,7 @@ class CompiledPipeline:
     prices: dict[str, Price] = field(default_factory=dict, repr=False)
     redact: Redact | None = field(default=None, repr=False)
     rate_limits: dict[str, RateLimit] = field(default_factory=dict, repr=False)
-    # From which it was compiled.
+    # The settings that the pipeline was compiled from.
     settings: RunSettings = field(default_factory=RunSettings, repr=False, compare=False)
 
     @property
@@ -165,7 +167,7 @@ class CompiledPipeline:
 
     @cached_property
     def functions(self) -> tuple[StepFunction, ...]:
-        """Those of the pipeline's block; step `n` has ``functions[n % plan.width]``."""
+        """The functions of the pipeline's block. Step `n` uses ``functions[n % plan.width]``."""
         pairs = zip(self.pipeline.block, self.output_types, strict=True)
         return tuple(
             StepFunction(
@@ -179,34 +181,30 @@ class CompiledPipeline:
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
-        """What judges each step of the block: the pipeline's verifier, together with the step's own
-        where it has one.
-        """
+        """The verifier of each step in the block, combining the pipeline's and the step's own."""
         return tuple(_verifier_of(step, self.verifier) for step in self.pipeline.block)
 
     def verifier_of(self, step: int) -> Verifier:
-        """What judges the step at this position of the pipeline."""
+        """Return the verifier of the step at this position in the pipeline."""
         return self.verifiers[step % len(self.verifiers)]
 
     @property
     def own_verifiers(self) -> tuple[Verifier, ...]:
-        """The verifiers that steps have of their own."""
+        """The verifiers that are set on individual steps."""
         return tuple(
             step.verifier for step in self.pipeline.block if isinstance(step.verifier, Verifier)
         )
 
     @property
     def engines(self) -> tuple[EngineSettings, ...]:
-        """The engines of local models that its verifiers ask."""
+        """The settings of the local model engines that the verifiers use."""
         return tuple(
             dict.fromkeys(engine for verifier in self.verifiers for engine in verifier.engines())
         )
 
     @cached_property
     def identity(self) -> bytes:
-        """What processes call it among themselves. The plan's fingerprint is the same for pipelines
-        that differ in their code alone.
-        """
+        """The pipeline's id between processes. Unlike the fingerprint, it covers the definition."""
         return (
             digest_of_parts(self.plan.fingerprint, self.definition)
             if self.definition
@@ -214,17 +212,19 @@ class CompiledPipeline:
         )
 
     def uncalibrated(self, step: int, now: float) -> str | None:
-        """Why the verifier may not judge a step at `now`; None if it may."""
+        """Return the reason why a step's verifier lacks a required calibration, or None."""
         if (
             self.calibrated is None
             or self.pipeline.step_at(step).criticality is not Criticality.HIGH
         ):
             return None
-        return _lack(self.verifier_of(step), self.pipeline.step_at(step).name, self.calibrated, now)
+        return _calibration_problem(
+            self.verifier_of(step), self.pipeline.step_at(step).name, self.calibrated, now
+        )
 
     @cached_property
     def output_types(self) -> list[OutputType]:
-        """What each step of the block declares that it returns."""
+        """The declared output type of each step in the block."""
         return output_types(self.pipeline)
 
 
@@ -234,8 +234,11 @@ def compile_pipeline(
     settings: RunSettings,
     plain: CircuitBreaker | None = None,
 ) -> CompiledPipeline:
-    """Put a pipeline, its verifier and the settings together. Raises InvalidConfig,
-    InvalidPipeline.
+    """Combine a pipeline with its verifier and settings.
+
+    Raises:
+        InvalidConfig: A setting or verifier is invalid.
+        InvalidPipeline: The pipeline cannot be stored in a log.
     """
     verifiers = {step.name: _verifier_of(step, verifier) for step in pipeline.block}
     high = {
@@ -283,31 +286,32 @@ def _verifier_of(step: Step, general: Verifier) -> Verifier:
     if not isinstance(own, Verifier):
         kind = own.__name__ if isinstance(own, type) else type(own).__name__
         raise InvalidConfig(
-            f"step {step.name!r}: verifier must be a Verifier, not {kind}; CallableVerifier makes "
-            "one of a function"
+            f"step {step.name!r}: verifier must be a Verifier, got {kind}. Wrap a function in "
+            "CallableVerifier."
         )
     return StepVerifier(general, own)
 
 
 def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettings) -> Plan:
-    """The plan that a pipeline and its settings make: what the protocol sees of them."""
+    """Validate the settings and return the protocol's `Plan` for a pipeline."""
     retry, budget, limits = settings.retry, settings.budget, settings.limits
     if settings.max_rollback_depth < 0:
         raise InvalidConfig(
-            f"max_rollback_depth={settings.max_rollback_depth} must not be negative; 0 switches "
-            "deep rollback off"
+            f"max_rollback_depth must not be negative, got {settings.max_rollback_depth}. Use 0 "
+            "to disable rollbacks of earlier steps."
         )
     if settings.on_breaker_open not in {"park", "fail"}:
         raise InvalidConfig(
-            f"on_breaker_open={settings.on_breaker_open!r} is unknown; use 'park' or 'fail'"
+            f"on_breaker_open must be 'park' or 'fail', got {settings.on_breaker_open!r}."
         )
     if not 0 <= settings.outage_timeout_s < float("inf"):
         raise InvalidConfig(
-            f"outage_timeout_s={settings.outage_timeout_s!r} must be a number of seconds from 0 up"
+            "outage_timeout_s must be a finite, non-negative number of seconds, got "
+            f"{settings.outage_timeout_s!r}."
         )
     on_undecided = settings.on_undecided or pipeline.on_undecided
     if on_undecided not in {"ask", "fail"}:
-        raise InvalidConfig(f"on_undecided={on_undecided!r} is unknown; use 'ask' or 'fail'")
+        raise InvalidConfig(f"on_undecided must be 'ask' or 'fail', got {on_undecided!r}.")
     steps = []
     for position, (step, output) in enumerate(
         zip(pipeline.block, output_types(pipeline), strict=True)
@@ -367,20 +371,20 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
     )
     try:
         spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)
-        fingerprint_of(spec)  # here, where what cannot be stored is the caller's mistake
+        fingerprint_of(spec)  # Encode the plan now, so that the caller gets any encoding error.
         return plan_of(spec)
     except UnicodeEncodeError as error:
         raise InvalidPipeline(
-            f"pipeline {pipeline.name!r}: its name, a goal or a version holds a lone surrogate: "
-            f"{error}"
+            f"pipeline {pipeline.name!r}: names, goals and versions must be valid Unicode, got a "
+            f"lone surrogate: {error}"
         ) from None
 
 
 def budget_spec(budget: Budget) -> BudgetSpec:
-    """A budget as logs hold it. Raises InvalidConfig for something else."""
+    """Convert a `Budget` to its stored form. Raise InvalidConfig for any other type."""
     if not isinstance(budget, Budget):
         raise InvalidConfig(
-            f"budget must be a Budget, not {budget!r:.100}; write Budget(attempts=20), for instance"
+            f"budget must be a Budget, got {budget!r:.100}. For example, pass Budget(attempts=20)."
         )
     reserve = (budget.reserve.tokens, budget.reserve.usd, budget.reserve.seconds)
     return BudgetSpec(budget.attempts, budget.tokens, budget.usd, budget.seconds, reserve)
@@ -388,18 +392,21 @@ def budget_spec(budget: Budget) -> BudgetSpec:
 
 def _check_calibrations(high: Mapping[str, Verifier], wanted: FreshCalibration) -> None:
     for step, verifier in high.items():
-        lack = _lack(verifier, step, wanted, time.time())
-        if lack is not None:
+        problem = _calibration_problem(verifier, step, wanted, time.time())
+        if problem is not None:
             raise InvalidConfig(
-                f"HIGH steps ({_some(high)}) are to be judged by calibrated models only: {lack}"
+                f"HIGH steps ({_first_names(high)}) must be verified by calibrated models: "
+                f"{problem}"
             )
 
 
-def _lack(verifier: Verifier, step: str, wanted: FreshCalibration, now: float) -> str | None:
-    """What the calibrations of a verifier lack, in words that say what to do."""
+def _calibration_problem(
+    verifier: Verifier, step: str, wanted: FreshCalibration, now: float
+) -> str | None:
+    """Describe a missing or inadequate calibration and how to fix it, or return None."""
     for calibration in verifier.calibrations(Criticality.HIGH):
         flaw = (
-            f"{verifier.name} has a model without one"
+            f"{verifier.name} uses a model that has no calibration"
             if calibration is None
             else calibration.flaw(wanted, step, now)
         )
@@ -410,13 +417,14 @@ def _lack(verifier: Verifier, step: str, wanted: FreshCalibration, now: float) -
 
 
 def _check_outputs(pipeline: Pipeline) -> None:
-    """Say before anything runs what later steps will not get."""
+    """Warn about declared output types that cannot be stored and passed to later steps."""
     for output in output_types(pipeline):
         what = f"step {output.step!r}: {output.unkept}"
         if output.unkept and what not in _warned:
             _warned.add(what)
             warnings.warn(
-                f"{what}; return plain data, a dataclass or a pydantic model (docs/reference/values.md)",
+                f"{what}. Return plain data, a dataclass or a pydantic model "
+                "(see docs/reference/values.md).",
                 stacklevel=4,
             )
 
@@ -426,22 +434,27 @@ def _check_models(high: Mapping[str, Verifier], require_model: bool) -> None:
     if not unseen:
         return
     what = (
-        f"HIGH steps ({_some(unseen)}) are judged by rules alone: no model verifier is configured"
+        f"HIGH steps ({_first_names(unseen)}) are verified only by rules, because no model "
+        "verifier is configured"
     )
     if require_model:
-        raise InvalidConfig(f"{what}; pass verifier=TieredVerifier(l2=...) or set a provider's key")
+        raise InvalidConfig(
+            f"{what}. Pass verifier=TieredVerifier(l2=...), or set a provider's API key."
+        )
     if "high" not in _warned:
         _warned.add("high")
-        warnings.warn(f"{what}; their certificates say so", stacklevel=4)
+        warnings.warn(f"{what}. Their certificates record this.", stacklevel=4)
 
 
-def _some(names: Iterable[str]) -> str:
+def _first_names(names: Iterable[str]) -> str:
     return ", ".join(islice(names, 5))
 
 
 class Breakers(Protocol):
-    """The breakers of one policy. None from `acquire`: the breaker itself is asked, and answers
-    later with an event.
+    """The circuit breakers that share one policy.
+
+    `acquire` returns None if it must consult a remote breaker, whose reply arrives later as an
+    event.
     """
 
     def acquire(
@@ -450,31 +463,32 @@ class Breakers(Protocol):
 
     def settle(self, permit: object, outcome: str, now: float, /) -> None: ...
 
-    def shut(self, scope: str, for_s: float) -> None: ...
+    def open_for(self, scope: str, for_s: float) -> None: ...
 
 
 @dataclass(slots=True)
 class HostedStep:
-    """What all runs share of one step of a pipeline's block, in one process.
+    """The state that all runs in a process share for one step of a pipeline's block.
 
-    `instant_verifier` is None where a user's function decides about approval, which only a
-    verifier's process calls. `has_returned` and `was_judged` say that what the step and its
-    verifier need is really there. `seconds` = how long the step takes: its latest time, or half of
-    the estimate before if that is more.
+    Attributes:
+        instant_verifier: The verifier that the scheduler may call directly, or None if a user's
+            function decides about approval.
+        has_returned: Whether the step has ever returned, which shows that its services exist.
+        has_verdict: Whether the step's verifier has ever given a verdict.
+        seconds: The estimated duration: the latest one, or half the previous estimate if greater.
     """
 
     output_type: OutputType
     instant_verifier: Verifier | None
     has_returned: bool = False
-    was_judged: bool = False
+    has_verdict: bool = False
     seconds: float = 1.0
 
 
 class HostedPipeline:
-    """What all runs of one pipeline share in one process. The host sets `breakers` before the first
-    run starts.
+    """The state that all runs of one pipeline share in a process.
 
-    Step `n` is ``block[n % width]``.
+    The host sets `breakers` before the first run starts. Step `n` is ``block[n % width]``.
     """
 
     breakers: Breakers
@@ -486,7 +500,7 @@ class HostedPipeline:
         self.plan = compiled.plan
         self.fingerprint = compiled.plan.fingerprint
         self.identity = compiled.identity
-        # Trials are not real runs.
+        # Evaluation trials do not count in the metrics.
         self.counter = counter_of(compiled.plan) if current_interceptor.get() is None else None
         self.steps = compiled.pipeline.steps
         self.width = compiled.plan.width
@@ -496,11 +510,11 @@ class HostedPipeline:
                 compiled.pipeline.block, compiled.output_types, compiled.verifiers, strict=True
             )
         ]
-        # Fixed rules answer with one shared verdict.
+        # Simple rules return the same verdict object each time, so it is validated only once.
         self._last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)
 
     def checked(self, result: object) -> VerificationResult:
-        """A verdict that fits a log and says who gave it; what makes no sense is a verifier fault."""
+        """Validate and normalize a verifier's result. An invalid result becomes a fault."""
         if self._last_checked[0] is result:
             return self._last_checked[1]
         verdict = checked_verdict(result, self.compiled.verifier.name)

@@ -1,6 +1,4 @@
-"""The definition of a wrapped pipeline, and the store document through which other processes find
-it by its fingerprint.
-"""
+"""Pipeline definitions, which let other processes load a pipeline by its fingerprint."""
 
 from __future__ import annotations
 
@@ -32,12 +30,16 @@ __all__ = [
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):
-    """A pipeline and a verifier by import path ("" = not by path), the settings of `wrap`, and the
-    pickled rest.
+    """A serializable description of a wrapped pipeline.
 
-    `value` = ``{"pipeline": ..., "verifier": ...}`` of what has no path, b"" where everything has
-    one. Without a verifier in either, every process finds one as `wrap` does; where that differs,
-    the fingerprints do.
+    If it specifies no verifier, each process chooses the default as `wrap` does. Processes that
+    choose differently get different fingerprints.
+
+    Attributes:
+        pipeline: The pipeline's import path, or "" if it has none.
+        verifier: The verifier's import path, or "" if it has none.
+        settings: The settings of `wrap`.
+        value: A pickled dict with the "pipeline" or "verifier" that has no path, or b"".
     """
 
     pipeline: str
@@ -47,21 +49,17 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_by_path(self) -> bool:
-        """True if the definition consists of import paths, so that it can be loaded after its
-        cluster has shut down.
-        """
+        """Whether the definition has only import paths, and can therefore outlive its cluster."""
         return not self.value
 
 
 def document_name(fingerprint: bytes) -> str:
-    """Key of a definition by path in the store."""
+    """Return the store key of the definition with this fingerprint."""
     return f"definition:{fingerprint.hex()}"
 
 
 async def definition_in(store: RunStore, plan: Plan) -> bytes | None:
-    """The definition by path of the pipeline with this plan, None where the store does not know it.
-    Raises StoreError.
-    """
+    """Return the stored definition of a plan's pipeline, or None. May raise StoreError."""
     return await store.document(document_name(plan.fingerprint))
 
 
@@ -75,9 +73,7 @@ def step_modules(pipeline: Pipeline) -> list[str]:
 
 
 def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings | None:
-    """Return the settings with the import path of their redaction hook, or None if the hook is not
-    a variable of a module.
-    """
+    """Replace the redaction hook with its import path, or return None if it has no path."""
     redact = settings.redact
     if redact is None or isinstance(redact, str):
         return settings
@@ -86,9 +82,7 @@ def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings |
 
 
 def importable_part(compiled: CompiledPipeline) -> Definition:
-    """Return the settings and the known import paths of a pipeline. Objects without a path are left
-    out.
-    """
+    """Return a definition with only the pipeline's settings and known import paths."""
     if compiled.definition:
         return msgspec.structs.replace(
             msgspec.msgpack.decode(compiled.definition, type=Definition), value=b""
@@ -101,8 +95,7 @@ def importable_part(compiled: CompiledPipeline) -> Definition:
 
 
 class DefinitionRecorder:
-    """The writer of the import paths of an in-process pipeline, which let `agentraft resume RUN`
-    find the pipeline of a script.
+    """The writer of an in-process pipeline's definition, which `agentraft resume RUN` needs.
 
     Nothing is written if the pipeline, an explicit verifier or the redaction hook is not a variable
     of an importable module. An existing definition is kept, because a cluster may rely on it.
@@ -122,7 +115,7 @@ class DefinitionRecorder:
         self._is_done = False
 
     async def record(self, store: RunStore) -> None:
-        """Write the definition, once. Raises StoreError."""
+        """Write the definition on the first call. May raise StoreError."""
         if self._is_done:
             return
         definition = self._definition()
@@ -152,8 +145,10 @@ class DefinitionRecorder:
 
 
 def application_modules(first: list[str]) -> list[str]:
-    """Return `first`, then the loaded modules of the same packages or outside of site-packages,
-    then the main program.
+    """Return the names of the modules to search for a pipeline's import path.
+
+    The order is `first`, the loaded modules in the same packages or outside site-packages, and the
+    main program.
     """
     packages = {name.partition(".")[0] for name in first}
     found = []

@@ -12,17 +12,18 @@ from typing import Any, TypeVar
 from agentraft_ray._blocking import default_executor
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
-__all__ = ["EventLoopThread", "lasting_loop"]
+__all__ = ["EventLoopThread", "run_sync_loop"]
 
 T = TypeVar("T")
 
 
 class EventLoopThread:
-    """Runs coroutines in its thread. `run` blocks the caller, `wait` awaits in the caller's own
-    loop.
+    """An event loop that runs coroutines in a background thread.
 
-    `stopped` = what is said to those who come after `stop`. `loop` = a new one to run, if not of
-    asyncio's own kind.
+    Args:
+        name: The name of the thread.
+        stopped: The error message for calls made after `stop`.
+        loop: A new event loop to run, or None to create a standard one.
     """
 
     def __init__(
@@ -43,7 +44,7 @@ class EventLoopThread:
         self._loop.run_forever()
 
     def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Begin `work` here; its future. Raises StoreUnavailable after `stop`."""
+        """Schedule `work` and return its future. Raise StoreUnavailable after `stop`."""
         if self._is_stopped:
             work.close()
             raise StoreUnavailable(self._stopped)
@@ -52,24 +53,26 @@ class EventLoopThread:
     def run(
         self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, wait_s: float = 0.0
     ) -> T:
-        """The result of `work`; blocks. Ctrl-C and a time-out cancel it, and it has `wait_s` to
-        end.
+        """Run `work` and block until it returns its result.
 
-        Raises TimeoutError after `timeout_s`, and InvalidConfig in this thread, which would wait
-        for itself.
+        Ctrl-C or a timeout cancels the work, which then has `wait_s` seconds to finish.
+
+        Raises:
+            TimeoutError: The work did not finish within `timeout_s` seconds.
+            InvalidConfig: The caller is on this loop's own thread, so the call would deadlock.
         """
         if threading.current_thread() is self._thread:
             work.close()
             raise InvalidConfig(
-                "this call would block the event loop that it waits for, which runs async steps "
-                "and the hooks of run_sync; write `await asyncio.to_thread(...)` around it, or "
-                "use `await coordinator.run(task)`"
+                "this call would block the event loop that runs async steps and the hooks of "
+                "run_sync, and would deadlock. Wrap it in `await asyncio.to_thread(...)`, or use "
+                "`await coordinator.run(task)`."
             )
         ended = threading.Event()
         try:
             future = self.start(_signalled(work, ended))
         except StoreUnavailable:
-            work.close()  # no one will await it
+            work.close()  # Avoid a warning about a coroutine that is never awaited.
             raise
         try:
             return future.result(timeout_s)
@@ -79,9 +82,7 @@ class EventLoopThread:
             raise
 
     async def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result of `work`, awaited in the loop of the caller; cancelling that cancels the
-        work.
-        """
+        """Run `work` and await its result from the caller's loop. Cancellation propagates."""
         if asyncio.get_running_loop() is self._loop:
             return await work
         return await asyncio.wrap_future(self.start(work))
@@ -92,16 +93,14 @@ class EventLoopThread:
         return self._loop.is_closed()
 
     def call(self, fn: Callable[[], object]) -> None:
-        """Schedule `fn` on this loop, with the caller's context variables. Raises StoreUnavailable
-        if the loop is closed.
-        """
+        """Schedule `fn` with the caller's context. Raise StoreUnavailable once closed."""
         try:
             self._loop.call_soon_threadsafe(fn)
         except RuntimeError:
             raise StoreUnavailable(self._stopped) from None
 
     def stop(self) -> None:
-        """End the thread; what still runs in it is cancelled."""
+        """Cancel the remaining tasks and stop the thread."""
         if self._is_stopped:
             return
         self._is_stopped = True
@@ -126,25 +125,26 @@ async def _signalled(work: Coroutine[Any, Any, T], ended: threading.Event) -> T:
         ended.set()
 
 
-_lasting: EventLoopThread | None = None
-_making = threading.Lock()
+_run_sync_loop: EventLoopThread | None = None
+_creation_lock = threading.Lock()
 
 
-def lasting_loop() -> EventLoopThread:
-    """The event loop of every `run_sync` in this process. It lasts, because clients of providers
-    belong to the loop that made them.
+def run_sync_loop() -> EventLoopThread:
+    """Return the event loop that all `run_sync` calls in this process share.
+
+    The loop is never closed, because provider clients are bound to the loop that created them.
     """
-    global _lasting  # noqa: PLW0603 - one for the process
-    with _making:
-        if _lasting is None:
-            _lasting = EventLoopThread("agentraft run_sync")
-        return _lasting
+    global _run_sync_loop  # noqa: PLW0603 - one for the process
+    with _creation_lock:
+        if _run_sync_loop is None:
+            _run_sync_loop = EventLoopThread("agentraft run_sync")
+        return _run_sync_loop
 
 
 def _forget() -> None:
-    """A child process has none of its parent's threads."""
-    global _lasting, _making
-    _lasting, _making = None, threading.Lock()
+    """Discard the shared loop after a fork, because a child process inherits no threads."""
+    global _run_sync_loop, _creation_lock
+    _run_sync_loop, _creation_lock = None, threading.Lock()
 
 
 os.register_at_fork(after_in_child=_forget)

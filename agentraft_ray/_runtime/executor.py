@@ -1,6 +1,6 @@
-"""The executor of one process.
+"""The executor that runs steps and verifiers in the current process.
 
-The port, `Executor`, is in `scheduler.py`; the executor of a cluster is
+The `Executor` interface is in `scheduler.py`, and the cluster's executor is in
 `actors/remote_executor.py`.
 """
 
@@ -47,9 +47,7 @@ _MAX_ADVANCED_TOGETHER = 32
 
 
 class LocalPipeline(HostedPipeline):
-    """A pipeline whose steps run in this process, with the threads and child runs that it has on
-    one event loop.
-    """
+    """A pipeline whose steps run in this process, with its threads and child runs."""
 
     def __init__(
         self,
@@ -62,7 +60,7 @@ class LocalPipeline(HostedPipeline):
         self.breakers = breakers
         self.runner = runner
         self.children = children
-        self.standings = breakers.standings
+        self.statuses = breakers.statuses
         if (names := list(compiled.rate_limits)) and current_interceptor.get() is None:
             self.on_first_success = lambda: warn_unused(
                 compiled.pipeline.name, process_permits.unused(names)
@@ -73,7 +71,7 @@ LocalRun = ManagedRun[LocalPipeline]
 
 
 class _Call(Job):
-    """A step or a verdict in progress here."""
+    """A step execution or verification that is in progress in this process."""
 
     __slots__ = ("command", "executor", "run")
 
@@ -110,14 +108,14 @@ class LocalRecorder:
         self._manager = manager
 
     async def record(
-        self, made: tuple[InnerCall, ...], cost: Cost, sequence: int
+        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int
     ) -> CallAcknowledged | None:
         """See `Recorder`."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
         self._manager.appends.after(
             self._manager.scheduler.record,
             self._run,
-            StepCalled(self._call, 0, made, cost, sequence),
+            StepCalled(self._call, 0, events, cost, sequence),
             done,
         )
         return await done
@@ -145,22 +143,18 @@ class LocalRecorder:
 
 
 class LocalExecutor:
-    """Runs the steps and verifiers of a manager's runs on the event loop and in the threads of this
-    process.
-    """
+    """The executor that runs steps and verifiers on this process's event loop and threads."""
 
     def __init__(self, manager: RunManager[LocalPipeline]) -> None:
         self.manager = manager
-        self._fed = 0  # answers since the runs last advanced
+        self._fed = 0  # replies since the runs last advanced
         self.pool = TaskPool(self)
 
     def answered(self, run: LocalRun, event: AnyEvent, step: int) -> None:
-        """Pass an answer to the scheduler. While other steps are about to start, several runs
-        advance together.
-        """
+        """Pass a reply to the scheduler, batching replies while other steps are about to start."""
         self.manager.scheduler.feed(run, event, step)
         self._fed += 1
-        # Its other calls may have to be cancelled.
+        # A run with other open calls advances immediately, because they may need cancelling.
         if self._fed >= _MAX_ADVANCED_TOGETHER or not self.pool.queued or run.calls:
             self._advance()
         elif self._fed == 1:
@@ -170,7 +164,7 @@ class LocalExecutor:
         self._fed = 0
         self.manager.appends.after(self.manager.scheduler.advance)
 
-    # --- the port ---
+    # --- the `Executor` interface ---
 
     def run_step(self, run: LocalRun, command: RunStep | Verify) -> None:
         """See `Executor`."""
@@ -188,7 +182,7 @@ class LocalExecutor:
         running = call.running
         call.is_settled = True
         self._stop(call)
-        event: AnyEvent | None = None if running is None else running.called_off()
+        event: AnyEvent | None = None if running is None else running.cancelled_event()
         return event
 
     def spent(self, run: LocalRun) -> Cost:
@@ -214,9 +208,7 @@ class LocalExecutor:
             running.watch_timeout()
 
     def reply(self, call: _Call, done: AnyEvent) -> AnyEvent:
-        """See `JobHost`. Work that continued after it was cancelled is reported, too: the run books
-        its cost since.
-        """
+        """See `JobHost`. Cancelled work is reported too, so that its late cost is charged."""
         if call.is_settled:
             self.answered(call.run, done, call.command.step)
         return done
@@ -246,11 +238,11 @@ class LocalExecutor:
             call.run.stopping.append(task)
 
     def recorder(self, call: _Call) -> LocalRecorder:
-        """The way from a step to its run."""
+        """Return the recorder that connects a step to its run."""
         return LocalRecorder(call.run, call.command.call, self.manager)
 
     def end(self, call: _Call, running: RunningStep) -> None:
-        """The step has timed out, or waits for people: tell its run, and stop the step if possible."""
+        """Stop a step that has timed out or is suspended, and report that to its run."""
         if not call.is_settled:
             self._stop(call)
             call.settle(running.ended())
@@ -261,7 +253,7 @@ class LocalExecutor:
             await self.manager.confirm_ownership(run)
         parents = run.hosted.plan.parents(step)
         # Read before the step would block the loop.
-        near = run.outputs.at_hand(parents) or await run.outputs.fetch(parents)
+        near = run.outputs.cached_outputs(parents) or await run.outputs.fetch(parents)
         running = call.running = run.hosted.runner.prepare(
             command, run.hosted.compiled, run.run_id, run.state.task, run.outputs, near, call
         )

@@ -1,6 +1,4 @@
-"""Forking a run: a new one that shares the beginning of its log, and may have another pipeline from
-there on.
-"""
+"""Forks: new runs that share the start of another run's log, and may change its pipeline."""
 
 from __future__ import annotations
 
@@ -60,23 +58,25 @@ _OF_A_STEP = (
 
 
 class Sharing:
-    """What a fork at step `at` of `plan` shares with `origin`, whose log holds `records`.
+    """The selection of the records that a fork at step `at` of `plan` copies from `origin`.
 
-    Steps go by their names: the plan of the fork may have more, fewer or changed ones. Raises
-    FingerprintMismatch where a step before `at` is committed and has changed.
+    Steps are matched by name, because the fork's plan may add, remove or change steps.
+
+    Raises:
+        FingerprintMismatch: A committed step before `at` has changed.
     """
 
     def __init__(self, origin: RunState, records: list[Record], plan: Plan, at: int) -> None:
         self._origin, self._records, self._plan = origin, records, plan
         old = origin.plan
-        self._places = {step: plan.index_of(old.name(step)) for step in range(old.size)}
-        self._behind = {at, *plan.descendants(at)}
+        self._new_indexes = {step: plan.index_of(old.name(step)) for step in range(old.size)}
+        self._rerun_steps = {at, *plan.descendants(at)}
         self._cut = self._first_record_of(at)
         committed = sorted(filter(origin.is_committed, range(old.size)), key=origin.position)
-        self._refuse_changed(committed, {at, *plan.ancestors(at)}, at)
+        self._check_unchanged(committed, {at, *plan.ancestors(at)}, at)
         accused = {step for record in records[self._cut :] for step in _accused_in(record)}
         self._later = self._unchanged(committed, accused)
-        self._left_out = self._without_place()
+        self._left_out = self._removed_or_changed()
         # Commits before the cut that a later rollback has removed.
         self._undone = {
             position
@@ -85,18 +85,17 @@ class Sharing:
             for _, position in record.removed
         }
 
-    def most_first(self) -> Iterator[list[Record]]:
-        """The records behind the admission that the fork may have: with those of other branches,
-        and else without.
-        """
+    def candidates(self) -> Iterator[list[Record]]:
+        """Yield the candidate lists of records to copy: with parallel branches, then without."""
         last = max(map(self._origin.position, self._later), default=-1)
         if last >= self._cut:
             yield [*self._before(), *self._of_other_branches(last + 1)]
         yield list(self._before())
 
     def _first_record_of(self, at: int) -> int:
-        """The first record in the log about the step on its present inputs, or about one behind it
-        if the run did not have it.
+        """Return the log position where the step first ran on its current inputs.
+
+        If the origin does not have the step, use the first record of a step that depends on it.
         """
         origin, plan = self._origin, self._plan
         present = origin.plan.index_of(plan.name(at))
@@ -121,35 +120,39 @@ class Sharing:
             record = self._records[position]
             if (
                 isinstance(record, RunFinished)
-                or self._places.get(_step_of(record)) in self._behind
+                or self._new_indexes.get(_step_of(record)) in self._rerun_steps
             ):
                 return position
         return len(self._records)
 
     def _is_same(self, step: int) -> bool:
-        place = self._places[step]
-        return place is not None and _nature(self._plan, place) == _nature(self._origin.plan, step)
+        new_index = self._new_indexes[step]
+        return new_index is not None and _step_identity(self._plan, new_index) == _step_identity(
+            self._origin.plan, step
+        )
 
-    def _refuse_changed(self, committed: list[int], needed: set[int], at: int) -> None:
+    def _check_unchanged(self, committed: list[int], needed: set[int], at: int) -> None:
         for step in committed:
-            place = self._places[step]
-            if place in needed and place != at and not self._is_same(step):
+            new_index = self._new_indexes[step]
+            if new_index in needed and new_index != at and not self._is_same(step):
                 name = self._origin.plan.name(step)
                 raise FingerprintMismatch(
-                    f"run {self._origin.run_id!r} cannot be forked there: step {name!r}, which "
-                    f"the fork would keep, differs in this pipeline; fork at {name!r} or before it",
+                    f"run {self._origin.run_id!r} cannot be forked at this step, because the "
+                    f"earlier step {name!r} differs in this pipeline. Fork at {name!r} or before "
+                    "it.",
                     run_id=self._origin.run_id,
                     changed=name,
                 )
 
     def _unchanged(self, committed: list[int], accused: set[int]) -> set[int]:
-        """The steps of other branches that were committed behind the cut and are the same in the
-        fork, with all that they need.
+        """Return the steps of parallel branches that committed after the cut and can be kept.
+
+        A step can be kept if it and all its ancestors are unchanged in the fork.
         """
         kept: set[int] = set()
         for step in committed:
             is_kept = (
-                self._places[step] not in self._behind
+                self._new_indexes[step] not in self._rerun_steps
                 and step not in accused
                 and self._is_same(step)
             )
@@ -157,19 +160,19 @@ class Sharing:
                 kept.add(step)
         return {step for step in kept if self._origin.position(step) >= self._cut}
 
-    def _without_place(self) -> set[int]:
-        """The steps whose records the fork cannot have: they are gone or have changed; and all that
-        needs them.
-        """
+    def _removed_or_changed(self) -> set[int]:
+        """Return the removed or changed steps and their dependents, whose records are omitted."""
         found: set[int] = set()
-        for step, place in self._places.items():
-            if place is None or (place not in self._behind and not self._is_same(step)):
+        for step, new_index in self._new_indexes.items():
+            if new_index is None or (
+                new_index not in self._rerun_steps and not self._is_same(step)
+            ):
                 found |= {
                     step,
                     *(
                         one
                         for one in self._origin.plan.descendants(step)
-                        if self._places[one] not in self._behind
+                        if self._new_indexes[one] not in self._rerun_steps
                     ),
                 }
         return found
@@ -177,54 +180,57 @@ class Sharing:
     def _before(self) -> Iterator[Record]:
         left_out = set(self._left_out)
         for position, record in enumerate(self._records[1 : self._cut], 1):
-            if position in self._undone:  # nor can the fork have what was built on it
+            # The fork must also omit everything that depends on this commit.
+            if position in self._undone:
                 left_out |= {_step_of(record), *self._origin.plan.descendants(_step_of(record))}
-            yield self._placed(record) if left_out.isdisjoint(_steps_of(record)) else NOTHING
+            yield self._renumbered(record) if left_out.isdisjoint(_steps_of(record)) else NOTHING
 
     def _of_other_branches(self, end: int) -> Iterator[Record]:
         for record in self._records[self._cut : end]:
             is_kept = isinstance(record, _OF_A_STEP) and _step_of(record) in self._later
-            yield self._placed(record) if is_kept else NOTHING
+            yield self._renumbered(record) if is_kept else NOTHING
 
-    def _placed(self, record: Record) -> Record:
-        """The record with the fork's step numbers, if the fork has its own limits."""
-        places: dict[Any, Any] = self._places
+    def _renumbered(self, record: Record) -> Record:
+        """Return the record with the fork's step numbers and without the origin's budget."""
+        new_indexes: dict[Any, Any] = self._new_indexes
         if isinstance(record, RunReopened):
-            return replace(record, steps=tuple(places[step] for step in record.steps), budget=None)
-        if all(places[step] == step for step in _steps_of(record)):
+            return replace(
+                record, steps=tuple(new_indexes[step] for step in record.steps), budget=None
+            )
+        if all(new_indexes[step] == step for step in _steps_of(record)):
             return record
         changed: dict[str, Any] = {
-            name: places[getattr(record, name)]
+            name: new_indexes[getattr(record, name)]
             for name in ("step", "suspect", "accuser")
             if hasattr(record, name)
         }
         if isinstance(record, AttemptRejected) and record.blame >= 0:
-            changed["blame"] = places[record.blame]
+            changed["blame"] = new_indexes[record.blame]
         if isinstance(record, RolledBack):
             changed["removed"] = tuple(
-                sorted((places[step], position) for step, position in record.removed)
+                sorted((new_indexes[step], position) for step, position in record.removed)
             )
         if isinstance(record, CostBooked):
             for name in ("given_up", "unmade"):
                 changed[name] = tuple(
-                    (places[step], attempt, sample)
+                    (new_indexes[step], attempt, sample)
                     for step, attempt, sample in getattr(record, name)
                 )
         certificate = getattr(record, "certificate", None)
         if certificate is not None:
-            changed["certificate"] = replace(certificate, step=places[certificate.step])
+            changed["certificate"] = replace(certificate, step=new_indexes[certificate.step])
         return replace(record, **changed)
 
 
 def _step_of(record: Record) -> int:
-    """The step that a record is about, -1 for none."""
+    """Return the step that a record belongs to, or -1."""
     certificate = getattr(record, "certificate", None)
     found: int = certificate.step if certificate is not None else getattr(record, "step", -1)
     return found
 
 
 def _steps_of(record: Record) -> Iterator[int]:
-    """All steps that a record names."""
+    """Return all steps that a record refers to."""
     found = [
         _step_of(record),
         *(getattr(record, name, -1) for name in ("suspect", "accuser", "blame")),
@@ -237,42 +243,42 @@ def _steps_of(record: Record) -> Iterator[int]:
 
 
 def _accused_in(record: Record) -> Iterator[int]:
-    """The steps of an accusation, whose outcome needs them all."""
+    """Yield the steps involved in a record of blame, which cannot be copied separately."""
     if isinstance(record, RolledBack | SuspectCleared) or (
         isinstance(record, AttemptRejected) and record.blame >= 0
     ):
         yield from _steps_of(record)
 
 
-def _nature(plan: Plan, step: int) -> tuple[Any, ...]:
-    """What a step is, but for its code. The pipeline's verifier is not part of it: its verdicts
-    stay valid, and name their verifier.
+def _step_identity(plan: Plan, step: int) -> tuple[Any, ...]:
+    """Return the properties that identify a step across plans, excluding its code.
+
+    The pipeline's verifier is excluded too, because earlier verdicts stay valid under a new
+    verifier.
     """
     return (
         tuple(map(plan.name, plan.parents(step))),
         plan.goal(step),
-        plan.judged_by(step, ""),
+        plan.policy_digest(step, ""),
         plan.step(step).version,
     )
 
 
 def first_step_to_run(origin: RunState, plan: Plan) -> str:
-    """Return the first step of `plan` that `origin` has not committed unchanged, or "" if there is
-    none.
-    """
+    """Return the first step of `plan` that `origin` has not committed unchanged, or ""."""
     for step in range(plan.size):
         before = origin.plan.index_of(plan.name(step))
         if (
             before is None
             or not origin.is_committed(before)
-            or _nature(plan, step) != _nature(origin.plan, before)
+            or _step_identity(plan, step) != _step_identity(origin.plan, before)
         ):
             return plan.name(step)
     return ""
 
 
-_COPY_RECORDS_MAX = 500
-_COPY_BYTES_MAX = 1024 * 1024
+_MAX_COPY_RECORDS = 500
+_MAX_COPY_BYTES = 1024 * 1024
 
 
 async def fork(
@@ -285,13 +291,24 @@ async def fork(
     *,
     new_keys: bool = False,
 ) -> RunState:
-    """A new run that shares the log of `run_id` up to before `step` first ran on its present
-    inputs, and what other branches have committed; owned by `owner`. `plan` None: that of the run.
+    """Create a run that copies the log of `run_id` up to the point where `step` started.
 
-    Its steps have the idempotency keys of the run, unless it is to have `new_keys`. A fork that
-    broke off is completed when it is asked for again. Raises RunNotFound, RunIdConflict for any
-    other run of that id, and FingerprintMismatch if `plan` cannot continue from what is shared;
-    then nothing was created.
+    The fork also keeps the commits of parallel branches. Repeating the call completes a fork whose
+    copy was interrupted.
+
+    Args:
+        logs: The store and its cipher.
+        run_id: The run to fork.
+        step: The name of the first step to run again.
+        new_id: The id of the fork.
+        plan: The fork's plan, or None to keep the original plan.
+        owner: The owner that claims the fork.
+        new_keys: Whether the fork gets its own idempotency keys instead of the original run's.
+
+    Raises:
+        RunNotFound: The original run does not exist.
+        RunIdConflict: A different run already has the id `new_id`.
+        FingerprintMismatch: `plan` cannot continue from the copied records. Nothing is created.
     """
     await logs.admitted(run_id)
     origin, records = await _read(logs, run_id)
@@ -321,7 +338,7 @@ async def fork(
         "" if new_keys else origin.keys_of or run_id,
         step,
     )
-    # In a thread, because to fold a long log takes seconds, in which no lease would be renewed.
+    # Use a thread, because folding a long log takes seconds and would delay lease renewals.
     admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index)
     state = RunState(new_id)
     first = logs.cipher.encrypt(new_id, 0, encode_record(admitted))
@@ -341,7 +358,7 @@ async def fork(
         raise answer
     created, meta = answer
     if not created:
-        state = await _begun(logs, state, meta)
+        state = await _interrupted_fork(logs, state, meta)
     elif span is not None:
         span.end()
     await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)
@@ -349,16 +366,14 @@ async def fork(
 
 
 async def _read(logs: RunLogs, run_id: str) -> tuple[RunState, list[Record]]:
-    """A run and the records that led to it, from one reading: between two of them it may go back."""
+    """Return a run's state and records from a single read, so that they are consistent."""
     records: list[Record] = []
     state = await logs.fold(run_id, lambda _, record: records.append(record))
     return state, records
 
 
-async def _begun(logs: RunLogs, wanted: RunState, meta: RunMeta) -> RunState:
-    """The fork that is `wanted`, as far as it was copied before it broke off. Raises RunIdConflict
-    for any other run.
-    """
+async def _interrupted_fork(logs: RunLogs, wanted: RunState, meta: RunMeta) -> RunState:
+    """Return the state of an interrupted copy of `wanted`, or raise RunIdConflict."""
     run_id, forked_from = wanted.run_id, wanted.forked_from
     if is_partial(forked_from, meta) and meta.status != "finished":
         state = await logs.fold(run_id)
@@ -368,7 +383,9 @@ async def _begun(logs: RunLogs, wanted: RunState, meta: RunMeta) -> RunState:
             wanted.plan.fingerprint,
         ):
             return state
-    raise RunIdConflict(f"run {run_id!r} exists; choose another id for the fork", run_id=run_id)
+    raise RunIdConflict(
+        f"run {run_id!r} already exists. Choose another id for the fork.", run_id=run_id
+    )
 
 
 async def _copy(
@@ -379,10 +396,9 @@ async def _copy(
     present: OwnerToken,
     owner: str,
 ) -> None:
-    """Append what is left of the `shared` records to a fork that `present` owns, and claim it for
-    `owner`.
+    """Append the remaining `shared` records to a fork, and claim it for `owner`.
 
-    Until it is complete it is parked without an owner, so any process may complete or cancel it.
+    An incomplete fork is marked as waiting, so any process may complete or cancel it.
     """
     token = OwnerToken(max(origin.token.epoch, present.epoch) + 1, owner)
     expected: OwnerToken | None = present
@@ -391,7 +407,7 @@ async def _copy(
         index, head, size = state.index, state.head, 0
         stored: list[bytes] = []
         blobs: list[tuple[bytes, bytes]] = []
-        while todo and len(stored) < _COPY_RECORDS_MAX and size < _COPY_BYTES_MAX:
+        while todo and len(stored) < _MAX_COPY_RECORDS and size < _MAX_COPY_BYTES:
             record = todo.popleft()
             data = logs.cipher.encrypt(state.run_id, state.index, encode_record(record), state.head)
             state.apply(record, data)
@@ -415,7 +431,7 @@ async def _copy(
         )
         if answer.kind is not AnswerKind.APPENDED:
             raise RunIdConflict(
-                f"run {state.run_id!r} is being forked by another owner; ask again in a while",
+                f"run {state.run_id!r} is being forked by another process. Try again later.",
                 run_id=state.run_id,
             )
         expected = None
@@ -432,7 +448,8 @@ async def _copied_blobs(
             copied.append((name, logs.cipher.encrypt_blob(target, name, data)))
         elif not isinstance(record, AttemptRejected):
             raise LogCorrupted(
-                f"run {source}: a blob of its log is missing; it cannot be forked here",
+                f"run {source} cannot be forked at this step, because a blob of its log is "
+                "missing.",
                 run_id=source,
                 index=-1,
             )
@@ -442,17 +459,18 @@ async def _copied_blobs(
 def _shared(
     origin: RunState, records: list[Record], admitted: RunAdmitted, at: int
 ) -> tuple[RunAdmitted, list[Record]]:
-    """The admission of a fork, and the records that it shares: as many as can follow that
-    admission.
+    """Return a fork's first record and the longest valid list of records to copy after it.
 
-    Work in progress where they end is charged to the origin alone. Raises FingerprintMismatch where
-    none can: the limits of the fork would not have led there.
+    Work that is in progress at the end of those records is charged only to the origin.
+
+    Raises:
+        FingerprintMismatch: No candidate list is valid under the fork's plan.
     """
     plan = plan_of(admitted.plan)
     problem: LogCorrupted | None = None
-    for shared in Sharing(origin, records, plan, at).most_first():
+    for shared in Sharing(origin, records, plan, at).candidates():
         if admitted.keys_of:
-            shared += _effects_behind(origin, records, shared, plan, at)  # noqa: PLW2901
+            shared += _later_effects(origin, records, shared, plan, at)  # noqa: PLW2901
         else:
             shared = _without_effects(shared, {at, *plan.descendants(at)})  # noqa: PLW2901
         begun = replace(admitted, forked_from=(origin.run_id, 1 + len(shared)))
@@ -470,18 +488,19 @@ def _shared(
             return begun, shared
     changed = changed_between(origin.plan, plan)
     raise FingerprintMismatch(
-        f"run {origin.run_id!r} cannot be forked there: {changed}, and the steps that the fork "
-        "would keep ran before that change; fork at a step before that, or change it back",
+        f"run {origin.run_id!r} cannot be forked at this step: {changed}, and the steps that the "
+        "fork would keep ran before that change. Fork at an earlier step, or undo the change.",
         run_id=origin.run_id,
         changed=changed,
     ) from problem
 
 
-def _effects_behind(
+def _later_effects(
     origin: RunState, records: list[Record], shared: list[Record], plan: Plan, at: int
 ) -> list[Record]:
-    """The effects that have happened in the run of origin, and must not happen again because the
-    step runs again. It cost the fork nothing.
+    """Return records for the origin's later effects, so that the fork does not repeat them.
+
+    The records carry no cost.
     """
     calls = [
         record
@@ -494,15 +513,14 @@ def _effects_behind(
         for position in origin.effect_positions
         if isinstance(record := records[position], CallRecorded)
     ]
-    # The shared records can end while an effect of another branch is under way, or between two of
-    # its tries.
+    # The shared records can end while a parallel branch's effect is in flight or between retries.
     missing = [
         record
         for record in last
         if (one := known.get(record.id)) is None or not (_has_succeeded(one) or one == record)
     ]
     steps = [plan.index_of(origin.plan.name(record.step)) for record in missing]
-    # Without a path, the effect stands but is not part of any journal.
+    # Without a path, the effect counts as performed but is not part of any journal.
     return [
         replace(
             _orphaned(record, at) if step is None else replace(record, step=step),
@@ -520,10 +538,10 @@ def _orphaned(record: CallRecorded, at: int) -> CallRecorded:
 
 
 def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:
-    """Return the records without the effects that only `steps` have requested, so that these
-    effects run again. Their cost stays.
+    """Turn the effects that only `steps` requested into plain calls, so that they run again.
 
-    Such effects precede the point of the fork if a rollback or an earlier fork removed their step.
+    Their cost is kept. Such effects precede the point of the fork if a rollback or an earlier fork
+    removed their step.
     """
     effects = [
         one for one in shared if isinstance(one, CallRecorded) and one.kind in ("effect", "run")
@@ -542,7 +560,7 @@ def _has_succeeded(record: CallRecorded) -> bool:
 
 
 def _folded(admitted: RunAdmitted, shared: list[Record]) -> RunState:
-    """The state after the records of a fork, except for the head of their log."""
+    """Return the state after a fork's records. Its head hash is not meaningful."""
     return fold(admitted.run, [(record, b"") for record in (admitted, *shared)])
 
 
@@ -551,10 +569,8 @@ def _key(record: AttemptStarted) -> tuple[int, int, int]:
 
 
 def _former_verifiers(kept: RunState, plan: Plan) -> tuple[str, ...]:
-    """The pipeline's verifiers that have judged what a fork keeps, other than the one of its
-    `plan`.
-    """
-    judges = (kept.plan.policies.verifier, *kept.former_verifiers)
+    """Return the verifiers behind the copied verdicts, other than the verifier of `plan`."""
+    verifiers = (kept.plan.policies.verifier, *kept.former_verifiers)
     return tuple(
-        verifier for verifier in dict.fromkeys(judges) if verifier != plan.policies.verifier
+        verifier for verifier in dict.fromkeys(verifiers) if verifier != plan.policies.verifier
     )

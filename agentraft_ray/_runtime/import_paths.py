@@ -1,6 +1,4 @@
-"""Import paths: from ``module:attribute`` to an object and back. How pipelines and verifiers are
-named across processes.
-"""
+"""Conversion between objects and ``module:attribute`` paths, which work across processes."""
 
 from __future__ import annotations
 
@@ -18,19 +16,22 @@ __all__ = ["import_object", "module_name", "path_of"]
 
 
 def import_object(path: str) -> Any:
-    """The object at ``package.module:attribute``. Raises InvalidConfig that says what is missing.
+    """Import the object at ``package.module:attribute``, or raise InvalidConfig.
 
     >>> import_object("agentraft_ray._identity:digest").__name__
     'digest'
     """
     module_name, colon, attribute = path.partition(":")
     if not colon or not module_name or not attribute:
-        raise InvalidConfig(f"{path!r} is no import path; write 'package.module:attribute'")
+        raise InvalidConfig(
+            f"an import path must have the form 'package.module:attribute', got {path!r}."
+        )
     if "/" in module_name or module_name.endswith(".py"):
         parts = PurePath(module_name).with_suffix("").parts
         module = ".".join(parts) if all(map(str.isidentifier, parts)) else parts[-1]
         raise InvalidConfig(
-            f"{path!r} names a file; modules are imported by their names: '{module}:{attribute}'"
+            f"an import path must name a module, got the file path {path!r}. Use "
+            f"'{module}:{attribute}'."
         )
     try:
         found: Any = importlib.import_module(module_name)
@@ -38,27 +39,26 @@ def import_object(path: str) -> Any:
         raise
     except ImportError as error:
         raise InvalidConfig(
-            f"{path!r} cannot be imported here ({error}); put its module on the path of every "
-            "process"
+            f"{path!r} cannot be imported ({error}). Add its module to the Python path of every "
+            "process."
         ) from error
     except Exception as error:
         raise InvalidConfig(f"{path!r} cannot be imported: {described(error)}") from error
     for name in attribute.split("."):
         if not hasattr(found, name):
             raise InvalidConfig(
-                f"{path!r}: {getattr(found, '__name__', found)!r} has no {name!r}; name a "
-                "variable of that module"
+                f"{path!r} cannot be imported: {getattr(found, '__name__', found)!r} has no "
+                f"attribute {name!r}. Use the name of a variable in that module."
             )
         found = getattr(found, name)
     return found
 
 
 def path_of(wanted: object, modules: Iterable[str]) -> str:
-    """The import path of `wanted` among the variables of `modules` (names of loaded modules); ""
-    where it has none.
+    """Return the import path of `wanted` among the variables of the loaded `modules`, or "".
 
-    What only the main program holds has no path, unless that was started by its name
-    (``python -m package.module``).
+    A variable of the main program has a path only if the program was started with
+    ``python -m package.module``.
     """
     for name in dict.fromkeys(modules):
         module = sys.modules.get(name)
@@ -72,10 +72,9 @@ def path_of(wanted: object, modules: Iterable[str]) -> str:
 
 
 def module_name(namespace: Mapping[str, Any]) -> str:
-    """Return the name of the module with these globals, which is the same whether it is imported or
-    run as the main program.
+    """Return the name of the module with these globals, even if it runs as the main program.
 
-    >>> module_name({"__name__": "__main__", "__package__": "shop", "__file__": "/srv/shop/orders.py"})
+    >>> module_name({"__name__": "__main__", "__package__": "shop", "__file__": "shop/orders.py"})
     'shop.orders'
     """
     name, file = str(namespace.get("__name__")), namespace.get("__file__")
@@ -85,7 +84,7 @@ def module_name(namespace: Mapping[str, Any]) -> str:
 
 
 def _importable_name(module: ModuleType | None) -> str:
-    """The name under which another process can import a module."""
+    """Return the name under which another process can import a module, or ""."""
     if module is None or module.__name__ != "__main__":
         return module.__name__ if module is not None else ""
     spec = getattr(module, "__spec__", None)

@@ -1,4 +1,4 @@
-"""Asking the verifier about an output: its request, and the handling of its answer."""
+"""Calling a verifier on a step's output, and processing its verdict."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from typing import Any
 
 from agentraft_ray._blocking import in_thread
 from agentraft_ray._protocol.messages import VerdictReturned, Verify
-from agentraft_ray._protocol.records import is_for_people
+from agentraft_ray._protocol.records import waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
-from agentraft_ray._runtime.sanitize import described, misfit_verdict, plain_text
-from agentraft_ray._runtime.step_runner import ends_us
+from agentraft_ray._runtime.sanitize import described, plain_text, type_mismatch_verdict
+from agentraft_ray._runtime.step_runner import is_cancellation_or_exit
 from agentraft_ray._tracebacks import brief
 from agentraft_ray.errors import OutputMismatch
 from agentraft_ray.limits import Limits
@@ -34,37 +34,40 @@ from agentraft_ray.taxonomy import (
 from agentraft_ray.verifier._prices import pipeline_prices
 from agentraft_ray.verifier.base import Spending, VerifyInput, billed, fault
 
-__all__ = ["RunningVerdict", "judge", "verdict_about", "waits_long"]
+__all__ = ["RunningVerdict", "judge", "verify_output", "waits_long"]
 
-_ANSWER_S_MAX = 10.0
+_APPROVAL_TIMEOUT_S = 10.0
 
 
 async def with_approval(
     verdict: VerificationResult, step: Step, output: Callable[[], Any]
 ) -> VerificationResult:
-    """The verdict with what the step's function says of the output that passed. `output` makes a
-    copy for it alone.
+    """Add the result of the step's `needs_approval` function to a passing verdict.
+
+    `output` returns a private copy of the output for that function.
     """
     if not verdict.passed or not callable(step.needs_approval):
         return verdict
-    return replace(verdict, approval=await _answer(step.needs_approval, output))
+    return replace(verdict, approval=await _call_needs_approval(step.needs_approval, output))
 
 
-async def _answer(needs_approval: Callable[[Any], Any], output: Callable[[], Any]) -> str:
-    """If the function fails, a person is asked, with the reason."""
+async def _call_needs_approval(
+    needs_approval: Callable[[Any], Any], output: Callable[[], Any]
+) -> str:
+    """Call `needs_approval`. If it fails, return the reason, which makes approval required."""
     try:
-        async with asyncio.timeout(_ANSWER_S_MAX) as timer:
+        async with asyncio.timeout(_APPROVAL_TIMEOUT_S) as timer:
             answer = await in_thread(needs_approval, output())
         if answer is None:
-            return "needs_approval returned None, not True or False"
+            return "needs_approval must return True or False, got None"
         return APPROVAL_NEEDED if answer else APPROVAL_NOT_NEEDED
     except Exception as error:  # noqa: BLE001 - the boundary to the user's function
         if timer.expired():
-            return f"needs_approval did not answer within {_ANSWER_S_MAX:g} s"
+            return f"needs_approval did not return within {_APPROVAL_TIMEOUT_S:g} s"
         return plain_text(f"needs_approval raised {brief(error)}")
 
 
-async def verdict_about(
+async def verify_output(
     compiled: CompiledPipeline,
     step: int,
     request: Callable[[], VerifyInput],
@@ -74,36 +77,37 @@ async def verdict_about(
     is_suspect: bool,
     limits: LimitScope | None,
 ) -> VerificationResult | None:
-    """The verdict about the output of `request`, by the pipeline's verifier and by the step's own
-    one, through `checked`. What is raised is a fault; only cancellation passes. A fault too where
-    HIGH steps need a calibration that there is not, or not any more. Where the step says by a
-    function of its outputs which ones a person must approve, the verdict has its answer.
+    """Verify an output with the pipeline's and the step's verifiers, and apply `checked`.
 
-    With `previous`, by another mechanism than that: None if there is none, but a suspect is then
-    judged by the same one again.
+    Any exception other than a cancellation becomes a fault, as does a missing or outdated
+    calibration for a HIGH step. The verdict includes the result of the step's `needs_approval`
+    function.
+
+    If `previous` is given, the verdict must come from a different verifier. If there is none,
+    return None, except that a blamed step's output is verified again by the same verifier.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
     priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)
     try:
         try:
-            asked = request()  # in here, because decoding an output is a matter of the user's types
+            verify_input = request()  # Decoding the output runs the user's types, which may raise.
         except OutputMismatch as error:
-            if is_suspect:  # it was right when it was committed: another release reads it now
+            if is_suspect:  # It was valid when committed, so the code has changed since.
                 raise
-            return checked(misfit_verdict(error))
+            return checked(type_mismatch_verdict(error))
         if is_suspect:
-            asked = replace(asked, is_suspect=True)
-        spending = asked.spending
-        lack = compiled.uncalibrated(step, time.time())
-        if lack is not None:
-            return checked(VerificationResult.fault(lack, verifier=verifier.name))
-        result: object = await verifier.second_opinion(asked, previous) if previous else None
+            verify_input = replace(verify_input, is_suspect=True)
+        spending = verify_input.spending
+        calibration_problem = compiled.uncalibrated(step, time.time())
+        if calibration_problem is not None:
+            return checked(VerificationResult.fault(calibration_problem, verifier=verifier.name))
+        result: object = await verifier.second_opinion(verify_input, previous) if previous else None
         if result is None:
             if previous and not is_suspect:
                 return None
-            result = await verifier.verify(asked)
+            result = await verifier.verify(verify_input)
     except BaseException as error:
-        if ends_us(error):
+        if is_cancellation_or_exit(error):
             raise
         return checked(fault(error, described(error), verifier.name, spending))
     finally:
@@ -115,15 +119,14 @@ async def verdict_about(
     return (
         verdict
         if is_suspect
-        else await with_approval(verdict, asked.step, lambda: request().output)
+        else await with_approval(verdict, verify_input.step, lambda: request().output)
     )
 
 
 class RunningVerdict:
-    """A verdict in progress, with its clock and its cost, so that a cancelled verdict is charged
-    too.
+    """A verification in progress, with its clock and cost, so that it is charged if cancelled.
 
-    `call` is its id at the host; it is in the event.
+    `call` is the host's id for it, which is included in the resulting event.
     """
 
     __slots__ = ("_began", "_billed", "call", "spending")
@@ -136,22 +139,20 @@ class RunningVerdict:
 
     @property
     def seconds(self) -> float:
-        """Wall time so far."""
+        """The wall time so far, in seconds."""
         return time.perf_counter() - self._began
 
     def bill(self) -> Cost:
-        """What it has used, for a verdict that does not come any more, or not in time; nothing when
-        asked again.
-        """
+        """Return the cost so far of an abandoned verification. Later calls return no cost."""
         if self._billed is not None:
             return FREE
         self._billed = self.spending.so_far() + Cost(0, 0.0, self.seconds)
         return self._billed
 
-    def called_off(self) -> VerdictReturned:
-        """The event for a verdict that is no longer awaited: it only carries the bill."""
+    def cancelled_event(self) -> VerdictReturned:
+        """Return an event that reports only the cost of a cancelled verification."""
         return VerdictReturned(
-            self.call, VerificationResult.fault("it was cancelled", cost=self.bill())
+            self.call, VerificationResult.fault("the verification was cancelled", cost=self.bill())
         )
 
     def returned(self, result: VerificationResult | None) -> VerdictReturned:
@@ -168,11 +169,13 @@ async def judge(
     spending: Spending,
     permits: Permits,
 ) -> VerificationResult | None:
-    """Return the verdict that `command` requests, or None if it requests a second opinion and no
-    other verifier exists.
+    """Return the verdict that `command` requests.
 
-    What the verifier raises is a fault; only cancellation passes through. Raises StoreError when
-    what is to be judged cannot be read.
+    Return None if it requests a second opinion and no other verifier exists. Any exception from the
+    verifier other than a cancellation becomes a fault.
+
+    Raises:
+        StoreError: The output or its inputs cannot be read.
     """
     previous, payload = command.previous, command.output
     if payload is None:
@@ -185,7 +188,7 @@ async def judge(
     )
     step = command.step
     parents = outputs.state.plan.parents(step)
-    near = outputs.at_hand(parents) or await outputs.fetch(parents)
+    near = outputs.cached_outputs(parents) or await outputs.fetch(parents)
     calls = await outputs.calls.trace(command.trace) if command.trace else ()
 
     def request() -> VerifyInput:
@@ -202,7 +205,7 @@ async def judge(
         )
 
     limits = hosted.compiled.limit_scope(outputs.state.run_id, permits)
-    return await verdict_about(
+    return await verify_output(
         hosted.compiled,
         step,
         request,
@@ -214,11 +217,9 @@ async def judge(
 
 
 def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:
-    """Whether a parked run waits for people, or for a verifier for longer than a caller should
-    wait.
-    """
-    if is_for_people(state.parked or ()):
-        return wait_s > 0.0  # else a question has its default answer at once
+    """Return True if a run is waiting for a human, or too long for a verifier."""
+    if waits_only_for_humans(state.parked or ()):
+        return wait_s > 0.0  # Otherwise a question gets its default answer immediately.
     if not any(wait.kind == "verifier" for wait in state.parked or ()):
         return False
     waited_s = time.time() - state.parked_at

@@ -18,9 +18,7 @@ _NAME = b"label"
 
 
 class RunLabel(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The fields of a run that never change. `is_cut` is True if `goal` is only the start of the
-    goal.
-    """
+    """The fields of a run that never change. `is_cut` is True if `goal` was truncated."""
 
     pipeline: str
     goal: str
@@ -47,14 +45,12 @@ def label_of(state: RunState) -> RunLabel:
 
 
 def encode_label(cipher: Cipher, state: RunState) -> bytes:
-    """Return the label of a run as it is stored."""
+    """Return a run's label, encoded and encrypted for storage."""
     return cipher.encrypt_blob(state.run_id, _NAME, msgspec.msgpack.encode(label_of(state)))
 
 
 def decode_label(cipher: Cipher, run_id: str, stored: bytes) -> RunLabel | None:
-    """Return a stored label, or None if it is empty or unreadable. The first record then has its
-    fields, or shows the error.
-    """
+    """Decode a stored label, or return None if the caller must read the first record instead."""
     try:
         return _decode(cipher.decrypt_blob(run_id, _NAME, stored))
     except (LogCorrupted, msgspec.DecodeError):

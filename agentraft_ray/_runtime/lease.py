@@ -1,5 +1,6 @@
-"""The lease of one coordinator: while it is renewed, others leave its runs alone; when it is late,
-dispatch stops.
+"""A coordinator's lease, which keeps other coordinators from claiming its runs.
+
+The coordinator stops dispatching steps while the renewal of its lease is overdue.
 """
 
 from __future__ import annotations
@@ -19,30 +20,29 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class Owner:
-    """A coordinator's identity in one event loop. `id` is random, so that no two incarnations of a
-    coordinator share it.
+    """A coordinator's identity and lease on one event loop.
+
+    `id` is random, so that a restarted coordinator never reuses it.
     """
 
     def __init__(self, store: RunStore, ttl_s: float, name: str = "") -> None:
-        """`name` begins the id; what follows is random."""
+        """Create an owner whose id is `name` followed by a random suffix."""
         self.id = name + uuid.uuid4().hex[:16]
-        self.is_revoked = False  # a successor has declared this one dead
-        # Renewals that may have come after the lease had expired: the runs may have other owners.
+        self.is_revoked = False  # whether a successor has declared this owner dead
+        # The number of renewals that may have come after expiry, when others could claim the runs.
         self.lapses = 0
         self._store = store
         self._ttl_s = ttl_s
         self._renewed_at = 0.0
         self._users = 0
         self._is_held = False
-        self._is_to_release = False  # when the last user leaves
+        self._is_to_release = False  # whether to release the lease when the last user leaves
         self._timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.Task[None] | None = None
-        self._changing = asyncio.Lock()  # the release of a lease must not overtake its next renewal
+        self._changing = asyncio.Lock()  # Keeps a release from overtaking the next renewal.
 
     async def enter(self) -> None:
-        """Hold the lease, and renew it while there is at least one user. Raises StoreError when it
-        cannot be had.
-        """
+        """Add a user, and keep renewing the lease while it has any. May raise StoreError."""
         if not self._users and not self._is_fresh:
             async with self._changing:
                 if not self._users and not self._is_fresh:
@@ -52,15 +52,17 @@ class Owner:
         self._renew_later()
 
     async def leave(self, *, keeps_lease: bool = False) -> None:
-        """One user less. With `keeps_lease` it leaves no run that others could want: the lease is
-        left to the next user, or expires.
+        """Remove a user, and release the lease if it was the last one.
+
+        Pass `keeps_lease` if no unfinished run is left. The lease is then reused by the next user,
+        or expires.
         """
         self._users -= 1
         if self._is_to_release or not keeps_lease or self._renewal is not None:
             await self.release()
 
     async def release(self) -> None:
-        """Give the lease up, as soon as it has no user."""
+        """Release the lease as soon as it has no users."""
         self._is_to_release = True
         async with self._changing:
             if self._users or not self._is_held:
@@ -88,25 +90,27 @@ class Owner:
 
     @property
     def is_late(self) -> bool:
-        """Half a lease has passed without renewal: start nothing new, others may soon own the runs."""
+        """Whether half the lease has passed without a renewal, so that no new work may start."""
         return time.monotonic() - self._renewed_at > self._ttl_s / 2
 
     async def confirm(self) -> None:
-        """Ask the store for the lease now. Raises OwnershipLost when a successor has it, StoreError
-        when that cannot be known.
+        """Renew the lease immediately.
+
+        Raises:
+            OwnershipLost: A successor has revoked the lease.
+            StoreError: The store cannot be reached.
         """
         await self._renew()
 
     async def alive(self) -> None:
-        """Wait until the lease is fresh. Raises StoreError when the store cannot be reached within
-        its own deadline.
-        """
+        """Wait until the lease is renewed, or raise StoreError if the store cannot be reached."""
         while self.is_late:
             await asyncio.shield(self._renewing())
 
     def _renewing(self) -> asyncio.Task[None]:
-        """The renewal in flight: one for all runs that wait."""
-        if self._renewal is None or self._renewal.done():  # a done one would not even yield
+        """Return the renewal in flight, starting one if needed. All waiting runs share it."""
+        # Awaiting a finished task would not yield.
+        if self._renewal is None or self._renewal.done():
             self._renewal = asyncio.create_task(self._renew(), name=f"lease of {self.id}")
             self._renewal.add_done_callback(self._renewed)
         return self._renewal
@@ -116,7 +120,7 @@ class Owner:
             self._renewal = None
         if renewal.cancelled():
             return
-        if renewal.exception() is not None:  # `is_late` stops dispatch meanwhile
+        if renewal.exception() is not None:  # `is_late` stops dispatch in the meantime.
             _log.warning(
                 "the lease of coordinator %s was not renewed: %s", self.id, renewal.exception()
             )
@@ -142,10 +146,10 @@ class Owner:
         except StoreError:
             raise
         except Exception as error:
-            # The boundary to the store's code: after any error the lease is late.
+            # A custom store may raise anything, and any error means that the renewal failed.
             message = (
                 f"the lease of coordinator {self.id} was not renewed: {type(error).__name__}: "
-                f"{error}; resume its runs"
+                f"{error}. Resume its runs."
             )
             raise StoreError(message) from error
         if self._renewed_at and time.monotonic() - self._renewed_at > self._ttl_s:

@@ -1,6 +1,4 @@
-"""Frees the slot of a step while the step waits for another run, so that nested runs cannot
-deadlock.
-"""
+"""Release of a step's slot while it waits for another run, so that nested runs cannot deadlock."""
 
 from __future__ import annotations
 
@@ -17,35 +15,35 @@ __all__ = ["Lender", "lenders", "waits_for_run"]
 
 
 class Lender(Protocol):
-    """A host of steps whose places are few."""
+    """A host that has a limited number of slots for steps."""
 
     def lends(self, step: object, waits: bool) -> None:
-        """The step with this context waits for another run, or continues. Called from any thread."""
+        """Release a step's slot if it `waits`, otherwise reclaim it. Any thread may call this."""
 
 
 lenders: weakref.WeakSet[Lender] = weakref.WeakSet()
-"""The hosts in this process."""
+"""All hosts in this process that have limited slots."""
 
-_waits: Counter[int] = Counter()  # for how many runs a step waits, by the id of its context
+_waits: Counter[int] = Counter()  # the number of awaited runs, by the id of the step's context
 _mutex = threading.Lock()
 
 
 @contextmanager
 def waits_for_run() -> Iterator[None]:
-    """Inside, the step whose code calls this only waits. Does nothing outside of steps."""
+    """Release the current step's slot inside the context. Outside a step, do nothing."""
     step = running_step.get()
     if step is None or not lenders:
         yield
         return
-    _tell(step, 1)
+    _notify_lenders(step, 1)
     try:
         yield
     finally:
-        _tell(step, -1)
+        _notify_lenders(step, -1)
 
 
-def _tell(step: object, change: int) -> None:
-    with _mutex:  # a step may wait for several runs at a time, and continues with the last of them
+def _notify_lenders(step: object, change: int) -> None:
+    with _mutex:  # A step may wait for several runs, and continues when the last one ends.
         _waits[id(step)] += change
         count = _waits[id(step)]
         if not count:

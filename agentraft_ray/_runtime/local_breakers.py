@@ -27,24 +27,24 @@ from agentraft_ray.errors import (
 
 __all__ = ["LocalBreakers"]
 
-# While one attempt tries whether the trouble is over, the others ask again after this.
+# While a probe is in flight, other attempts request a permit again after this delay.
 _SOON_S = 1.0
 
 
 class LocalBreakers:
-    """The breakers of one process: the scoped ones, and the plain one where the user passed it."""
+    """The scoped breakers of one process, plus the user's `CircuitBreaker` if there is one."""
 
     def __init__(self, policy: BreakerPolicy, plain: CircuitBreaker | None) -> None:
         self._scoped = ScopedBreakers(policy)
         self._plain = plain
-        self._turn = threading.Lock()  # event loops in several threads may share them
+        self._turn = threading.Lock()  # Event loops in several threads may share the breakers.
 
     def acquire(
         self, command: AcquirePermit, run_id: str, now: float
     ) -> PermitGranted | PermitDenied:
-        """A permit for an attempt, or when to ask again."""
+        """Grant a permit for an attempt, or deny it with a time to retry."""
         with self._turn:
-            # It counts what steps do, not what they wait for.
+            # The user's breaker applies only to steps, not to probes of unavailable services.
             if self._plain is not None and not command.scope.startswith(SCOPE):
                 try:
                     self._plain.check()
@@ -60,20 +60,20 @@ class LocalBreakers:
             )
             if isinstance(answer, Permit):
                 return PermitGranted(command.call, answer, answer.probe)
-            # The current probe may close it at any moment.
+            # The current probe may close the breaker at any moment.
             if self._scoped.state(command.scope, now) is BreakerState.HALF_OPEN:
                 return PermitDenied(
                     command.call, answer.scope, min(answer.retry_at_s, now + _SOON_S), is_tried=True
                 )
             return PermitDenied(command.call, answer.scope, answer.retry_at_s)
 
-    def standings(self, now: float) -> dict[str, tuple[ScopeStatus, int, int]]:
-        """See `ScopedBreakers.standings`."""
+    def statuses(self, now: float) -> dict[str, tuple[ScopeStatus, int, int]]:
+        """See `ScopedBreakers.statuses`."""
         with self._turn:
-            return self._scoped.standings(now)
+            return self._scoped.statuses(now)
 
     def settle(self, permit: Any, outcome: Any, now: float) -> None:
-        """Count how an attempt ended."""
+        """Record the outcome of an attempt."""
         with self._turn:
             if type(permit) is not LocalPermit:
                 self._scoped.settle(permit, outcome, now)
@@ -93,7 +93,7 @@ class LocalBreakers:
             elif self._plain is not None and outcome in {"failure", "error"}:
                 self._plain.record_failure()
 
-    def shut(self, scope: str, for_s: float) -> None:
-        """Keep the breaker open for so long."""
+    def open_for(self, scope: str, for_s: float) -> None:
+        """Open the breaker of `scope` for `for_s` seconds."""
         with self._turn:
-            self._scoped.shut(scope, for_s, time.time())
+            self._scoped.open_for(scope, for_s, time.time())

@@ -1,5 +1,6 @@
-"""The one poller for runs that this process follows but does not own. Owners are notified through
-their queue instead.
+"""Polling for runs that this process follows but does not own.
+
+Owners are notified through their queue instead.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _POLL_S = 0.25
 _log = logging.getLogger("agentraft_ray")
 
 _GATHER_S = 0.01  # runs that change together are read together
-_MAX_BUSY_SHARE = 0.2  # of the time, however many runs are watched
+_MAX_BUSY_SHARE = 0.2  # the maximum share of time spent polling, for any number of runs
 _MAX_PAUSE_S = 2.0
 
 
@@ -41,9 +42,7 @@ class Condition(NamedTuple):
 
 
 class LogWatcher:
-    """Polls the store for all watched runs in one batch, every `poll_s` seconds, and only while a
-    caller waits.
-    """
+    """A poller that checks all watched runs in one batch every `poll_s` seconds, while needed."""
 
     def __init__(self, store: RunStore, poll_s: float | None = None) -> None:
         self._store = store
@@ -53,9 +52,7 @@ class LogWatcher:
         self._nudged = asyncio.Event()
 
     def until(self, run_id: str, condition: Condition) -> asyncio.Future[None]:
-        """Return a future that completes when the condition is met. Completing or cancelling it
-        ends the watch.
-        """
+        """Return a future that completes when the condition is met. Cancel it to stop watching."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(run_id, {})[future] = condition
         future.add_done_callback(lambda _: self._remove(run_id, future))
@@ -97,7 +94,7 @@ class LogWatcher:
             except StoreError as error:
                 if not is_lost:
                     _log.warning(
-                        "the logs of %d runs cannot be watched: %s; trying again",
+                        "cannot poll the logs of %d runs: %s; trying again",
                         len(self._waiting),
                         error,
                     )

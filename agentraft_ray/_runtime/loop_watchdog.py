@@ -1,4 +1,4 @@
-"""Logs the step or verifier that blocks an event loop."""
+"""A watchdog that logs the step or verifier that is blocking an event loop."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ __all__ = ["WatchedLoop"]
 
 _log = logging.getLogger("agentraft_ray")
 
-_LOOK_S = 0.5
+_CHECK_INTERVAL_S = 0.5
 _BLOCKED_S = 2.0
 
 
 class WatchedLoop:
-    """An event loop that steps run on. `busy` says whether any of them run a job; `running` names
-    the job of a task, "" for other tasks.
+    """An event loop that the shared watchdog thread monitors while it is busy.
 
-    One thread watches all of them, and only while they are busy.
+    Args:
+        busy: Returns whether any job is running on the loop.
+        running: Returns the name of a task's job, or "" if the task has none.
     """
 
     def __init__(
@@ -34,20 +35,20 @@ class WatchedLoop:
         self._running = running
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
-        # When the loop was asked for a heartbeat that it has not sent.
+        # The time of the heartbeat request that the loop has not answered yet.
         self._asked_at: float | None = None
         self._suspect = ""  # the job that was running at the previous check
         self._named: set[str] = set()
 
     def watch(self) -> None:
-        """Begin with the running loop."""
+        """Start watching the running event loop."""
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
         with _changing:
             _watched.add(self)
-        _begin()
+        _start_thread()
 
     def look(self) -> None:
-        """Log it if the loop is blocked. In the watching thread."""
+        """Log a warning if the loop is blocked. The watchdog thread calls this."""
         loop = self._loop
         if loop is None or loop.is_closed():
             with _changing:
@@ -70,9 +71,9 @@ class WatchedLoop:
             self._named.add(what)
             where = at_work(thread=self._thread)
             _log.warning(
-                "%s has blocked its event loop for %.0f s (%s), and all other runs there wait; "
-                "make it a plain `def` function, or call what blocks with `await "
-                "asyncio.to_thread(...)`",
+                "%s has blocked its event loop for %.0f s (%s), which stalls all other runs on "
+                "that loop. Make it a plain `def` function, or wrap blocking calls in `await "
+                "asyncio.to_thread(...)`.",
                 what,
                 blocked_s,
                 where,
@@ -84,25 +85,25 @@ _changing = threading.Lock()
 _thread: threading.Thread | None = None
 
 
-def _begin() -> None:
+def _start_thread() -> None:
     global _thread  # noqa: PLW0603 - one for the process
     if _thread is None or not _thread.is_alive():
-        _thread = threading.Thread(target=_look, name="agentraft watch", daemon=True)
+        _thread = threading.Thread(target=_watch_loops, name="agentraft watch", daemon=True)
         _thread.start()
 
 
-def _look() -> None:
+def _watch_loops() -> None:
     while _watched:
-        time.sleep(_LOOK_S)
+        time.sleep(_CHECK_INTERVAL_S)
         with _changing:
             watched = list(_watched)
         for one in watched:
             one.look()
-        del watched  # or the last one would never be released
+        del watched  # Otherwise the last loop would never be garbage-collected.
 
 
 def _forget_loops() -> None:
-    """A child process has none of its parent's threads and loops."""
+    """Reset the watchdog after a fork, because a child process inherits no threads."""
     global _thread, _changing
     _thread, _changing = None, threading.Lock()
     _watched.clear()

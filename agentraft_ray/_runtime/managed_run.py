@@ -26,7 +26,7 @@ P_co = TypeVar("P_co", bound=HostedPipeline, covariant=True)
 
 
 class PipelineFinder(Protocol[P_co]):
-    """A lookup of the pipeline for a run of which only the log is known."""
+    """A function that finds the pipeline for a run, given only the plan in its log."""
 
     def __call__(self, admitted: Plan, /) -> Awaitable[P_co]:
         """Return a pipeline with the fingerprint of `admitted`, or raise FingerprintMismatch."""
@@ -48,8 +48,9 @@ class RunReport(NamedTuple):
 
 
 class Follower(Protocol):
-    """A caller that is notified about a run. The methods must not block or raise. `finished` and
-    `failed` are the last calls.
+    """A caller that is notified about a run.
+
+    The methods must not block or raise. `finished` or `failed` is the last call.
     """
 
     @property
@@ -57,21 +58,22 @@ class Follower(Protocol):
         """True while the task that waits for the run is being cancelled."""
 
     def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
-        """Events follow from log position `index` on. Earlier events are in the log. `admitted` is
-        set if the run was just created.
+        """Start receiving events from log position `index`. Earlier events are in the log.
+
+        `admitted` is the run's state if it was just created.
         """
 
     def event(self, run_id: str, announce: Announce) -> None:
         """Receive an event."""
 
     def waiting(self, run: ManagedRun[Any]) -> bool:
-        """The run waits for a long time, or was released. Return True to keep following it."""
+        """Handle a long wait or a release of the run. Return True to keep following it."""
 
     def finished(self, report: RunReport) -> None:
-        """The end of the run is in its log."""
+        """Handle a run whose end has been recorded."""
 
     def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
-        """The manager cannot continue the run. The run has not ended, so it can be resumed."""
+        """Handle an error that stops the manager from continuing the run, which can be resumed."""
 
 
 @dataclass(slots=True)
@@ -133,7 +135,7 @@ class PendingRun(Generic[P]):
     task: asyncio.Task[None] | None = None
 
     def wake(self) -> None:
-        """Have the run checked again."""
+        """Trigger another attempt to claim the run."""
         self.is_stale = True
         if self.watch is not None and not self.watch.done():
             self.watch.set_result(None)
@@ -192,9 +194,7 @@ class ManagedRun(ActiveRun, Generic[P]):
 
     @property
     def is_cancelled(self) -> bool:
-        """True if a caller that waits for the run is being cancelled, as when the event loop shuts
-        down.
-        """
+        """Whether a caller that waits for the run is being cancelled, for example at shutdown."""
         return any(follower.is_cancelled for follower in self.followers)
 
     def remove(self, follower: Follower) -> None:

@@ -24,9 +24,9 @@ from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
     RunParked,
     Wait,
-    is_for_people,
+    needs_human,
     needs_operator,
-    needs_people,
+    waits_only_for_humans,
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.append_queue import AppendQueue
@@ -45,7 +45,7 @@ from agentraft_ray._runtime.managed_run import (
 )
 from agentraft_ray._runtime.observers import Mirror
 from agentraft_ray._runtime.outputs import RunOutputs
-from agentraft_ray._runtime.recovery import Recovery, refuse_unreadable, rewound_record
+from agentraft_ray._runtime.recovery import Recovery, check_outputs_readable, rewound_record
 from agentraft_ray._runtime.run_log import (
     MAX_REMEMBERED_RUNS,
     Acknowledged,
@@ -92,7 +92,7 @@ P = TypeVar("P", bound=HostedPipeline)
 V = TypeVar("V")
 
 OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
-"""Store failures that end by themselves or after a repair."""
+"""Store failures that end automatically or after a repair."""
 
 _MAX_RECOVERIES = 64  # logs that are read concurrently
 _MAX_APPEND_RUNS = 256  # runs in one call of `append_many`
@@ -104,13 +104,11 @@ _ATTACHED = "attached"
 
 
 class AtCapacity(StoreUnavailable):
-    """The answer to a submission that was not stored because the manager holds `max_runs` runs."""
+    """The error for a submission that was rejected because the manager holds `max_runs` runs."""
 
 
 class Adoption(NamedTuple):
-    """The number of runs that a search for orphans has adopted, and the live owners of the selected
-    runs that it has left alone.
-    """
+    """The number of adopted orphans, and the live owners of the selected runs that were skipped."""
 
     adopted: int
     live_owners: set[str]
@@ -124,8 +122,9 @@ class _Watch(NamedTuple):
 
 
 class RunManager(Generic[P]):
-    """The runs of one owner on one event loop. The host must hold the owner's lease while the
-    manager has runs.
+    """The manager of one owner's runs on one event loop.
+
+    The host must hold the owner's lease while the manager has runs.
 
     Args:
         logs: The store and its cipher.
@@ -137,8 +136,7 @@ class RunManager(Generic[P]):
             reported to the follower.
         max_runs: The number of runs above which submissions wait. Runs that wait for a human do not
             count. None means no limit.
-        capacity_wait_s: How long a submission waits for capacity before it is answered with
-            `AtCapacity`.
+        capacity_wait_s: How long a submission waits for capacity before it fails with `AtCapacity`.
         known: The acknowledged lengths of logs, if they are shared with other managers.
         mirror: A checkpoint store to update after each append.
         collects_commits: Whether reports include the verdict of each step.
@@ -182,18 +180,20 @@ class RunManager(Generic[P]):
         self.known = known or AcknowledgedLogs(self._max_remembered)
         self.recovery = Recovery(logs, owner.id, self.known)
         self.pending: dict[str, PendingRun[P]] = {}
-        self.admitting: dict[str, int] = {}  # run id -> admissions in flight
-        # Run id -> why its pipeline is not available.
+        self.admitting: dict[str, int] = {}  # the number of submissions in flight, by run id
+        # The reason why a run's pipeline is unavailable, by run id.
         self.stuck: OrderedDict[str, str] = OrderedDict()
         self._ended: OrderedDict[str, None] = OrderedDict()  # see `resume_lost`
-        # Separate, so that the many ended runs do not displace these.
+        # Runs whose creation may have been written. Kept separately, so that the many ended runs do
+        # not evict them.
         self._unconfirmed: OrderedDict[str, None] = OrderedDict()
-        # Left to another owner, or found finished.
+        # Runs that were left to another owner or had already finished.
         self._yielded: OrderedDict[str, None] = OrderedDict()
-        self._missed: set[str] = set()  # runs that the queue named while they were being admitted
+        # Runs that appeared in the queue while they were being created.
+        self._missed: set[str] = set()
         # Runs that have waited for a human; most still do.
         self._resting: set[ManagedRun[P]] = set()
-        # Runs that have started to wait -> whether to check their owner.
+        # Runs with an unreported wait, and whether to check each one's owner.
         self._unreported: dict[ManagedRun[P], bool] = {}
         self._reporter: asyncio.Task[None] | None = None
         self._has_left = asyncio.Event()
@@ -221,7 +221,7 @@ class RunManager(Generic[P]):
 
     @property
     def held(self) -> int:
-        """The number of runs that are active, being restored or watched, or being admitted."""
+        """The number of runs that are active, being restored or watched, or being created."""
         return len(self.runs) + len(self.pending) + len(self.admitting)
 
     def holds(self, run_id: str) -> bool:
@@ -231,8 +231,7 @@ class RunManager(Generic[P]):
     # --- submitting ---
 
     async def submit(self, submissions: Sequence[RunRequest[P]]) -> list[bool | AgentRaftError]:
-        """Start or continue runs. New runs are created and claimed in one write, which is durable
-        on return.
+        """Start or continue runs. New runs are created and claimed in one durable write.
 
         Returns:
             For each submission, whether it created its run, or the error that rejected it, such as
@@ -254,8 +253,8 @@ class RunManager(Generic[P]):
         )
         for at, _ in new[count:]:
             answers[at] = AtCapacity(
-                f"{self._max_runs:,} runs are in progress here; submit again when some of them "
-                "have ended",
+                f"the coordinator is at its limit of {self._max_runs:,} runs in progress. Submit "
+                "again when some of them have ended.",
                 url="",
             )
         if count:
@@ -271,9 +270,7 @@ class RunManager(Generic[P]):
         return conflict(one.run_id, (state.task, state.plan), one.task, one.hosted.plan)
 
     async def _capacity_for(self, new: Sequence[RunRequest[P]], *, may_wait: bool) -> int:
-        """Return how many of these submissions fit, after waiting a while for capacity for the
-        first.
-        """
+        """Return how many submissions there is capacity for, waiting briefly if there is none."""
         assert self._max_runs is not None
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._capacity_wait_s
@@ -304,14 +301,14 @@ class RunManager(Generic[P]):
     async def _admit(
         self, new: Sequence[tuple[int, RunRequest[P]]]
     ) -> dict[int, bool | AgentRaftError]:
-        made = [self._admission(one) for _, one in new]
+        admissions = [self._admission(one) for _, one in new]
         lapses = self.owner.lapses
-        stored = await self._write_admissions(made)
+        stored = await self._write_admissions(admissions)
         answers: dict[int, bool | AgentRaftError] = {}
         # Created runs come first, with no await between them: while the log of another run is read,
         # a recovery could advance one.
         for (at, one), admission, answer in sorted(
-            zip(new, made, stored, strict=True), key=lambda entry: _exists(entry[2])
+            zip(new, admissions, stored, strict=True), key=lambda entry: _exists(entry[2])
         ):
             is_missed = one.run_id in self._missed
             self._missed.discard(one.run_id)
@@ -319,12 +316,12 @@ class RunManager(Generic[P]):
                 await admission.settle(answer)
             except AgentRaftError as error:
                 answers[at] = error
-                # It may have been written, under a lease that keeps other owners away.
+                # The run may have been created anyway, under a lease that excludes other owners.
                 if isinstance(answer, OUTAGES):
                     self._note(self._unconfirmed, one.run_id, None)
                 continue
             answers[at] = admission.created
-            # After a lapse, another owner may have taken it.
+            # If the lease has lapsed, another owner may have claimed the run.
             is_ours = admission.is_claimed and self.owner.lapses == lapses
             if is_ours and one.run_id not in self.runs and one.run_id not in self.pending:
                 self._start_new(one, admission, is_missed=is_missed)
@@ -343,9 +340,9 @@ class RunManager(Generic[P]):
         return PendingAdmission(self.logs, one.run_id, one.task, plan, owner, one.trace, tracing())
 
     async def _write_admissions(
-        self, made: Sequence[PendingAdmission]
+        self, admissions: Sequence[PendingAdmission]
     ) -> list[Admission | StoreError]:
-        admitting, new_runs = self.admitting, [admission.new for admission in made]
+        admitting, new_runs = self.admitting, [admission.new for admission in admissions]
         for new in new_runs:
             admitting[new.run_id] = admitting.get(new.run_id, 0) + 1
         try:
@@ -354,7 +351,7 @@ class RunManager(Generic[P]):
             if not self._persistent:
                 with contextlib.suppress(AgentRaftError, TimeoutError):
                     async with asyncio.timeout(self.scheduler.drain_s):
-                        for admission in made:
+                        for admission in admissions:
                             await self._park_unconfirmed(admission.state)
             raise
         finally:
@@ -363,11 +360,13 @@ class RunManager(Generic[P]):
                     admitting[new.run_id] = left
 
     async def _park_unconfirmed(self, admitted: RunState) -> None:
-        """Park a run whose admission was cancelled. It may still be written, under a lease that
-        keeps other owners away.
+        """Mark a run as waiting after its submission was cancelled.
+
+        The submission may still be written, under a lease that would exclude other owners.
         """
         logs, run_id = self.logs, admitted.run_id
-        await logs.admit(run_id, admitted.task, admitted.plan)  # answered after the first admission
+        # The store processes this after the first submission.
+        await logs.admit(run_id, admitted.task, admitted.plan)
         state = await logs.fold(run_id)
         if (
             state.token.owner == self.owner.id
@@ -423,9 +422,7 @@ class RunManager(Generic[P]):
     # --- following ---
 
     def _attach(self, one: RunRequest[P]) -> bool:
-        """Follow an existing run, and restore it unless it is active. Return False, because no run
-        is created.
-        """
+        """Follow an existing run, restoring it if needed. Return False, as no run is created."""
         run = self.runs.get(one.run_id)
         if run is not None and one.restart and run.state.parked is not None and not run.is_draining:
             self.restart(one.run_id, one.hosted)
@@ -455,8 +452,9 @@ class RunManager(Generic[P]):
             run.announced_waits = None
 
     def release(self, run_id: str, follower: Follower) -> bool:
-        """Drain a run if this is its only follower. Return True if so; the follower is then
-        notified when the run has left.
+        """Drain a run and return True if this is its only follower.
+
+        The follower is notified when the run has been released.
         """
         pending, run = self.pending.get(run_id), self.runs.get(run_id)
         if pending is not None and list(pending.followers) == [follower]:
@@ -469,8 +467,10 @@ class RunManager(Generic[P]):
         return False
 
     def unfollow(self, run_id: str, follower: Follower) -> None:
-        """Stop notifying a follower. Unless the manager is persistent, a run without followers is
-        dropped as if its owner had died.
+        """Stop notifying a follower.
+
+        Unless the manager is persistent, a run without followers is dropped as if its owner had
+        died.
         """
         pending, run = self.pending.get(run_id), self.runs.get(run_id)
         if pending is not None and follower in pending.followers:
@@ -493,8 +493,9 @@ class RunManager(Generic[P]):
     def recover(
         self, run_ids: Iterable[str], hosted: P | None = None, *, passive: bool = False
     ) -> int:
-        """Restore runs from their logs as soon as they can be claimed. Return how many were not
-        held yet. See `RunRequest.passive`.
+        """Restore runs as soon as they can be claimed, and return how many were not yet held.
+
+        See `RunRequest` for `passive`.
         """
         return sum(
             self._add_pending(PendingRun(run_id, {}, hosted, passive=passive))
@@ -535,9 +536,7 @@ class RunManager(Generic[P]):
         self._add_pending(pending)
 
     def _add_pending(self, new: PendingRun[P]) -> bool:
-        """Restore a run, or merge `new` into the restoration in progress. Return True in the first
-        case.
-        """
+        """Start restoring a run and return True, or merge `new` into a restoration in progress."""
         pending = self.pending.setdefault(new.run_id, new)
         if pending is not new:
             pending.hosted, pending.rewound = (
@@ -554,10 +553,10 @@ class RunManager(Generic[P]):
         return pending is new
 
     def _start_restoring(self, pending: PendingRun[P]) -> None:
-        # Otherwise it starts when the draining run has left.
+        # If the run is still draining, restoring starts when it has been released.
         if pending.task is None and pending.run_id not in self.runs:
             pending.task = self.spawn(self._restore(pending))
-            # If it was cancelled.
+            # Notify the followers if the task is cancelled.
             pending.task.add_done_callback(
                 lambda _: self._give_up(pending, self._closed_error(pending.run_id))
             )
@@ -574,7 +573,7 @@ class RunManager(Generic[P]):
             except OwnershipLost:
                 continue
             except FingerprintMismatch as error:
-                # Otherwise a follower has brought the pipeline meanwhile.
+                # If it differs, a follower has supplied the pipeline in the meantime.
                 if pending.hosted is hosted:
                     self._note(self.stuck, run_id, str(error))
                     self._give_up(pending, error)
@@ -589,7 +588,10 @@ class RunManager(Generic[P]):
                     continue
                 if not pending.has_warned:
                     _log.warning(
-                        "run %s waits for its store: %s", run_id, error, extra={"run_id": run_id}
+                        "run %s is waiting for its store: %s",
+                        run_id,
+                        error,
+                        extra={"run_id": run_id},
                     )
                 pending.has_warned = True
                 await asyncio.sleep(self.poll_s)
@@ -598,22 +600,21 @@ class RunManager(Generic[P]):
         return pending.is_released or self.scheduler.is_draining
 
     def _explained(self, run_id: str, error: Exception) -> Exception:
-        """Report a known run that has disappeared as a loss. The clients of a persistent manager
-        submit such a run again instead.
+        """Convert RunNotFound for a known run to LogRewound, because its log was lost.
+
+        A persistent manager keeps the error, because its clients submit such a run again.
         """
         known = self.known.get(run_id)
         if not isinstance(error, RunNotFound) or known is None or self._persistent:
             return error
         message = (
-            f"run {run_id}: its log of {known.index} records is gone from the store; restore the "
-            "store"
+            f"run {run_id}: its log of {known.index} records has disappeared from the store. "
+            "Restore the store from a backup."
         )
         return LogRewound(message, run_id=run_id, acknowledged=known.index, found=0)
 
     async def _try_claim(self, pending: PendingRun[P]) -> _Watch | None:
-        """Make one attempt to claim and start a run. Return the change to wait for if it belongs to
-        another owner.
-        """
+        """Try once to claim and start a run. If it has an owner, return the change to wait for."""
         run_id = pending.run_id
         meta = await self.logs.meta(run_id)
         if meta.status == "finished":
@@ -636,7 +637,7 @@ class RunManager(Generic[P]):
         if answer.kind is AnswerKind.LEASED:
             return self._wait_for_owner(pending, answer.token.owner)
         if answer.kind is AnswerKind.FOREIGN:
-            raise self.logs.refuse_foreign(run_id)
+            raise self.logs.foreign_key_error(run_id)
         if answer.kind is AnswerKind.APPENDED:
             await self._start_claimed(pending, hosted, answer, trace, lapses)
         else:
@@ -644,8 +645,10 @@ class RunManager(Generic[P]):
         return None
 
     async def _pipeline_for(self, pending: PendingRun[P], admitted: Plan) -> P:
-        """Return the pipeline to resume with. Raise FingerprintMismatch if there is none, or if it
-        cannot read the run's outputs.
+        """Return the pipeline with which to resume a run.
+
+        Raises:
+            FingerprintMismatch: No pipeline matches, or it cannot read the run's outputs.
         """
         hosted, run_id = pending.hosted, pending.run_id
         if hosted is None or hosted.fingerprint != admitted.fingerprint:
@@ -656,11 +659,11 @@ class RunManager(Generic[P]):
                     f"run {run_id}: {error}", **error.fields | {"run_id": run_id}
                 ) from error
         if self.known.get(run_id) is None:
-            await refuse_unreadable(self.logs, run_id, hosted.compiled)
+            await check_outputs_readable(self.logs, run_id, hosted.compiled)
         return hosted
 
     async def _reason_to_yield(self, pending: PendingRun[P], meta: RunMeta) -> _Watch | None:
-        """Return the change to wait for if a passive manager should leave a waiting run unclaimed."""
+        """Return the change to wait for if a passive manager should not claim a waiting run."""
         if meta.status != "parked":
             return None
         state = await self.logs.fold(pending.run_id)
@@ -682,7 +685,7 @@ class RunManager(Generic[P]):
         )
         left_s = (
             math.inf
-            if is_for_people(waits) and not has_default
+            if waits_only_for_humans(waits) and not has_default
             else pending.yields_until - asyncio.get_running_loop().time()
         )
         if left_s <= 0:
@@ -695,7 +698,7 @@ class RunManager(Generic[P]):
 
     def _wait_for_owner(self, pending: PendingRun[P], owner: str) -> _Watch | None:
         run_id = pending.run_id
-        # Its owner continues it, or the manager that watches that owner.
+        # The run's owner will continue it, or else the manager that watches that owner.
         if not pending.followers and not pending.passive:
             self._note(self._yielded, run_id, None)
             self._forget(pending)
@@ -703,7 +706,8 @@ class RunManager(Generic[P]):
         if not pending.has_warned and not pending.passive:
             pending.has_warned = True
             message = (
-                "run %s: coordinator %s owns it, or has just died; waiting until its lease expires"
+                "run %s is owned by coordinator %s, which may have just died; waiting until its "
+                "lease expires"
             )
             _log.log(
                 logging.INFO if self._persistent else logging.WARNING,
@@ -776,8 +780,8 @@ class RunManager(Generic[P]):
         if pending.followers:
             if meta.expired:
                 message = (
-                    f"run {run_id!r} has {meta.outcome} and its log has expired; use a new run id "
-                    "to run it again"
+                    f"run {run_id!r} has {meta.outcome} and its log has expired. Use a new run id "
+                    "to run it again."
                 )
                 raise RunExpired(message, run_id=run_id, outcome=meta.outcome)
             commits = self._new_commits()
@@ -843,19 +847,21 @@ class RunManager(Generic[P]):
     def _closed_error(self, run_id: str) -> AgentRaftError:
         if self._persistent:
             return StoreUnavailable(
-                "this cluster was shut down; submit the run to another one over the same store, "
-                "or call resume_all there"
+                "this cluster was shut down. Submit the run to another cluster with the same "
+                "store, or call resume_all there."
             )
         return RunWaiting(
-            f"run {run_id}: this coordinator was closed, or another coordinator works on it",
+            f"run {run_id}: this coordinator was closed, or another coordinator owns the run",
             run_id=run_id,
         )
 
     # --- commands and other owners ---
 
     async def deliver(self, run_ids: Sequence[str]) -> None:
-        """Take the commands of these runs, and give up the waiting runs among them that have
-        another owner. Raises StoreError.
+        """Apply the commands of these runs, and drop any waiting run that has a new owner.
+
+        Raises:
+            StoreError: The store cannot be read.
         """
         active = []
         for run_id in dict.fromkeys(run_ids):
@@ -876,17 +882,16 @@ class RunManager(Generic[P]):
         self._take(run, await self.store.inbox(run_id))
 
     def _take(self, run: ManagedRun[P] | None, commands: Sequence[Command]) -> None:
-        """Pass on commands that were read during this epoch of the run. A later epoch reads the
-        inbox itself.
+        """Pass commands to the scheduler, unless the run's epoch has ended since they were read.
+
+        A later epoch reads the inbox itself.
         """
         if commands and run is not None and not run.is_gone:
             self._wake_parent_soon(run, commands)
             self.appends.after(self.scheduler.take, run.run_id, commands)
 
     def _wake_parent_soon(self, run: ManagedRun[P], commands: Sequence[Command]) -> None:
-        """Repeat the second write of `push`, in case the sender of a command failed after the
-        first.
-        """
+        """Wake the run's parent, in case a command's sender failed before doing so."""
         if parent := run.state.task.parent:
             for command in commands:
                 if (
@@ -900,8 +905,9 @@ class RunManager(Generic[P]):
                     )
 
     async def _through_outages(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Repeat a write until the store is available. Other store errors have been reported by the
-        calls that met them first.
+        """Retry a write until the store is available.
+
+        Other store errors are ignored, because earlier calls have already reported them.
         """
         with contextlib.suppress(AgentRaftError):
             while True:
@@ -923,8 +929,9 @@ class RunManager(Generic[P]):
             await asyncio.sleep(0)  # a store in memory never yields
 
     async def _check_owners(self, run_ids: Iterable[str]) -> None:
-        """Any owner may claim a waiting run. This one appends nothing meanwhile, so it would not
-        notice.
+        """Drop any of these waiting runs that another owner has claimed.
+
+        A waiting run makes no appends, so its owner would not otherwise notice.
         """
         waiting = [
             run
@@ -935,10 +942,10 @@ class RunManager(Generic[P]):
             await self.drop_taken_over(waiting)
 
     async def drop_taken_over(self, runs: Iterable[ManagedRun[P]] | None = None) -> int:
-        """Drop and restore the given runs, or all runs, if they have another owner or their logs
-        have lost records.
+        """Drop and restore runs that have another owner or whose logs have lost records.
 
-        Returns the number of such runs. Raises StoreError.
+        Check `runs`, or all runs if it is None, and return the number dropped. May raise
+        StoreError.
         """
         checked, lost = list(self.runs.values() if runs is None else runs), 0
         logs = [
@@ -968,8 +975,9 @@ class RunManager(Generic[P]):
         fingerprints: Collection[bytes] | None = None,
         watch_waiting: bool = False,
     ) -> Adoption:
-        """Resume the unfinished runs whose owner has no lease. Runs that wait for an operator and
-        incomplete forks are skipped.
+        """Resume the unfinished runs whose owner has no lease.
+
+        Incomplete forks and runs that are waiting for an operator are skipped.
 
         Args:
             select: Returns whether to consider a run.
@@ -1008,7 +1016,7 @@ class RunManager(Generic[P]):
     async def _is_adoptable(
         self, run_id: str, meta: RunMeta, fingerprints: Collection[bytes] | None
     ) -> bool:
-        # Reported when the run is restored.
+        # These errors are reported when the run is restored.
         with contextlib.suppress(LogCorrupted, RunNotFound, RunExpired):
             if is_partial((await self.logs.first_record(run_id)).forked_from, meta):
                 return False
@@ -1023,11 +1031,10 @@ class RunManager(Generic[P]):
         return True
 
     async def resume_lost(self) -> None:
-        """Resume runs that are unfinished in the store under this owner without being held here.
-        Raises StoreError.
+        """Resume unfinished runs that the store assigns to this owner but the manager lacks.
 
-        That happens when a replica becomes the primary without the end of a run or another owner's
-        claim, or when an admission or a claim was written but not answered.
+        This happens when a promoted replica has missed the end of a run or another owner's claim,
+        or when the reply to a submission or claim was lost. May raise StoreError.
         """
         ended, unconfirmed, yielded = self._ended, self._unconfirmed, self._yielded
         if not ended and not unconfirmed and not yielded:
@@ -1047,8 +1054,8 @@ class RunManager(Generic[P]):
                     noted.pop(run_id, None)
                 if self.recover([run_id]):
                     message = (
-                        "run %s continues: the store has lost its last records, or has written "
-                        "them without an answer"
+                        "run %s is being resumed, because the store lost its last records or "
+                        "wrote them without replying"
                     )
                     _log.warning(message, run_id, extra={"run_id": run_id})
 
@@ -1085,7 +1092,7 @@ class RunManager(Generic[P]):
         if not run.followers:
             return
         has_output = state.finished.outcome == "succeeded"
-        output = run.outputs.at_hand((last,)).get(last) if has_output else None
+        output = run.outputs.cached_outputs((last,)).get(last) if has_output else None
         if has_output and output is None:  # too large to have stayed in memory
             self._add_pending(
                 PendingRun(run.run_id, dict.fromkeys(run.followers, False), run.hosted)
@@ -1112,9 +1119,7 @@ class RunManager(Generic[P]):
             self._reporter = self.spawn(self._report_waits())
 
     async def _report_waits(self) -> None:
-        """Check and report new waits in batches. One read per run would delay commands behind
-        thousands of reads.
-        """
+        """Check and report new waits in batches, so that the reads do not delay commands."""
         while self._unreported:
             batch = {
                 run: self._unreported.pop(run)
@@ -1135,7 +1140,7 @@ class RunManager(Generic[P]):
                     self._report_wait(run, inboxes.get(run.run_id, []))
 
     def _report_wait(self, run: ManagedRun[P], commands: Sequence[Command]) -> None:
-        """Report a wait, unless the decision has already been sent and is only not delivered yet."""
+        """Report a wait to the followers, unless a pending command is about to end it."""
         if (
             run.ready is not None
             or not run.machine.idle
@@ -1154,7 +1159,7 @@ class RunManager(Generic[P]):
             self._rest(run)
 
     def _rest(self, run: ManagedRun[P]) -> None:
-        if needs_people(run.state.parked or (), run.machine.wake_at):
+        if needs_human(run.state.parked or (), run.machine.wake_at):
             if self._max_runs is not None:
                 self._resting.add(run)
                 self._has_left.set()
@@ -1173,19 +1178,19 @@ class RunManager(Generic[P]):
         if isinstance(answer, StoreError):
             self.on_broken(run, answer)
         elif answer.kind is AnswerKind.FOREIGN:
-            self._fail(run, self.logs.refuse_foreign(run_id))
+            self._fail(run, self.logs.foreign_key_error(run_id))
         elif answer.kind is AnswerKind.NO_BLOB:
             self._fail(
                 run,
                 LogCorrupted(
-                    f"run {run_id}: a blob that its log needs is gone from the store",
+                    f"run {run_id}: a blob that its log refers to is missing from the store",
                     run_id=run_id,
                     index=answer.index,
                 ),
             )
         else:
             _log.info(
-                "run %s: the store answered %s; reading the log again",
+                "run %s: the store rejected an append (%s); reading the log again",
                 run_id,
                 answer.kind.value,
                 extra={"run_id": run_id},
@@ -1196,7 +1201,10 @@ class RunManager(Generic[P]):
             )
             self._recover_again(
                 run,
-                f"the store answered {answer.kind.value} to record {run.acknowledged.index}"
+                (
+                    f"the store replied {answer.kind.value} to the append of record "
+                    f"{run.acknowledged.index}"
+                )
                 if has_lost
                 else "",
             )
@@ -1213,14 +1221,15 @@ class RunManager(Generic[P]):
             self._fail(run, error)
 
     def may_be_taken_over(self, run: ManagedRun[P]) -> bool:
-        """Return True if the lease is late or has lapsed, so that no step may start before
-        `confirm_ownership` returns.
-        """
+        """Return True if the lease is late or lapsed, so steps must await `confirm_ownership`."""
         return self.owner.is_late or self.owner.lapses != run.lapses
 
     async def confirm_ownership(self, run: ManagedRun[P]) -> None:
-        """Wait until the lease is fresh and the run is known to be owned here. Raises OwnershipLost
-        or StoreError.
+        """Wait until the lease is renewed and this manager is known to own the run.
+
+        Raises:
+            OwnershipLost: Another coordinator has claimed the run.
+            StoreError: The store cannot be reached.
         """
         if self.owner.is_late:
             await self.owner.alive()
@@ -1230,7 +1239,7 @@ class RunManager(Generic[P]):
         meta = await self.logs.meta(run_id)
         if meta.token != run.machine.token:
             raise OwnershipLost(
-                f"run {run_id}: {meta.token.owner} took it over",
+                f"run {run_id} was taken over by coordinator {meta.token.owner}",
                 run_id=run_id,
                 owner=meta.token.owner,
             )
@@ -1253,8 +1262,10 @@ class RunManager(Generic[P]):
         self._park_soon(run.run_id, error)
 
     def _park_soon(self, run_id: str, error: Exception) -> None:
-        """Park a run that was given up. While it is open under a lease that lives on, it looks
-        active and nobody can claim or cancel it.
+        """Mark a run that this manager cannot continue as waiting for an operator.
+
+        Otherwise it would look active under this manager's lease, and nobody could claim or cancel
+        it.
         """
         if self._persistent and not self.scheduler.is_draining:
             wait = Wait("poisoned", f"its coordinator failed with {type(error).__name__}")
@@ -1336,7 +1347,7 @@ class RunManager(Generic[P]):
     def _task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            _log.error("a task of the run manager failed", exc_info=task.exception())
+            _log.error("a background task of the run manager failed", exc_info=task.exception())
 
     async def stop_if_idle(self) -> None:
         """End the background tasks if no run is held. They start again with the next run."""
@@ -1347,7 +1358,7 @@ class RunManager(Generic[P]):
             await self._watcher.close()
 
     async def close(self) -> int:
-        """Drain all runs, so that their logs say that they wait for an owner.
+        """Drain all runs, recording in their logs that they are waiting for an owner.
 
         Returns:
             The number of runs that were not released within twice `drain_s`.

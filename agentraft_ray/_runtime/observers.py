@@ -1,6 +1,4 @@
-"""What follows a run from outside: its events, live and again from the log, and the mirror in a
-user's own checkpoint store.
-"""
+"""Observers of a run: live and replayed events, and mirroring to a user's checkpoint store."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.outputs import RunOutputs
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.step_runner import ends_us
+from agentraft_ray._runtime.step_runner import is_cancellation_or_exit
 from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -42,14 +40,14 @@ __all__ = [
     "EventSink",
     "Mirror",
     "announcements_of",
-    "events_behind",
+    "events_after",
+    "location_of",
     "logged_events",
-    "place_of",
     "resumed",
     "rewound_before",
 ]
 
-_MIRROR_WAIT_S = 5.0  # how long a user's checkpoint store may take to follow one append
+_MIRROR_WAIT_S = 5.0  # the time limit for mirroring one append to a user's checkpoint store
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -58,8 +56,9 @@ EventHook = Callable[[Event], Awaitable[None] | None]
 
 
 class EventSink:
-    """Calls a hook with every event. What an async hook does runs beside the run; `flush` waits for
-    it.
+    """A sink that calls a hook with every event.
+
+    An async hook runs concurrently with the run, and `flush` waits for it.
     """
 
     def __init__(self, hook: EventHook) -> None:
@@ -67,7 +66,7 @@ class EventSink:
         self._tail: asyncio.Task[None] | None = None
 
     def put(self, event: Event) -> None:
-        """Send one event."""
+        """Pass one event to the hook."""
         try:
             waiting = self._hook(event)
         except BaseException as error:  # noqa: BLE001 - the boundary to the user's code
@@ -77,7 +76,7 @@ class EventSink:
             self._tail = asyncio.ensure_future(_after(self._tail, waiting, event))
 
     async def flush(self) -> None:
-        """Return when the hook has dealt with every event."""
+        """Wait until the hook has handled every event."""
         if self._tail is not None:
             await self._tail
 
@@ -106,8 +105,9 @@ class EventSequencer:
         self._is_attached = False
 
     def attached(self, index: int, admitted: RunState | None = None) -> None:
-        """Live events follow from log position `index` on. `admitted` is the state of a new run,
-        whose log need not be read.
+        """Start accepting live events from log position `index`.
+
+        `admitted` is the state of a new run, whose log need not be read.
         """
         self._is_attached = True
         if admitted is not None and self._last == _BEFORE_ALL and self._reader is None:
@@ -115,12 +115,10 @@ class EventSequencer:
             return
         self._backlog.append(index)
         if self._reader is None:
-            self._reader = asyncio.get_running_loop().create_task(self._work_off())
+            self._reader = asyncio.get_running_loop().create_task(self._drain_backlog())
 
     def event(self, announce: Announce) -> None:
-        """Send a live event. An event that arrives before `attached` is ignored, because it will be
-        read from the log.
-        """
+        """Send a live event. Events before `attached` are ignored and later read from the log."""
         if self._reader is not None:
             self._backlog.append(announce)
         elif self._is_attached:
@@ -137,7 +135,7 @@ class EventSequencer:
         if self._reader is not None:
             self._reader.cancel()
 
-    async def _work_off(self) -> None:
+    async def _drain_backlog(self) -> None:
         try:
             while self._backlog:
                 entry = self._backlog.popleft()
@@ -156,8 +154,9 @@ class EventSequencer:
         self._sink.put(event_of(self._run_id, self._plan, announce))
 
     async def _catch_up(self, index: int) -> None:
-        """Send the missed events before log position `index`. A new follower of an unfinished run
-        starts at the run's last claim.
+        """Send the missed events before log position `index`.
+
+        A new follower of an unfinished run starts at the run's last claim.
         """
         missed: list[Announce] = []
         is_new, start = self._last == _BEFORE_ALL, None
@@ -197,7 +196,7 @@ class EventSequencer:
 
 
 def announcements_of(state: RunState, record: Record) -> list[Announce]:
-    """The events of the last record in `state`: the same live and whenever the log is read again."""
+    """Return the events of the last record in `state`, identical live and on replay."""
     announced = announcements(state, record, state.index - 1)
     if announced and isinstance(record, OwnerClaimed):
         return [msgspec.structs.replace(announced[0], detail=resumed(state))]
@@ -205,7 +204,7 @@ def announcements_of(state: RunState, record: Record) -> list[Announce]:
 
 
 def resumed(state: RunState) -> str:
-    """Where a run resumes, in words."""
+    """Describe the checkpoint from which a run resumes."""
     return f"resumed from checkpoint {state.committed} of {state.plan.size}"
 
 
@@ -221,7 +220,7 @@ async def _after(
 
 
 def _report(error: BaseException, event: Event) -> None:
-    if ends_us(error):
+    if is_cancellation_or_exit(error):
         raise error
     about = {"run_id": event.run_id, "step": event.step_name or None}
     _log.error(
@@ -233,9 +232,11 @@ def _report(error: BaseException, event: Event) -> None:
     )
 
 
-def place_of(run_id: str, event_id: str | None) -> tuple[int, int]:
-    """(log position, n) of an event's id; before everything for None. Raises InvalidConfig for what
-    is no id of this run.
+def location_of(run_id: str, event_id: str | None) -> tuple[int, int]:
+    """Parse an event id into (log position, ordinal), or return (-1, -1) for None.
+
+    Raises:
+        InvalidConfig: The id does not belong to an event of this run.
     """
     if event_id is None:
         return -1, -1
@@ -243,13 +244,14 @@ def place_of(run_id: str, event_id: str | None) -> tuple[int, int]:
     position, _, n = place.partition(":")
     if run != run_id or not _is_number(position) or not _is_number(n):
         raise InvalidConfig(
-            f"{event_id!r} is no id of an event of run {run_id!r}; pass Event.id unchanged"
+            f"the event id must belong to run {run_id!r}, got {event_id!r}. Pass Event.id "
+            "unchanged."
         )
     return int(position), int(n)
 
 
-def events_behind(state: RunState, record: Record, place: tuple[int, int]) -> list[Event]:
-    """The events of the last record in `state` that come after `place`."""
+def events_after(state: RunState, record: Record, place: tuple[int, int]) -> list[Event]:
+    """Return the events of the last record in `state` that come after `place`."""
     announced = [
         announce
         for announce in announcements_of(state, record)
@@ -259,24 +261,29 @@ def events_behind(state: RunState, record: Record, place: tuple[int, int]) -> li
 
 
 async def logged_events(logs: RunLogs, run_id: str, after: str | None) -> AsyncIterator[Event]:
-    """The events behind the one with the id `after` (None: all). Raises RunNotFound, RunExpired,
-    InvalidConfig, LogRewound.
+    """Yield the run's events after the one with the id `after`, or all events if it is None.
+
+    Raises:
+        RunNotFound: The run does not exist.
+        RunExpired: The run's log has expired.
+        InvalidConfig: `after` is not an event id of this run.
+        LogRewound: The log no longer contains that event.
     """
-    place, index = place_of(run_id, after), 0
+    place, index = location_of(run_id, after), 0
     async for state, record in logs.replay(run_id):
         index = state.index
-        for event in events_behind(state, record, place):
+        for event in events_after(state, record, place):
             yield event
     if place[0] >= index:
         raise rewound_before(run_id, after, index)
 
 
 def rewound_before(run_id: str, after: str | None, index: int) -> LogRewound:
-    """The error for an event that was sent and whose record is not in the log."""
-    position = place_of(run_id, after)[0]
+    """Return the error for an event whose record is no longer in the log."""
+    position = location_of(run_id, after)[0]
     return LogRewound(
-        f"run {run_id}: event {after} derives from record {position}, but its log has only "
-        f"{index}; the store has lost records",
+        f"run {run_id}: event {after} derives from record {position}, but the log has only "
+        f"{index} records. The store has lost records.",
         run_id=run_id,
         acknowledged=position + 1,
         found=index,
@@ -287,16 +294,16 @@ def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= 18
 
 
-_FOLLOWED_MAX = 10_000  # runs that a mirror remembers; a forgotten one is copied again
-_NEW_RECORDS = 2  # of a run without progress: its admission and its first claim
+# The number of runs that a mirror tracks; an evicted run is copied again.
+_MAX_FOLLOWED_RUNS = 10_000
+_NEW_RECORDS = 2  # A run without progress has only its submission and its first claim.
 
 
 class Mirror:
-    """Keeps a user's own checkpoint store in step with the log. It is never read back; what it
-    raises is reported, not obeyed.
+    """A write-only copy of a run's commits in a user's checkpoint store.
 
-    A store that does not answer within five seconds is treated as one that raises. The store may
-    outlive this process, but the log does not: data of a run that is new here comes from an earlier
+    Errors and five-second timeouts of that store are logged and do not affect the run. The
+    checkpoint store may outlive the log, so any data that it holds for a new run is from an earlier
     run with the same id, and is deleted.
     """
 
@@ -311,10 +318,10 @@ class Mirror:
         try:
             async with asyncio.timeout(_MIRROR_WAIT_S):
                 if state.run_id not in self._followed:
-                    await self._begin(state, outputs, first)
+                    await self._initialize(state, outputs, first)
                 await self._repeat(state, outputs, first, records)
         except Exception:  # noqa: BLE001 - the boundary to the user's code
-            self._followed.pop(state.run_id, None)  # what it has missed comes with the next append
+            self._followed.pop(state.run_id, None)  # The next append copies all missed commits.
             what, run_id = type(self._store).__name__, state.run_id
             _log.exception(
                 "the checkpoint store %s failed to mirror run %s",
@@ -323,16 +330,17 @@ class Mirror:
                 extra={"run_id": run_id},
             )
 
-    async def _begin(self, state: RunState, outputs: RunOutputs, first: int) -> None:
-        """Restore the mirror to the log before position `first`: it is empty, except for a fork or
-        a run forgotten here.
+    async def _initialize(self, state: RunState, outputs: RunOutputs, first: int) -> None:
+        """Reset the mirror to the commits before log position `first`.
+
+        There are none unless the run is a fork or is no longer tracked here.
         """
         await self._store.clear(state.run_id)
         for step in range(state.plan.size if first > _NEW_RECORDS else 0):
             if state.is_committed(step) and state.position(step) < first:
                 await self._save(state, outputs, await outputs.fetch_record(state.position(step)))
         self._followed[state.run_id] = None
-        if len(self._followed) > _FOLLOWED_MAX:
+        if len(self._followed) > _MAX_FOLLOWED_RUNS:
             self._followed.popitem(last=False)
 
     async def _repeat(
@@ -342,8 +350,8 @@ class Mirror:
             if isinstance(record, StepCommitted):
                 await self._save(state, outputs, record)
             elif isinstance(record, RolledBack):
-                # This call removes everything behind a step; committed steps that a rollback in a
-                # DAG keeps are saved again. Later commits are saved in their turn.
+                # This call removes all later steps, so the commits of parallel branches that
+                # survive the rollback are saved again.
                 await self._store.rollback_to(state.run_id, record.suspect - 1)
                 for step in range(record.suspect, state.plan.size):
                     if state.is_committed(step) and state.position(step) < position:

@@ -1,9 +1,8 @@
-"""The outputs of steps: the types that steps declare for them, and the committed ones of a run as
-steps and verifiers see them.
+"""The declared output types of steps, and access to a run's committed outputs.
 
-An output is made to fit its type once, before it is judged: where the step declares a class and
-returned the data of one, as a model's reply is, the class is made of it. A committed output is
-decoded at each access, and loaded from the store if it is not in memory.
+An output is converted to its declared type once, before it is verified. For example, a dict from a
+model becomes an instance of the step's declared class. A committed output is decoded on each
+access, and loaded from the store if it is not in memory.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ from agentraft_ray._values.annotations import (
     parts_of,
     return_type,
 )
-from agentraft_ray._values.fitting import Fitting
 from agentraft_ray._values.instances import (
-    Misfit,
+    TypeMismatch,
     family_of,
     is_data_class,
-    is_schema_of_others,
-    kept_as,
+    is_pydantic_directive,
+    stored_type_of,
 )
+from agentraft_ray._values.validation import TypeValidator
 from agentraft_ray.checkpoint._codec import Codec, decode_output, is_kept
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
@@ -69,13 +68,12 @@ __all__ = [
     "types_in_log",
 ]
 
-_MAX_CACHED_BYTES = 1024 * 1024  # of the outputs of one run
+_MAX_CACHED_BYTES = 1024 * 1024  # per run
 
 
 _UNREAD: Any = object()
 _STORE_PAUSE_S = 0.5
-# What keeping an output takes besides its bytes; small outputs would otherwise cost many times the
-# limit.
+# The memory overhead of a cache entry. Without it, small outputs would far exceed the limit.
 _ENTRY_BYTES = 250
 
 
@@ -95,14 +93,15 @@ _ABSTRACT = {"collections", "collections.abc", "numbers", "typing", "typing_exte
 
 
 class OutputType:
-    """The output of one step, as its function declares it.
+    """The output type that a step's function declares.
 
-    `annotation` is what it says after ``->``, Any where it says nothing; `flaw` says why that
-    cannot be read.
+    Attributes:
+        annotation: The return annotation, or `Any` if there is none.
+        flaw: The reason why the annotation cannot be resolved, or "".
     """
 
     def __init__(self, fn: Callable[..., Any], step: str = "", *, votes: bool = False) -> None:
-        """`votes`: the step is asked for several samples. One that does not fit is then no vote."""
+        """Read the type from `fn`. With `votes`, a sample of the wrong type is discarded."""
         while isinstance(fn, functools.partial):
             fn = fn.func
         self._fn: Any = inspect.unwrap(fn if inspect.isroutine(fn) else type(fn).__call__)
@@ -124,7 +123,7 @@ class OutputType:
         # collection.
         weak = weakref.proxy(self)
         self._codec = Codec(weak, sort_keys=votes)
-        self._fitting = Fitting(functools.partial(OutputType._types_of, weak))
+        self._validator = TypeValidator(functools.partial(OutputType._types_of, weak))
 
     @classmethod
     def of_annotation(cls, annotation: object) -> OutputType:
@@ -136,13 +135,11 @@ class OutputType:
         return cls(fn)
 
     def validate(self, value: Any, subject: str) -> Any:
-        """Return `value` as the declared type. Raises OutputMismatch, whose message starts with
-        `subject`.
-        """
+        """Return `value` as the declared type, or raise OutputMismatch about `subject`."""
         try:
-            return self._fitting.fit(value, self.annotation)
-        except Misfit as misfit:
-            flaws, wanted = _flaws_of(misfit), said(self.annotation)
+            return self._validator.validate(value, self.annotation)
+        except TypeMismatch as misfit:
+            flaws, wanted = _flaws_of(misfit), format_annotation(self.annotation)
             raise OutputMismatch(
                 f"{subject} must be {wanted}: {'; '.join(flaws)}",
                 step=self.step,
@@ -152,19 +149,19 @@ class OutputType:
 
     @property
     def schema(self) -> str:
-        """What a fingerprint says of it: the type, where that names a data class."""
-        return said_in_fingerprint(self.annotation)
+        """The type's name in a plan's fingerprint, or "" if it contains no data class."""
+        return _fingerprint_text(self.annotation)
 
     @property
     def has_classes(self) -> bool:
-        """Whether data classes are declared, which another release may have changed."""
+        """Whether the type contains data classes, which a later release of the code may change."""
         return bool(self._types)
 
     @property
     def unkept(self) -> str:
-        """What of the declared type no later step can get; "" where all of it can be kept."""
+        """The reason why the declared type cannot be stored unchanged, or "" if it can."""
         if self.flaw:
-            return f"what it declares cannot be read: {self.flaw}"
+            return f"its return annotation cannot be resolved: {self.flaw}"
         fields = (
             one
             for types_ in self._types.values()
@@ -174,25 +171,25 @@ class OutputType:
         for part in (part for one in (self.annotation, *fields) for part in parts_of(one)):
             if isinstance(part, type) and not self._is_kept(part):
                 return (
-                    f"it declares {said(self.annotation)}, and a "
+                    f"it declares {format_annotation(self.annotation)}, but a "
                     f"{part.__module__}.{part.__qualname__} cannot be stored"
                 )
             if (
                 isinstance(part, type)
                 and part.__module__ not in _ABSTRACT
-                and kept_as(part) is not part
+                and stored_type_of(part) is not part
             ):
                 return (
-                    f"it declares {said(self.annotation)}, and a {part.__qualname__} comes back "
-                    f"as a plain {kept_as(part).__name__}"
+                    f"it declares {format_annotation(self.annotation)}, but a {part.__qualname__} "
+                    f"is stored as a plain {stored_type_of(part).__name__}"
                 )
         return ""
 
     def _is_kept(self, kind: type) -> bool:
         if kind in _NEVER_KEPT:
             return False
-        # Or the variant that pydantic makes of one.
-        is_text = is_schema_of_others(kind) and not hasattr(kind, "get_secret_value")
+        # This includes the variants of such types that pydantic generates.
+        is_text = is_pydantic_directive(kind) and not hasattr(kind, "get_secret_value")
         is_open = (
             is_text
             or kind is Any
@@ -208,41 +205,50 @@ class OutputType:
         )
 
     def encode(self, value: Any) -> bytes:
-        """A returned value as bytes, made to fit. What does not fit is written as it is, and
-        rejected when it is judged.
+        """Convert a returned value to the declared type and encode it.
 
-        Raises OutputNotEncodable for what cannot be written, and for a vote that does not fit.
+        A value of the wrong type is encoded unchanged, and rejected during verification.
+
+        Raises:
+            OutputNotEncodable: The value cannot be encoded, or it is a vote of the wrong type.
         """
         if self.annotation is not Any and not (
             type(value) is self.annotation and self.annotation in _PLAIN
         ):
             try:
-                value = self._fitting.fit(value, self.annotation)
-            except Misfit as misfit:
+                value = self._validator.validate(value, self.annotation)
+            except TypeMismatch as misfit:
                 if self.votes:
                     raise OutputNotEncodable(
-                        f"it does not fit {said(self.annotation)}: {misfit}", field="output"
+                        "the output does not match the declared type "
+                        f"{format_annotation(self.annotation)}: {misfit}",
+                        field="output",
                     ) from None
                 return self._encode_misfit(value)
         return self._codec.encode(value)
 
     def _encode_misfit(self, value: Any) -> bytes:
-        """Encode a value that does not fit. It may fit once it has lost an unknown class.
+        """Encode a value of the wrong type, which may match once its unknown classes are dropped.
 
-        It is then converted here, because each reader would run the constructors again, and
-        could get a different value.
+        In that case it is converted here, because otherwise each reader would run the constructors
+        again and could get a different value.
         """
         data = self._codec.encode(value)
-        with contextlib.suppress(Misfit):
-            return self._codec.encode(self._fitting.fit(self._codec.decode(data), self.annotation))
+        with contextlib.suppress(TypeMismatch):
+            return self._codec.encode(
+                self._validator.validate(self._codec.decode(data), self.annotation)
+            )
         return data
 
     def decode(self, data: bytes, *, is_new: bool = False) -> Any:
-        """The value, in the classes that it had. Raises OutputMismatch where it does not fit what
-        the step declares, LogCorrupted.
+        """Decode an output into its original classes.
 
-        Unless it `is_new`, which is to say that it has not been judged yet, only the data classes
-        count of what is declared.
+        If `is_new`, the output has not been verified yet and the whole declared type is checked.
+        Otherwise the type is checked only if it contains data classes.
+
+        Raises:
+            OutputMismatch: The value does not match the declared type.
+            LogCorrupted: The bytes cannot be decoded.
         """
         value = None
         try:
@@ -250,24 +256,24 @@ class OutputType:
             if type(value) is self.annotation and self.annotation in _PLAIN:
                 return value
             return (
-                self._fitting.fit(value, self.annotation)
+                self._validator.validate(value, self.annotation)
                 if self._types or (is_new and self.annotation is not Any)
                 else value
             )
-        except Misfit as misfit:
-            flaws, wanted = _flaws_of(misfit), said(self.annotation)
+        except TypeMismatch as misfit:
+            flaws, wanted = _flaws_of(misfit), format_annotation(self.annotation)
             message = (
-                f"step {self.step!r}: its output does not fit {wanted}, which it declares: "
+                f"step {self.step!r}: the output does not match the declared type {wanted}: "
                 f"{'; '.join(flaws)}"
             )
-            # For the verdict; the message may reach a log line.
+            # Only the verdict quotes values, because the message may be logged.
             flaws = _flaws_with_values(misfit, value) if is_new else flaws
             raise OutputMismatch(message, step=self.step, type=wanted, flaws=flaws) from None
 
     # --- classes by their names: see `codec.Classes` ---
 
     def name_of(self, kind: type) -> str | None:
-        """What a class is called in the bytes, by the name that the step's own code has for it."""
+        """Return the name under which a class is encoded, based on the step's own code."""
         if kind not in self._names:
             self._learn_subclasses()
             if kind not in self._names:
@@ -277,8 +283,9 @@ class OutputType:
         return self._names[kind]
 
     def find(self, name: str) -> type | None:
-        """The class of that name: one that the step declares, a subclass of one, or one that the
-        code around the step names.
+        """Return the class with this encoded name, or None.
+
+        It may be a declared class, a subclass of one, or a class in the step function's namespace.
         """
         if name not in self._kinds:
             self._learn_subclasses()
@@ -289,7 +296,7 @@ class OutputType:
         return self._kinds.get(name)
 
     def _learn(self, kind: type, name: str) -> None:
-        """Know a class by a name, and those of its fields by names within that."""
+        """Register a class under `name`, and the classes of its fields under nested names."""
         within: dict[str, type] = {}
         for inner in classes_within(kind, namespace_of(self._fn))[0]:
             known_as = f"{name}/{inner.__name__}" if inner is not kind else name
@@ -302,14 +309,15 @@ class OutputType:
                 self._names[inner] = known_as
 
     def _learn_subclasses(self) -> None:
-        """A step may return a subclass of what it declares. If two have one name, that of their
-        module comes first.
+        """Register the subclasses of the declared classes, which the step may also return.
+
+        Subclasses with the same name are prefixed with their module.
         """
         found: dict[str, dict[str, type]] = {}
-        for part in (*self._types, *filter(_is_users, parts_of(self.annotation))):
+        for part in (*self._types, *filter(_is_user_class, parts_of(self.annotation))):
             for kind in _subclasses(part):
                 if kind not in self._types:
-                    # One that replaced another comes later.
+                    # A redefined class comes later and replaces the earlier one.
                     found.setdefault(kind.__qualname__, {})[kind.__module__] = kind
         for name, by_module in found.items():
             is_only = len(by_module) == 1 and (
@@ -325,15 +333,15 @@ class OutputType:
             return None
         namespace = namespace_of(self._fn)
         names = [name for name, value in namespace.items() if value is kind]
-        # The second one where it is in another class.
+        # The qualified name differs if the class is nested in another class.
         within = dict.fromkeys([kind.__name__, kind.__qualname__])
         for name in (*names, *(f"{beside}.{one}" for one in within for beside in namespace)):
             if self._kinds.get(name, kind) is kind and _class_at(namespace, name) is kind:
                 return name
         lost = f"{kind.__module__}.{kind.__qualname__}"
         what = (
-            "neither its annotation nor a module that it uses has that class, so later steps get "
-            "plain data; write it behind ->"
+            "the class is not in the step's annotation or in a module that it uses, so later "
+            "steps receive plain data. Add the class to the return annotation."
         )
         _log.warning("step %r returned a %s: %s", self.step, lost, what)
         return None
@@ -345,8 +353,8 @@ class OutputType:
         return field_types(kind, namespace_of(self._fn))[0] if found is None else found
 
 
-def said(annotation: Any) -> str:
-    """A type as people write it."""
+def format_annotation(annotation: Any) -> str:
+    """Format a type annotation for messages."""
     return (
         annotation.__qualname__
         if isinstance(annotation, type)
@@ -354,22 +362,24 @@ def said(annotation: Any) -> str:
     )
 
 
-def said_in_fingerprint(annotation: Any) -> str:
-    """Its text must stay what it is: logs that wait hold fingerprints of it."""
+def _fingerprint_text(annotation: Any) -> str:
+    """Format a type for a plan's fingerprint. Stored logs depend on this text never changing."""
     return (
-        getattr(annotation, "__qualname__", str(annotation)) if _names_a_model(annotation) else ""
+        getattr(annotation, "__qualname__", str(annotation))
+        if _contains_data_class(annotation)
+        else ""
     )
 
 
-def _names_a_model(annotation: Any) -> bool:
+def _contains_data_class(annotation: Any) -> bool:
     origin = typing.get_origin(annotation)
     if origin in _CONTAINERS:
-        return any(map(_names_a_model, typing.get_args(annotation)))
+        return any(map(_contains_data_class, typing.get_args(annotation)))
     kind = origin or annotation
     return isinstance(kind, type) and family_of(kind) is not None
 
 
-def _is_users(part: Any) -> bool:
+def _is_user_class(part: Any) -> bool:
     return (
         isinstance(part, type)
         and part is not Any
@@ -386,13 +396,14 @@ def _subclasses(kind: type) -> Iterator[type]:
 
 
 def _class_at(namespace: Mapping[str, Any], path: str) -> type | None:
-    """The class of a name; with a dot, one in a module, or in the module that a function or an
-    object comes from. Nothing is imported.
+    """Find a data class by name in a namespace, without importing anything.
+
+    In a dotted name, the first part is a module, or a function or object whose module is searched.
     """
     first, _, second = path.partition(".")
     found = namespace.get(first)
     if second:
-        # An object may do anything when it is asked.
+        # Attribute access on an arbitrary object could run user code.
         has_module = found if isinstance(found, (type, types.FunctionType)) else type(found)
         module = (
             found
@@ -406,8 +417,9 @@ def _class_at(namespace: Mapping[str, Any], path: str) -> type | None:
 
 
 class _TaskInputs:
-    """What the inputs of tasks are written as. They are encoded before it is known which code will
-    read them, so classes are lost.
+    """The encoder for task inputs.
+
+    Classes are dropped, because inputs are encoded before it is known which code will read them.
     """
 
     def __init__(self) -> None:
@@ -415,7 +427,7 @@ class _TaskInputs:
         self._codec = Codec(self)
 
     def encode(self, inputs: Any) -> bytes:
-        """The inputs of a task as bytes. Raises OutputNotEncodable."""
+        """Encode the inputs of a task, or raise OutputNotEncodable."""
         return self._codec.encode(inputs)
 
     def name_of(self, kind: type) -> None:
@@ -423,26 +435,26 @@ class _TaskInputs:
             self._warned.add(kind)
             what = "its value" if issubclass(kind, enum.Enum) else "its data"
             _log.warning(
-                "the inputs of a task hold a %s.%s: its steps get %s, without the class",
+                "the task's inputs contain a %s.%s. Steps receive only %s, without the class.",
                 kind.__module__,
                 kind.__qualname__,
                 what,
             )
 
     def find(self, name: str) -> None:
-        """Nothing has a name in there."""
+        """Return None, because encoded task inputs contain no class names."""
 
 
 TASK_INPUTS = _TaskInputs()
 
 
-def _flaws_of(misfit: Misfit) -> tuple[str, ...]:
+def _flaws_of(misfit: TypeMismatch) -> tuple[str, ...]:
     return tuple(
         [f"{place.lstrip('.')}: {what}" if place else what for place, what in misfit.flaws]
     )
 
 
-def _flaws_with_values(misfit: Misfit, value: Any) -> tuple[str, ...]:
+def _flaws_with_values(misfit: TypeMismatch, value: Any) -> tuple[str, ...]:
     flaws = [(place.lstrip("."), what) for place, what in misfit.flaws]
     values = quoted_leaves(value, {place for place, _ in flaws})
     lines = [(place, f"{escaped(place)}: {what}" if place else what) for place, what in flaws]
@@ -452,7 +464,7 @@ def _flaws_with_values(misfit: Misfit, value: Any) -> tuple[str, ...]:
 
 
 def output_types(pipeline: Pipeline) -> list[OutputType]:
-    """The output of each step of a pipeline's block, found out once for each pipeline."""
+    """Return the output type of each step in a pipeline's block. The result is cached."""
     if pipeline.output_types is None:
         pipeline.output_types = [
             OutputType(step.fn, step.name, votes=step.vote is not None) for step in pipeline.block
@@ -461,22 +473,21 @@ def output_types(pipeline: Pipeline) -> list[OutputType]:
 
 
 def task_copy(task: TaskRecord) -> Task:
-    """The task as one reader may have it: changes of its inputs stay there."""
+    """Return a `Task` with a private copy of the inputs, which the caller may modify."""
     return Task(task.goal, decode_output(task.inputs), task.id, parent=task.parent)
 
 
 class PastType:
-    """What a step of a run that is over returned: in the classes that a step of its name declares
-    now, or else as plain data.
+    """A lenient output type for finished runs, so that any version of the code can read a log.
 
-    So a log can be read with any deployed code.
+    It decodes into the classes that the step currently declares, or else into plain data.
     """
 
     def __init__(self, present: Any) -> None:
         self._present = present
 
     def decode(self, data: bytes) -> Any:
-        """The value. Raises LogCorrupted."""
+        """Decode an output, or raise LogCorrupted."""
         try:
             return decode_output(data, self._present)
         except OutputMismatch:
@@ -484,8 +495,9 @@ class PastType:
 
 
 def types_in_log(state: RunState, declared: Iterable[Any]) -> list[Any]:
-    """The types for the outputs of a run; `declared` = those of the pipeline that is here, which
-    may be another one than the run had.
+    """Return the types with which to decode a run's outputs.
+
+    `declared` has the output types of the local pipeline, which may differ from the run's.
     """
     known = {one.step: one for one in declared}
     present = [known.get(step.name) for step in state.plan.spec.block]
@@ -493,24 +505,24 @@ def types_in_log(state: RunState, declared: Iterable[Any]) -> list[Any]:
 
 
 class CommittedOutputs(Protocol):
-    """The committed outputs of one run for steps and verifiers, wherever they are kept."""
+    """The interface through which steps and verifiers read a run's committed outputs."""
 
     @property
     def plan(self) -> Plan:
         """The plan of the run."""
 
     def value(self, step: int) -> Any:
-        """The committed output of a step, decoded; an isolated copy. May block while it is read
-        from the store.
-        """
+        """Return a private copy of a step's committed output. This may block on the store."""
 
     def decode(self, step: int, data: bytes) -> Any:
-        """An output of a step as everyone sees it."""
+        """Decode an output of a step with the step's declared type."""
 
 
 class RunOutputs:
-    """The committed outputs of one run by step. The newest ones, up to `max_bytes`, are kept as
-    bytes; older ones are read back.
+    """The committed outputs of one run, by step.
+
+    The newest outputs are cached in encoded form, up to `max_bytes`. Older ones are read from the
+    store.
     """
 
     def __init__(
@@ -521,14 +533,14 @@ class RunOutputs:
         cipher: Cipher,
         max_bytes: int | None = None,
     ) -> None:
-        """`types` = what each step of the pipeline's block declares that it returns (`OutputType`)."""
+        """Create the cache. `types` has the `OutputType` of each step in the pipeline's block."""
         self.state = state
         self._types = types
         self._store = store
         self._cipher = cipher
         self._max_bytes = _MAX_CACHED_BYTES if max_bytes is None else max_bytes
         self._bytes = 0
-        # Step -> (log position, encoded output).
+        # The (log position, encoded output) of each cached step.
         self._cache: OrderedDict[int, tuple[int, bytes]] = OrderedDict()
 
     @property
@@ -537,8 +549,8 @@ class RunOutputs:
         return self.state.plan
 
     def keep(self, step: int, position: int, data: bytes) -> None:
-        """Remember an output that was just committed."""
-        if step in self._cache:  # it was rolled back
+        """Cache an output that was just committed."""
+        if step in self._cache:  # The cached output was rolled back.
             self._bytes -= len(self._cache.pop(step)[1]) + _ENTRY_BYTES
         self._bytes += len(data) + _ENTRY_BYTES
         self._cache[step] = (position, data)
@@ -547,32 +559,28 @@ class RunOutputs:
             self._bytes -= len(dropped) + _ENTRY_BYTES
 
     def value(self, step: int) -> Any:
-        """The committed output of a step, decoded; an isolated copy."""
+        """Return a private copy of a step's committed output."""
         return self.decode(step, self.data(step))
 
     def type_of(self, step: int) -> Any:
-        """What the step declares that it returns."""
+        """Return the declared output type of a step."""
         return self._types[step % len(self._types)]
 
     def decode(self, step: int, data: bytes) -> Any:
-        """An output of a step as everyone sees it, through the type that the step function
-        declares.
-        """
+        """Decode an output of a step with the step's declared type."""
         return decode_output(data, self.type_of(step))
 
     def judged(self, step: int, data: bytes) -> Any:
-        """An output as its verifier sees it. Raises OutputMismatch where it does not fit what the
-        step declares.
-        """
+        """Decode an output for its verifier, or raise OutputMismatch if it has the wrong type."""
         return self.type_of(step).decode(data, is_new=True)
 
     @property
     def kept_bytes(self) -> int:
-        """What the outputs that are kept in memory take."""
+        """The size of the cached outputs, in bytes."""
         return self._bytes
 
     def data(self, step: int) -> bytes:
-        """The encoded bytes of a committed output; blocks the caller where they are read back."""
+        """Return a committed output in encoded form. This blocks if it is not cached."""
         position = self.state.position(step)
         kept = self._cache.get(step)
         if kept is not None and kept[0] == position:
@@ -583,13 +591,11 @@ class RunOutputs:
         return self.payload_data(record.output, position)
 
     def record_at(self, position: int) -> Any:
-        """The record at a log position, read back from the store; blocks the caller."""
+        """Read the record at a log position from the store, blocking the caller."""
         return self._opened(position, self._store.read_blocking(self.state.run_id, position))
 
     def payload_data(self, payload: Payload, position: int = -1) -> bytes:
-        """The bytes of a payload, from its blob where the record does not hold them; blocks the
-        caller.
-        """
+        """Return the bytes of a payload. This blocks if they are stored as a blob."""
         if payload.data is not None:
             return payload.data
         for name in self._cipher.blob_names(payload.digest):
@@ -598,15 +604,15 @@ class RunOutputs:
                 return self._cipher.decrypt_blob(self.state.run_id, name, blob)
         raise self._missing(position)
 
-    # --- the same for the event loop, which nothing may block ---
+    # --- non-blocking access, for the event loop ---
 
     def kept(self, step: int) -> bytes | None:
-        """The encoded output of a committed step, if memory holds it."""
+        """Return the encoded output of a committed step if it is cached, otherwise None."""
         kept = self._cache.get(step)
         return kept[1] if kept is not None and kept[0] == self.state.position(step) else None
 
-    def at_hand(self, steps: Iterable[int]) -> dict[int, bytes]:
-        """The encoded outputs of committed steps, if memory holds all of them; else nothing."""
+    def cached_outputs(self, steps: Iterable[int]) -> dict[int, bytes]:
+        """Return the encoded outputs of steps if all are cached, otherwise an empty dict."""
         found = {}
         for step in steps:
             data = self.kept(step)
@@ -616,7 +622,7 @@ class RunOutputs:
         return found
 
     async def fetch(self, steps: Iterable[int]) -> dict[int, bytes]:
-        """The encoded outputs of committed steps, from the store where memory ends."""
+        """Return the encoded outputs of committed steps, reading uncached ones from the store."""
         found = {}
         for step, position in [(step, self.state.position(step)) for step in steps]:
             kept = self._cache.get(step)
@@ -629,12 +635,12 @@ class RunOutputs:
         return found
 
     async def fetch_record(self, position: int) -> Any:
-        """The record at a log position."""
+        """Read the record at a log position from the store."""
         stored = await self._store.read(self.state.run_id, position, 1)
         return self._opened(position, stored[0] if stored else None)
 
     async def fetch_payload(self, payload: Payload, position: int = -1) -> bytes:
-        """The bytes of a payload, from its blob where the record does not hold them."""
+        """Return the bytes of a payload, reading its blob if necessary."""
         if payload.data is not None:
             return payload.data
         for name in self._cipher.blob_names(payload.digest):
@@ -644,9 +650,7 @@ class RunOutputs:
         raise self._missing(position)
 
     async def fetch_call(self, position: int) -> CallRecorded:
-        """The inner call of a step at a log position, with the bytes of its output. It waits for an
-        unavailable store.
-        """
+        """Return the call record at a log position with its blobs, retrying store outages."""
         while True:
             try:
                 return (await self.calls.records([position]))[0]
@@ -670,15 +674,15 @@ class RunOutputs:
     def _missing(self, position: int) -> LogCorrupted:
         run_id = self.state.run_id
         return LogCorrupted(
-            f"run {run_id}: the output committed at position {position} is not in the store any "
-            "more; audit the log",
+            f"run {run_id}: the output committed at position {position} is no longer in the "
+            "store. Audit the log.",
             run_id=run_id,
             index=position,
         )
 
 
-def _after_reading(name: str) -> Any:
-    """The method of `dict`, called when all outputs have been read."""
+def _after_loading(name: str) -> Any:
+    """Wrap a `dict` method so that all outputs are loaded before it runs."""
     method = getattr(dict, name)
 
     def call(self: AncestorOutputs, *arguments: Any, **named: Any) -> Any:
@@ -691,30 +695,27 @@ def _after_reading(name: str) -> Any:
 
 
 class AncestorOutputs(dict[str, Any]):
-    """Step name -> output, of all committed ancestors of a step. Looking one up decodes it, and
-    loads it if it is not `near`.
+    """A lazy dict of the outputs of a step's committed ancestors, by step name.
 
-    It is the step's own dict, and does all that a dict does: operations on more than one output
-    read all of them first. Only libraries in C that bypass a dict's methods (orjson, msgspec) need
-    ``dict(outputs)``.
+    An output is loaded and decoded when it is first looked up. The dict belongs to the step and
+    supports all dict operations, but operations on several outputs load all of them first. C
+    libraries that bypass dict methods, such as orjson and msgspec, need ``dict(outputs)``.
     """
 
     __slots__ = ("_is_read", "_near", "_outputs", "_step")
 
     def __new__(cls, outputs: Any = (), *place: Any) -> Any:
-        """Who makes another dict like this one, as `dataclasses.asdict` does of pairs, gets a plain
-        one.
-        """
+        """Return a plain dict if called like `dict`, as `dataclasses.asdict` does."""
         return dict.__new__(cls) if place else dict(outputs)
 
     def __init__(self, outputs: CommittedOutputs, step: int, near: Mapping[int, bytes]) -> None:
-        """`near` = encoded outputs in memory, by step."""
+        """Create the dict. `near` has the encoded outputs that are in memory, by step."""
         self._outputs = outputs
         self._step = step
         self._near = near
         self._is_read = False
         if near or outputs.plan.parents(step):
-            # The json module takes a dict for empty by what is really in it.
+            # The json module checks the underlying dict to decide whether it is empty.
             dict.__setitem__(self, _UNREAD, None)
 
     def __getitem__(self, name: str) -> Any:
@@ -755,47 +756,46 @@ class AncestorOutputs(dict[str, Any]):
         return dict, (self.copy(),)
 
     def get(self, name: str, default: Any = None) -> Any:
-        """As `dict.get`."""
+        """Return the output of the named step, or `default` if it is not an ancestor."""
         try:
             return self[name]
         except KeyError:
             return default
 
     def keys(self) -> Any:
-        """As `dict.keys`."""
+        """Return the names of the ancestors without loading their outputs."""
         return super().keys() if self._is_read else KeysView(self)
 
     def copy(self) -> dict[str, Any]:
-        """A plain dict of all of them."""
+        """Return a plain dict with all outputs."""
         return {name: self[name] for name in self}
 
     def history(self) -> History:
-        """Return the committed outputs as verifiers receive them, without any changes that the step
-        has made to this dict.
-        """
+        """Return the committed outputs for verifiers, ignoring the step's changes to this dict."""
         return History(self._outputs, self._step, self._near)
 
     def read(self) -> None:
-        """Read what was not looked up yet; from here on this is a dict like any other."""
+        """Load all remaining outputs, after which this behaves like a plain dict."""
         if not self._is_read:
             whole = self.copy()
             super().clear()
             super().update(whole)
             self._is_read = True
 
-    items, values, __reversed__ = map(_after_reading, ("items", "values", "__reversed__"))
+    items, values, __reversed__ = map(_after_loading, ("items", "values", "__reversed__"))
     __eq__, __ne__, __or__, __ror__, __ior__ = map(
-        _after_reading, ("__eq__", "__ne__", "__or__", "__ror__", "__ior__")
+        _after_loading, ("__eq__", "__ne__", "__or__", "__ror__", "__ior__")
     )
     __setitem__, __delitem__, setdefault, update = map(
-        _after_reading, ("__setitem__", "__delitem__", "setdefault", "update")
+        _after_loading, ("__setitem__", "__delitem__", "setdefault", "update")
     )
-    pop, popitem, clear = map(_after_reading, ("pop", "popitem", "clear"))
+    pop, popitem, clear = map(_after_loading, ("pop", "popitem", "clear"))
 
 
 class History(Sequence[tuple[str, Any]]):
-    """(step name, output) of the committed ancestors in pipeline order, loaded on access; compares
-    equal to such a list.
+    """A lazy sequence of (step name, output) for a step's committed ancestors.
+
+    The items are in pipeline order, and the sequence compares equal to a list of the same items.
     """
 
     __slots__ = ("_ancestors", "_near", "_outputs", "_step")
@@ -823,12 +823,12 @@ class History(Sequence[tuple[str, Any]]):
         return repr(list(self)) if len(self) <= 100 else f"<history of {len(self)} steps>"
 
     @property
-    def keeps_loop_waiting(self) -> bool:
-        """Whether reading all of it would block the event loop of a coordinator."""
+    def blocks_event_loop(self) -> bool:
+        """Whether reading all items would block the coordinator's event loop on the store."""
         if not isinstance(self._outputs, RunOutputs):
             return False
         far = [step for step in self._steps() if step not in self._near]
-        return len(self._outputs.at_hand(far)) < len(far)
+        return len(self._outputs.cached_outputs(far)) < len(far)
 
     def _steps(self) -> Sequence[int]:
         if self._ancestors is None:

@@ -1,4 +1,4 @@
-"""Keeps the work of other runs ahead of that of batches in a queue."""
+"""Queue ordering that puts interactive runs ahead of batch runs."""
 
 from __future__ import annotations
 
@@ -13,9 +13,7 @@ T = TypeVar("T")
 
 
 def enqueue(queue: deque[T], item: T, is_batch: Callable[[T], bool]) -> None:
-    """Add an item at the end of the queue if it belongs to a batch, and otherwise before all that
-    do.
-    """
+    """Append a batch item to the queue, or insert any other item before all batch items."""
     if queue and is_batch(queue[-1]) and not is_batch(item):
         bisect.insort(queue, item, key=is_batch)
     else:

@@ -1,4 +1,4 @@
-"""The breakers of the providers' models in one process, as the endpoints of its verifiers use them."""
+"""The in-process circuit breakers for the model endpoints that verifiers call."""
 
 from __future__ import annotations
 
@@ -20,17 +20,18 @@ from agentraft_ray.limits import ProviderLimits
 
 __all__ = ["ProcessGuard"]
 
-_SOON_S = 1.0  # while one request probes a provider, the others ask again after this
+_SOON_S = 1.0  # the retry delay for other requests while one request probes a provider
 
 
-class _Leave(NamedTuple):
+class _HeldPermit(NamedTuple):
     breakers: ScopedBreakers
     permit: Permit
 
 
 class ProcessGuard:
-    """One breaker per endpoint. All event loops of the process share it: providers limit accounts,
-    not loops.
+    """A set of breakers with one per endpoint.
+
+    All event loops of the process share it, because providers limit accounts rather than loops.
     """
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
@@ -46,7 +47,7 @@ class ProcessGuard:
             breakers = self._of(limits)
             answer = breakers.acquire(endpoint, str(next(self._numbers)), "process", "", now_s)
             if isinstance(answer, Permit):
-                return _Leave(breakers, answer)
+                return _HeldPermit(breakers, answer)
             left_s = max(0.0, answer.retry_at_s - now_s)
             return (
                 min(_SOON_S, left_s)
@@ -56,17 +57,17 @@ class ProcessGuard:
 
     def leave(self, leave: object, outcome: Outcome) -> None:
         """See `Guard`."""
-        assert isinstance(leave, _Leave)
+        assert isinstance(leave, _HeldPermit)
         with self._lock:
             leave.breakers.settle(leave.permit, outcome, self._clock())
 
-    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
+    def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """See `Guard`."""
         with self._lock:
-            self._of(limits).shut(endpoint, for_s, self._clock())
+            self._of(limits).open_for(endpoint, for_s, self._clock())
 
     def state(self, endpoint: str, limits: ProviderLimits | None = None) -> BreakerState:
-        """The state of an endpoint's breaker."""
+        """Return the state of an endpoint's breaker."""
         with self._lock:
             return self._of(limits or ProviderLimits()).state(endpoint, self._clock())
 

@@ -1,4 +1,4 @@
-"""The rate limiter of a process without a cluster, and the checks on the names of limits."""
+"""The in-process rate limiter, and validation of the names of rate limits."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class ProcessPermits(Permits):
         self.reset()
 
     def reset(self) -> None:
-        """Forget the thread and all usage, as a forked process must."""
+        """Discard the limiter's thread and all recorded usage. This is required after a fork."""
         self._limiter = RateLimiter()
         self._reservations: dict[Ticket, Reservation] = {}
         self._starting = threading.Lock()
@@ -71,7 +71,7 @@ os.register_at_fork(after_in_child=process_permits.reset)
 
 
 def checked_rate_limits(limits: Mapping[str, RateLimit] | None) -> dict[str, RateLimit]:
-    """Return a copy of the value of ``wrap(rate_limits=)``. Raises InvalidConfig if it is invalid."""
+    """Validate and copy the value of ``wrap(rate_limits=)``, or raise InvalidConfig."""
     if limits is not None and not isinstance(limits, Mapping):
         raise InvalidConfig(
             f"rate_limits must be a mapping from names to RateLimit, got {type(limits).__name__}. "
@@ -94,15 +94,14 @@ def checked_rate_limits(limits: Mapping[str, RateLimit] | None) -> dict[str, Rat
 def _reject_misspelled_provider(name: str) -> None:
     provider = name.partition(":")[0]
     for similar in difflib.get_close_matches(provider.lower(), PROVIDERS, 1, _MIN_SIMILARITY):
-        # A model of that provider.
+        # A longer name that starts with the provider's may be one of its models.
         is_longer_name = (
             provider.startswith(similar) and not provider.removeprefix(similar).isalpha()
         )
         if provider != similar and not is_longer_name:
             raise InvalidConfig(
-                "A key of rate_limits must not resemble a provider that it does not match, got "
-                f"{name!r}. Write {name.replace(provider, similar, 1)!r}, or choose a more "
-                "distinct name."
+                f"A key of rate_limits looks like a misspelled provider: {name!r}. Write "
+                f"{name.replace(provider, similar, 1)!r}, or choose a more distinct name."
             )
 
 

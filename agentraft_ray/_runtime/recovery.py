@@ -1,6 +1,4 @@
-"""Recovery: claims a run for an owner, restores it from its log, and skips what this release cannot
-read.
-"""
+"""Recovery: claiming a run, restoring it from its log, and checking that it is readable."""
 
 from __future__ import annotations
 
@@ -18,14 +16,17 @@ from agentraft_ray.checkpoint.base import Answer, Command, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
 from agentraft_ray.telemetry._tracing import RunTrace
 
-__all__ = ["Recovered", "Recovery", "changed_pipeline", "refuse_unreadable", "rewound_record"]
+__all__ = ["Recovered", "Recovery", "changed_pipeline", "check_outputs_readable", "rewound_record"]
 
-_DETAIL_CHARS_MAX = 500
+_MAX_DETAIL_CHARS = 500
 
 
 class Recovered(NamedTuple):
-    """A run as its log has it. `commands` wait in its inbox; `rewound` = what its log has lost
-    since this process last saw it, or "".
+    """A run that was restored from its log.
+
+    Attributes:
+        commands: The commands in its inbox.
+        rewound: A description of the records lost since this process last saw the log, or "".
     """
 
     state: RunState
@@ -34,8 +35,9 @@ class Recovered(NamedTuple):
 
 
 class Recovery:
-    """Recovers runs for the owner with this id. `known` remembers how far logs had come when this
-    process last saw them.
+    """The recovery of runs for one owner.
+
+    `known` has the last acknowledged state of each log, which is used to detect lost records.
     """
 
     def __init__(self, logs: RunLogs, owner: str, known: AcknowledgedLogs) -> None:
@@ -44,24 +46,22 @@ class Recovery:
         self.known = known
 
     def lost(self, run_id: str, meta: RunMeta) -> str:
-        """What the store has lost of a log since this process last read it, "" for nothing."""
+        """Describe the records that a log has lost since this process last read it, if any."""
         known = self.known.get(run_id)
         return "" if known is None else known.lost(meta)
 
     async def claim(self, run_id: str, meta: RunMeta, trace: RunTrace | None) -> Answer:
-        """Take over the run with the store entry `meta`. Only a claim that was APPENDED allows
-        `restore`. See `RunLogs.claim`.
-        """
+        """Claim a run; see `RunLogs.claim`. Call `restore` only if the answer is APPENDED."""
         epoch, context = self.known.epoch(run_id), trace.context if trace is not None else ""
         return await self._logs.claim(run_id, self._owner, meta, epoch, context)
 
     async def restore(
         self, run_id: str, claimed: Answer, note: Callable[[RunState, Record], None] | None = None
     ) -> Recovered:
-        """Read a run that was claimed; `note` sees every record, with the state that it led to.
+        """Read a claimed run, calling `note` with each record and the state after it.
 
-        Raises OwnershipLost if another owner has claimed it since: nothing may be written under
-        that token. Raises as `RunLogs.fold` does.
+        Raises:
+            OwnershipLost: Another owner has claimed the run since. See also `RunLogs.fold`.
         """
         known, other = self.known.get(run_id), ""
 
@@ -75,39 +75,43 @@ class Recovery:
         state = await self._logs.fold(run_id, see)
         if state.token != claimed.token:
             raise OwnershipLost(
-                f"run {run_id}: {state.token.owner} took it over",
+                f"run {run_id} was taken over by coordinator {state.token.owner}",
                 run_id=run_id,
                 owner=state.token.owner,
             )
         return Recovered(state, await self._logs.store.inbox(run_id), other)
 
     def remember(self, run: ActiveRun) -> None:
-        """Note what the store has acknowledged of an unfinished run that leaves this process, so
-        that a later loss is detected.
-        """
+        """Save the acknowledged state of a dropped run's log, to detect a later loss of records."""
         last = run.acknowledged
         self.known.remember(run.run_id, Acknowledged(last.token, last.index, last.head))
 
 
 def rewound_record(why: str) -> RunParked:
-    """The record that parks a run whose log has lost records."""
-    return RunParked.on([Wait("rewound", f" {why}"[:_DETAIL_CHARS_MAX])], time.time())
+    """Return the record that makes a run wait for an operator after its log lost records."""
+    return RunParked.on([Wait("rewound", f" {why}"[:_MAX_DETAIL_CHARS])], time.time())
 
 
 def changed_pipeline(admitted: Plan, plan: Plan) -> FingerprintMismatch:
     """Return the error for resuming a run with another pipeline. The caller adds the run id."""
     changed = changed_between(admitted, plan)
     return FingerprintMismatch(
-        f"it was admitted with another pipeline: {changed}; resume it with the first one, or fork "
-        "it",
+        f"it was submitted with a different pipeline: {changed}. Resume it with the original "
+        "pipeline, or fork it.",
         changed=changed,
     )
 
 
-async def refuse_unreadable(logs: RunLogs, run_id: str, compiled: CompiledPipeline) -> None:
-    """Raise FingerprintMismatch where an output of an unfinished run does not fit the class that
-    its step declares now. Asked before the run is claimed, so that nothing is written. Raises
-    StoreError, RunNotFound, RunExpired.
+async def check_outputs_readable(logs: RunLogs, run_id: str, compiled: CompiledPipeline) -> None:
+    """Check that an unfinished run's outputs still match the types that its steps declare.
+
+    Call this before claiming the run, so that nothing is written if the check fails.
+
+    Raises:
+        FingerprintMismatch: An output does not match its step's current type.
+        StoreError: The store cannot be read.
+        RunNotFound: The run does not exist.
+        RunExpired: The run's log has expired.
     """
     types = compiled.output_types
     if not any(one.has_classes for one in types):
@@ -135,9 +139,9 @@ async def refuse_unreadable(logs: RunLogs, run_id: str, compiled: CompiledPipeli
         except OutputMismatch as error:
             name = state.plan.name(step)
             raise FingerprintMismatch(
-                f"run {run_id!r} is left as it is, because this release cannot read what it has "
-                f"committed: {error}. Resume it with the release that it started with, or fork it "
-                f"at {name!r}",
+                f"run {run_id!r} was not resumed, because this version of the code cannot read "
+                f"its committed outputs: {error}. Resume it with the version that started it, or "
+                f"fork it at {name!r}.",
                 run_id=run_id,
                 changed=name,
             ) from error

@@ -1,4 +1,4 @@
-"""From stored bytes to run states and back: admitting, claiming and reading runs."""
+"""Access to run logs in a store: creating, claiming and reading runs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 
 from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray._protocol.messages import Ready
-from agentraft_ray._protocol.plan import Plan, StepSpec, essence_of, plan_of
+from agentraft_ray._protocol.plan import Plan, StepSpec, identifying_part, plan_of
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
@@ -26,7 +26,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.outputs import TASK_INPUTS
-from agentraft_ray.checkpoint._codec import as_first_written, decode_output, encode_output
+from agentraft_ray.checkpoint._codec import decode_output, encode_output, legacy_encoding
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
 from agentraft_ray.checkpoint.base import (
     Admission,
@@ -73,35 +73,37 @@ MAX_REMEMBERED_RUNS = 10_000  # unfinished runs whose acknowledged log length a 
 
 
 def is_same(task: TaskRecord, other: TaskRecord) -> bool:
-    """Whether two tasks mean the same run; their ids do not count."""
+    """Return True if two tasks have the same goal and inputs, regardless of their ids."""
     if task.goal != other.goal:
         return False
     return (
         task.inputs == other.inputs
-        or task.inputs == as_first_written(other.inputs)
-        or as_first_written(task.inputs) == other.inputs
+        or task.inputs == legacy_encoding(other.inputs)
+        or legacy_encoding(task.inputs) == other.inputs
     )
 
 
 def run_id_of(task: Task, run_id: str | None) -> str:
-    """The id of a run of `task`: `run_id`, else that of the task. Raises InvalidConfig for what is
-    no task.
-    """
+    """Return `run_id`, or else the task's id. Raise InvalidConfig if `task` is not a Task."""
     if not isinstance(task, Task):
         written = (
             f"Task({task!r:.60})" if isinstance(task, str) else 'Task("the goal", {"name": value})'
         )
-        raise InvalidConfig(f"a run needs a Task, not {type(task).__name__}; write {written}")
+        raise InvalidConfig(f"task must be a Task, got {type(task).__name__}. Write {written}.")
     return run_id or task.id
 
 
 def task_record(task: Task, limits: Limits) -> TaskRecord:
-    """The task as its log holds it. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for
-    values that a log cannot hold.
+    """Convert a task to its stored form.
+
+    Raises:
+        InvalidConfig: The goal or id is not a string.
+        OutputNotEncodable: A field of the task cannot be encoded.
+        PayloadTooLarge: The inputs exceed `limits.max_payload_bytes`.
     """
     if not isinstance(task.goal, str) or not isinstance(task.id, str):
         raise InvalidConfig(
-            f"a task's goal and id are text, not {task.goal!r:.100} and {task.id!r:.100}"
+            f"a task's goal and id must be strings, got {task.goal!r:.100} and {task.id!r:.100}."
         )
     goal, task_id = _text_of(task, "goal"), _text_of(task, "id")
     try:
@@ -113,8 +115,8 @@ def task_record(task: Task, limits: Limits) -> TaskRecord:
         ) from None
     if len(inputs) > limits.max_payload_bytes:
         raise PayloadTooLarge(
-            f"task {task.id!r}: its inputs are {len(inputs):,} bytes, over "
-            f"{limits.max_payload_bytes:,}; pass a reference to them",
+            f"task {task.id!r}: the inputs must be at most {limits.max_payload_bytes:,} bytes, "
+            f"got {len(inputs):,}. Store them elsewhere and pass a reference.",
             step="",
             size_bytes=len(inputs),
             limit_bytes=limits.max_payload_bytes,
@@ -123,19 +125,18 @@ def task_record(task: Task, limits: Limits) -> TaskRecord:
 
 
 def _text_of(task: Task, field: str) -> str:
-    """A text of a task as a plain `str`, also where it is of a subclass."""
+    """Return a text field of a task as a plain `str`, even if it is a subclass."""
     try:
         return str.encode(getattr(task, field)).decode()
     except UnicodeEncodeError:
         raise OutputNotEncodable(
-            f"task {task.id!r}: its {field} holds a lone surrogate, which is no text", field=field
+            f"task {task.id!r}: the {field} must be valid Unicode, got a lone surrogate.",
+            field=field,
         ) from None
 
 
 def is_partial(forked_from: tuple[str, int] | None, meta: RunMeta) -> bool:
-    """Whether a run, admitted as `forked_from` says, is a fork that has not been copied to its end.
-    It cannot be resumed before.
-    """
+    """Return True if a run is a fork whose copy is incomplete, so that it cannot be resumed."""
     return forked_from is not None and meta.index <= forked_from[1]
 
 
@@ -148,8 +149,9 @@ def payloads_of(record: Record) -> list[Payload]:
 
 
 def blobs_of(record: Record) -> list[bytes]:
-    """Return the digests of the blobs that a record refers to. The blob of a rejected output exists
-    only with `keep_rejected`.
+    """Return the digests of the blobs that a record refers to.
+
+    The blob of a rejected output exists only with `keep_rejected`.
     """
     if isinstance(record, AttemptRejected):
         return [record.certificate.output]
@@ -157,10 +159,10 @@ def blobs_of(record: Record) -> list[bytes]:
 
 
 def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
-    """The append that a machine asks for.
+    """Convert a machine's pending records to an append for the store.
 
-    After a change of keys, a blob may be stored under several names. Then only the head proves it:
-    the blob was written in one append with a record under that head.
+    After a key rotation, a blob may have several names, so the store cannot check that it exists.
+    The head hash guarantees that instead, because a blob is written atomically with its record.
     """
     blobs: tuple[tuple[bytes, bytes], ...] = ()
     if ready.blobs:
@@ -197,10 +199,12 @@ class RunLogs:
     async def admit(
         self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""
     ) -> PendingAdmission:
-        """Make the run exist, claimed by `owner` if there is one; durable on return.
+        """Durably create a run, and claim it for `owner` if one is given.
 
-        Raises RunIdConflict if the id belongs to another task, or to a run of another pipeline that
-        has not finished, RunExpired if only a tombstone is left.
+        Raises:
+            RunIdConflict: The id belongs to another task, or to an unfinished run of another
+                pipeline.
+            RunExpired: The run existed, but its log has expired.
         """
         admission = PendingAdmission(self, run_id, task, plan, owner, current_trace(), tracing())
         [answer] = await self.store.admit_many([admission.new])
@@ -210,9 +214,7 @@ class RunLogs:
     def admission(
         self, run_id: str, task: TaskRecord, plan: Plan, trace: str = ""
     ) -> tuple[bytes, bytes, RunState]:
-        """What admits a run: its digest, its first record as it is stored, and the state that it
-        leads to.
-        """
+        """Return a new run's task digest, its stored first record, and its initial state."""
         record = RunAdmitted(run_id, task, plan.spec, plan.fingerprint, time.time(), trace=trace)
         stored = self._stored(run_id, 0, record, GENESIS)
         state = RunState(run_id)
@@ -220,27 +222,34 @@ class RunLogs:
         return self.admission_of(state), stored, state
 
     def admission_of(self, state: RunState) -> bytes:
-        """Return the digest by which the store recognizes a run's task. With a key, it cannot be
-        used to check a guess.
+        """Return the digest by which the store recognizes a run's task.
+
+        With an encryption key, the digest is keyed and cannot be used to confirm a guessed task.
         """
         return self.cipher.blob_name(state.task_digest)
 
     def _stored(self, run_id: str, index: int, record: Record, head: bytes) -> bytes:
         return self.cipher.encrypt(run_id, index, encode_record(record), head)
 
-    async def refuse_another(
+    async def check_same_run(
         self, run_id: str, task: TaskRecord, plan: Plan, meta: RunMeta
     ) -> None:
-        """Check that the stored run `meta` is the one that was to be admitted. A finished run is,
-        whatever pipeline it had: its log answers. Raises RunIdConflict, RunExpired, StoreError,
-        LogCorrupted for a log under another key.
+        """Check that the existing run `meta` has the submitted task and pipeline.
+
+        A finished run only needs the same task, because its result is read from its log.
+
+        Raises:
+            RunIdConflict: The task or pipeline differs.
+            RunExpired: The run's log has expired.
+            LogCorrupted: The log is encrypted with another key.
+            StoreError: The store cannot be read.
         """
         is_same_task = meta.admission in self.cipher.blob_names(digest_of_task(task))
         if meta.expired:
             if is_same_task:
                 raise RunExpired(
-                    f"run {run_id!r} has {meta.outcome} and its log has expired; use a new run id "
-                    "to run it again",
+                    f"run {run_id!r} has {meta.outcome} and its log has expired. Use a new run id "
+                    "to run it again.",
                     run_id=run_id,
                     outcome=meta.outcome,
                 )
@@ -260,10 +269,9 @@ class RunLogs:
     async def claim(
         self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = ""
     ) -> Answer:
-        """Take over the run with the store entry `meta`. The log may be read only after the claim
-        is stored.
+        """Claim the run with the store entry `meta`. Read its log only after the claim is stored.
 
-        `remembered` = the highest epoch that this process knows of.
+        `remembered` is the highest epoch that this process has seen.
         """
         answer = await self.store.append(
             self.claim_entry(run_id, owner, meta, remembered, trace)[0]
@@ -281,7 +289,7 @@ class RunLogs:
     def claim_entry(
         self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = ""
     ) -> tuple[AppendEntry, OwnerClaimed]:
-        """The append that takes over the run with the store entry `meta`, and the record in it."""
+        """Return the append that claims the run with the store entry `meta`, and its record."""
         token = OwnerToken(max(meta.token.epoch, remembered) + 1, owner)
         record = OwnerClaimed(token.epoch, token.owner, time.time(), trace)
         stored = self._stored(run_id, meta.index, record, meta.head)
@@ -291,71 +299,70 @@ class RunLogs:
         ), record
 
     async def meta(self, run_id: str) -> RunMeta:
-        """The run's store entry. Raises RunNotFound."""
+        """Return the run's store entry, or raise RunNotFound."""
         meta = await self.store.meta(run_id)
         if meta is None:
             raise RunNotFound(
-                f"no run {run_id!r} in this store; `submit` or `run` creates one", run_id=run_id
+                f"no run {run_id!r} in this store. Create it with `submit` or `run`.", run_id=run_id
             )
         return meta
 
     async def admitted(self, run_id: str) -> RunAdmitted:
-        """The record that a run was admitted with. Raises RunNotFound, LogCorrupted; the latter
-        also for a fork whose copy broke off.
+        """Return a run's first record like `first_record`, but reject incomplete forks.
+
+        Raises:
+            LogCorrupted: The run is a fork whose copy was interrupted.
         """
         record = await self.first_record(run_id)
         if record.forked_from is not None:
             (origin, _), meta = record.forked_from, await self.meta(run_id)
             if is_partial(record.forked_from, meta) and meta.status != "finished":
                 raise LogCorrupted(
-                    f"run {run_id!r} is a fork of run {origin!r} that was not copied to its end; "
-                    "fork that one again at the same step under this id to complete it, or cancel "
-                    "it",
+                    f"run {run_id!r} is an incomplete fork of run {origin!r}. To complete it, "
+                    "fork again at the same step with the same id. Otherwise cancel it.",
                     run_id=run_id,
                     index=meta.index,
                 )
         return record
 
     async def first_record(self, run_id: str) -> RunAdmitted:
-        """The first record of a log, read-only. Raises RunNotFound, RunExpired, LogCorrupted."""
+        """Return the first record of a log. May raise RunNotFound, RunExpired or LogCorrupted."""
         record = await self.record(run_id, 0)
         if not isinstance(record, RunAdmitted):
             meta = await self.meta(run_id)
             if meta.expired:
                 raise _expired(run_id, meta)
-            raise RunNotFound(f"no log of run {run_id!r} in this store", run_id=run_id)
+            raise RunNotFound(f"run {run_id!r} has no log in this store.", run_id=run_id)
         return record
 
     async def record(self, run_id: str, position: int) -> Record | None:
-        """One record of a log, read-only; None if there is none. Raises LogCorrupted."""
+        """Return the record at a log position, or None. May raise LogCorrupted."""
         stored = await self.store.read(run_id, position, 1)
         return decode_record(self.cipher.decrypt(run_id, position, stored[0])) if stored else None
 
     async def admitted_plan(self, run_id: str) -> Plan:
-        """The plan that a run was admitted with. Raises RunNotFound, LogCorrupted."""
+        """Return the plan that a run was submitted with. May raise like `admitted`."""
         return plan_of((await self.admitted(run_id)).plan)
 
     async def records(self, run_id: str) -> list[tuple[Record, bytes]]:
-        """All records of a run with their stored bytes. Raises LogCorrupted for what cannot be
-        opened.
-        """
+        """Return all records of a run with their stored bytes. May raise LogCorrupted."""
         return await read_records(self.store, self.cipher, run_id)
 
     async def blob(self, run_id: str, digest: bytes) -> bytes | None:
-        """The content of a blob of a run, under any of its names; None if it is gone. Raises
-        LogCorrupted.
-        """
+        """Return the content of a run's blob, or None if it is missing. May raise LogCorrupted."""
         return await read_blob(self.store, self.cipher, run_id, digest)
 
     async def replay(
         self, run_id: str, before: Callable[[RunState, Record], None] | None = None
     ) -> AsyncIterator[tuple[RunState, Record]]:
-        """The log of a run from its beginning, checked on the way: every record, with the state
-        after it.
+        """Validate a run's log from the start, yielding the state after each record and the record.
 
-        `before` receives every record with the state before it.
+        `before` is called with each record and the state before it.
 
-        Raises RunNotFound, RunExpired, LogCorrupted.
+        Raises:
+            RunNotFound: The run does not exist.
+            RunExpired: The run's log has expired.
+            LogCorrupted: A record or the hash chain is invalid.
         """
         state = RunState(run_id)
         while True:
@@ -373,8 +380,8 @@ class RunLogs:
             raise _expired(run_id, meta)
         if not state.index or (meta.index == state.index and meta.head != state.head):
             raise LogCorrupted(
-                f"run {run_id}: the hash chain over its {state.index} records does not end in the "
-                "stored head",
+                f"run {run_id}: the hash chain of its {state.index} records does not match the "
+                "stored head. Audit the log.",
                 run_id=run_id,
                 index=state.index,
             )
@@ -382,8 +389,9 @@ class RunLogs:
     async def fold(
         self, run_id: str, note: Callable[[RunState, Record], None] | None = None
     ) -> RunState:
-        """The state of a run; `note` sees every record and the state that it led to. Raises as
-        `replay` does.
+        """Return the state of a run, or raise like `replay`.
+
+        `note` is called with each record and the state after it.
         """
         state = RunState(run_id)
         async for state, record in self.replay(run_id):
@@ -391,20 +399,26 @@ class RunLogs:
                 note(state, record)
         return state
 
-    def refuse_foreign(self, run_id: str) -> ForeignKey:
+    def foreign_key_error(self, run_id: str) -> ForeignKey:
         return ForeignKey(
-            f"a key of run {run_id!r} holds a value of another program; use another run id or "
-            "store prefix",
+            f"a store key of run {run_id!r} holds another program's data. Use a different run id "
+            "or store prefix.",
             key=run_id,
         )
 
 
 class PendingAdmission:
-    """A new run on its way to the store. Send `new`, and give the answer to `settle`.
+    """A new run that is about to be written. Send `new` to the store, then call `settle`.
 
-    After that, `created` = this admission has made the run. `is_claimed` = `owner` has it too, by
-    the same write: then `state` is the fold of its log, and `trace` has the spans of this epoch.
-    `parent` = the trace context of the caller, `spans` = what `tracing` gave.
+    Args:
+        parent: The caller's tracing context.
+        spans: The result of `tracing()`.
+
+    Attributes:
+        created: Whether this submission created the run.
+        is_claimed: Whether the same write also claimed the run for `owner`.
+        state: The fold of the run's log, if it was claimed.
+        trace: The spans of this epoch, if the run was claimed.
     """
 
     __slots__ = ("_claim", "_logs", "_span", "created", "is_claimed", "new", "state", "trace")
@@ -439,14 +453,12 @@ class PendingAdmission:
         )
 
     async def settle(self, answer: Admission | StoreError) -> None:
-        """Take the store's answer. Raises it if it is an error, and as `RunLogs.refuse_another`
-        does.
-        """
+        """Process the store's reply, raising it if it is an error; see `RunLogs.check_same_run`."""
         if isinstance(answer, StoreError):
             raise answer
         state, claim = self.state, self.new.claim
         if not answer.created:
-            await self._logs.refuse_another(state.run_id, state.task, state.plan, answer.meta)
+            await self._logs.check_same_run(state.run_id, state.task, state.plan, answer.meta)
             return
         self.created = True
         if self._span is not None:
@@ -458,44 +470,45 @@ class PendingAdmission:
 
 def _expired(run_id: str, meta: RunMeta) -> RunExpired:
     return RunExpired(
-        f"run {run_id!r} has expired; only its outcome is left: {meta.outcome}",
+        f"run {run_id!r} has expired. Only its outcome is still stored: {meta.outcome}",
         run_id=run_id,
         outcome=meta.outcome,
     )
 
 
 class Acknowledged(msgspec.Struct, frozen=True, gc=False):
-    """A log as the store has acknowledged it: its owner, its number of records, and the head hash
-    over them.
-    """
+    """A log's owner, length and head hash, as last acknowledged by the store."""
 
     token: OwnerToken
     index: int
     head: bytes
 
     def lost(self, meta: RunMeta) -> str:
-        """What is missing from the log that the store shows now, in words; "" where nothing is."""
+        """Describe how the stored log falls short of this state, or return an empty string."""
         if meta.index < self.index:
-            return f"the store shows {meta.index} records, {self.index} were acknowledged"
+            return f"the store has {meta.index} records, but {self.index} were acknowledged"
         if meta.index == self.index and meta.head != self.head:
             return self.other
         if meta.token.epoch < self.token.epoch or (
             meta.token.epoch == self.token.epoch and meta.token != self.token
         ):
             return (
-                f"epoch {meta.token.epoch} of {meta.token.owner or 'no one'} owns it, "
-                f"{self.token.epoch} of {self.token.owner} had it"
+                f"the store has epoch {meta.token.epoch} of {meta.token.owner or 'no owner'}, but "
+                f"epoch {self.token.epoch} of {self.token.owner} was acknowledged"
             )
         return ""
 
     @property
     def other(self) -> str:
-        """What is to be said of a log whose first `index` records are not the acknowledged ones."""
-        return f"its first {self.index} records are not those that were acknowledged"
+        """The message for a log whose first `index` records differ from the acknowledged ones."""
+        return f"its first {self.index} records differ from the acknowledged records"
 
 
 class AcknowledgedLogs:
-    """The newest `max_runs` unfinished runs; what is forgotten is taken as the store shows it."""
+    """The acknowledged state of the `max_runs` most recent unfinished runs.
+
+    For evicted runs, the store's state is trusted.
+    """
 
     def __init__(self, max_runs: int = MAX_REMEMBERED_RUNS) -> None:
         self._max_runs = max_runs
@@ -505,12 +518,12 @@ class AcknowledgedLogs:
         return self._logs.get(run_id)
 
     def epoch(self, run_id: str) -> int:
-        """The highest epoch of a run that is known of, 0 for none."""
+        """Return the highest known epoch of a run, or 0."""
         log = self._logs.get(run_id)
         return 0 if log is None else log.token.epoch
 
     def remember(self, run_id: str, log: Acknowledged) -> None:
-        self._logs.pop(run_id, None)  # so that the newest comes last
+        self._logs.pop(run_id, None)  # Move the run to the end of the eviction order.
         self._logs[run_id] = log
         if len(self._logs) > self._max_runs:
             del self._logs[next(iter(self._logs))]
@@ -519,14 +532,14 @@ class AcknowledgedLogs:
         self._logs.pop(run_id, None)
 
 
-_NAMED_MAX = 10
-_NAME_CHARS_MAX = 100
-# How users call what the plan names otherwise, and what follows from the rest.
+_MAX_LISTED_CHANGES = 10
+_MAX_NAME_CHARS = 100
+# The user-facing names of plan fields. An empty name hides a field that is derived from others.
 _OPTIONS = {
     "parents": "after",
     "vote_margin": "vote",
     "max_samples": "vote",
-    "output_schema": "the type of its output",
+    "output_schema": "output type",
     "name": "",
 }
 _POLICIES = {
@@ -540,34 +553,39 @@ _POLICIES = {
 
 
 def changed_between(stored: Plan, wanted: Plan) -> str:
-    """What makes two plans differ: as pipelines, or, where they are the same one, in their
-    settings.
-    """
+    """Describe how two plans differ: in their pipelines or, if those match, in their settings."""
     if stored.fingerprint != wanted.fingerprint:
-        stored, wanted = plan_of(essence_of(stored.spec)), plan_of(essence_of(wanted.spec))
+        stored, wanted = (
+            plan_of(identifying_part(stored.spec)),
+            plan_of(identifying_part(wanted.spec)),
+        )
     old = {step.name: step for step in stored.spec.block}
     new = {step.name: step for step in wanted.spec.block}
-    changes = [f"step {name!r} is gone" for name in old if name not in new]
+    changes = [f"step {name!r} was removed" for name in old if name not in new]
     changes += [f"step {name!r} is new" for name in new if name not in old]
     options = {
-        name: _unlike(_by_name(stored, old[name]), _by_name(wanted, new[name]), _OPTIONS)
+        name: _differing_fields(_by_name(stored, old[name]), _by_name(wanted, new[name]), _OPTIONS)
         for name in old
         if name in new
     }
     changes += [
-        f"step {name!r} differs ({', '.join(unlike)})" for name, unlike in options.items() if unlike
+        f"step {name!r} differs ({', '.join(differing)})"
+        for name, differing in options.items()
+        if differing
     ]
     before, after = _own_verifiers(stored), _own_verifiers(wanted)
     changes += [
-        f"step {name!r} has another `verifier`"
+        f"step {name!r} has a different `verifier`"
         for name in old
         if name in new and before[name] != after[name]
     ]
-    policies = _unlike(stored.spec.policies, wanted.spec.policies, _POLICIES)
+    policies = _differing_fields(stored.spec.policies, wanted.spec.policies, _POLICIES)
     if policies:
         changes.append(f"the run's policies differ ({', '.join(policies)})")
     if stored.spec.name != wanted.spec.name:
-        changes.append(f"the pipeline is called {wanted.spec.name!r}, not {stored.spec.name!r}")
+        changes.append(
+            f"the pipeline was renamed from {stored.spec.name!r} to {wanted.spec.name!r}"
+        )
     if not changes:
         changes.append("the order or length of the pipeline differs")
     return _listed(changes)
@@ -581,17 +599,18 @@ def _own_verifiers(plan: Plan) -> dict[str, str]:
 def conflict(
     run_id: str, stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan
 ) -> RunIdConflict:
-    """The error for a run id that belongs to `stored`, and not to this task and pipeline. None: it
-    is unknown what it belonged to.
+    """Return the error for a run id that already belongs to a different task or pipeline.
+
+    `stored` is the existing run's task and plan, or None if they are unknown.
     """
     changed = (
         ""
         if stored is None
         else _listed([*_changes(stored[0], task), *_plan_changes(stored[1], plan)])
     )
-    what = f"with another {_subject(stored, task, plan)}{f' ({changed})' if changed else ''}"
+    what = f"with a different {_subject(stored, task, plan)}{f' ({changed})' if changed else ''}"
     return RunIdConflict(
-        f"run {run_id!r} was admitted before {what}; use another run id, or resume that run",
+        f"run {run_id!r} already exists {what}. Use another run id, or resume that run.",
         run_id=run_id,
         changed=changed,
     )
@@ -612,7 +631,7 @@ def _plan_changes(stored: Plan, wanted: Plan) -> list[str]:
 
 
 def _changes(stored: TaskRecord, wanted: TaskRecord) -> Iterator[str]:
-    """The fields of the task that differ: their names, never their values."""
+    """Yield the differences between two tasks, naming fields but never their values."""
     if stored.goal != wanted.goal:
         yield "its goal differs"
     if stored.inputs == wanted.inputs:
@@ -621,9 +640,9 @@ def _changes(stored: TaskRecord, wanted: TaskRecord) -> Iterator[str]:
     if not isinstance(old, dict) or not isinstance(new, dict):
         yield "its inputs differ"
         return
-    yield from (f"input {_short(name)} is gone" for name in old if name not in new)
+    yield from (f"input {_short(name)} was removed" for name in old if name not in new)
     yield from (f"input {_short(name)} is new" for name in new if name not in old)
-    # By their bytes, as the admission compares them: 1 and 1.0 are equal in Python.
+    # Compare the encoded bytes, as the store does, because 1 and 1.0 are equal in Python.
     yield from (
         f"input {_short(name)} differs"
         for name in old
@@ -636,14 +655,14 @@ def _bytes(value: Any) -> bytes:
 
 
 def _by_name(plan: Plan, step: StepSpec) -> dict[str, Any]:
-    """A step with its parents by name: their places change with every step that is put before them."""
+    """Return a step's fields with its parents as names, which survive inserted steps."""
     return msgspec.structs.asdict(step) | {
         "parents": [plan.spec.block[parent].name for parent in step.parents]
     }
 
 
-def _unlike(old: Any, new: Any, names: dict[str, str]) -> list[str]:
-    """What users call the fields in which two values differ."""
+def _differing_fields(old: Any, new: Any, names: dict[str, str]) -> list[str]:
+    """Return the user-facing names of the fields in which two values differ."""
     before, after = (
         one if isinstance(one, dict) else msgspec.structs.asdict(one) for one in (old, new)
     )
@@ -653,9 +672,9 @@ def _unlike(old: Any, new: Any, names: dict[str, str]) -> list[str]:
 
 
 def _listed(changes: list[str]) -> str:
-    more = len(changes) - _NAMED_MAX
-    return ", ".join([*changes[:_NAMED_MAX], *[f"and {more} more"] * (more > 0)])
+    more = len(changes) - _MAX_LISTED_CHANGES
+    return ", ".join([*changes[:_MAX_LISTED_CHANGES], *[f"and {more} more"] * (more > 0)])
 
 
 def _short(name: object) -> str:
-    return repr(name)[:_NAME_CHARS_MAX]
+    return repr(name)[:_MAX_NAME_CHARS]

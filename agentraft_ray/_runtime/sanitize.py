@@ -1,6 +1,4 @@
-"""Prepares values from users' code for the log: the texts of its errors, its verdicts, outputs of a
-wrong type.
-"""
+"""Normalization of error texts, verdicts and type mismatches from user code for the log."""
 
 from __future__ import annotations
 
@@ -29,17 +27,17 @@ from agentraft_ray.taxonomy import (
 __all__ = [
     "checked_verdict",
     "described",
-    "misfit_verdict",
     "plain_text",
     "summary",
     "summary_if_quoting",
     "traceback_of",
+    "type_mismatch_verdict",
 ]
 
-_FAULT_CHARS_MAX = 500
+_MAX_FAULT_CHARS = 500
 _MAX_EVIDENCE_CHARS = 500
 _RESOURCES = ("tokens", "usd")
-_SOURCE_CHARS_MAX = 200
+_MAX_SOURCE_CHARS = 200
 _LOGGED_FIELDS = (
     "step",
     "call",
@@ -55,28 +53,24 @@ _LOGGED_FIELDS = (
 
 
 def plain_text(text: str, max_chars: int | None = None) -> str:
-    """`text` as every log can hold it: lone surrogates become question marks, and subclasses of str
-    lose their class.
-    """
+    """Return `text` as a plain, optionally truncated `str`, with lone surrogates replaced."""
     if type(text) is not str or not text.isascii():
         text = str.encode(text, "utf-8", "replace").decode()
     return text if max_chars is None else text[:max_chars]
 
 
 def described(error: BaseException) -> str:
-    """Class, message, place and causes of an exception, as text for a log."""
+    """Return an exception's class, message, location and causes as text for the log."""
     return plain_text(tracebacks.described(error))
 
 
 def traceback_of(error: BaseException) -> str:
-    """The traceback of an exception, as text for a log."""
+    """Return an exception's traceback as text for the log."""
     return plain_text(tracebacks.text_of(error))
 
 
 def summary(kind: str, fields: Mapping[str, object]) -> str:
-    """Describe an error for a log line, using only the fields that cannot contain outputs,
-    arguments or verdicts.
-    """
+    """Describe an error for a log line, without fields that may quote outputs or verdicts."""
     shown = ", ".join(
         f"{name}={fields[name]!r}" for name in _LOGGED_FIELDS if fields.get(name) not in (None, "")
     )
@@ -84,28 +78,24 @@ def summary(kind: str, fields: Mapping[str, object]) -> str:
 
 
 def summary_if_quoting(error: BaseException) -> str | None:
-    """Return the `summary` of an exception if its text may quote a verdict or the error of another
-    run, and otherwise None.
-    """
+    """Return an error's `summary` if its text may quote a verdict or another run, else None."""
     for cause in tracebacks.chain_of(error):
         is_verdict = isinstance(cause, (ActionBlocked, CallRejected, OutputMismatch))
         if isinstance(cause, AgentRaftError) and (is_verdict or "step_index" in cause.fields):
-            outer, place = (
+            outer, location = (
                 "" if cause is error else f"{type(error).__name__} caused by ",
-                tracebacks.place_of(error),
+                tracebacks.location_of(error),
             )
             return (
                 outer
                 + summary(type(cause).__name__, cause.fields)
-                + (f" at {place}" if place else "")
+                + (f" at {location}" if location else "")
             )
     return None
 
 
-def misfit_verdict(error: OutputMismatch) -> VerificationResult:
-    """The verdict about an output that does not fit what its step declares, before any verifier is
-    asked.
-    """
+def type_mismatch_verdict(error: OutputMismatch) -> VerificationResult:
+    """Return the rejection for an output that does not match its step's declared type."""
     flaws = "; ".join(error.flaws)
     return VerificationResult.fail(
         ErrorType.FORMAT,
@@ -118,12 +108,10 @@ def misfit_verdict(error: OutputMismatch) -> VerificationResult:
 
 
 def checked_verdict(result: object, verifier: str) -> VerificationResult:
-    """A verdict that makes sense, fits a log and says who gave it; what does not make sense is a
-    fault of `verifier`.
-    """
+    """Validate and normalize a verdict. An invalid verdict becomes a fault of `verifier`."""
     if not isinstance(result, VerificationResult):
         return VerificationResult.fault(
-            f"the verifier returned {type(result).__name__}, not a VerificationResult",
+            f"the verifier must return a VerificationResult, got {type(result).__name__}",
             verifier=verifier,
         )
     cost = FREE
@@ -136,14 +124,12 @@ def checked_verdict(result: object, verifier: str) -> VerificationResult:
         )
         return _plain(result, cost, verifier)
     except Exception as error:  # noqa: BLE001 - the boundary to the user's code: any of these values may be a class of theirs
-        why = f"the verifier returned a verdict that makes no sense: {described(error)}"
-        return VerificationResult.fault(why[:_FAULT_CHARS_MAX], verifier=verifier, cost=cost)
+        why = f"the verifier returned an invalid verdict: {described(error)}"
+        return VerificationResult.fault(why[:_MAX_FAULT_CHARS], verifier=verifier, cost=cost)
 
 
 def _plain(result: VerificationResult, cost: Cost, verifier: str) -> VerificationResult:
-    """The same verdict in plain texts and numbers. Raises TypeError or ValueError where it
-    contradicts its types or itself.
-    """
+    """Copy a verdict using plain types, or raise TypeError or ValueError if it is invalid."""
     kind, error_type, confidence, evidence = (
         result.kind,
         result.error_type,
@@ -157,11 +143,11 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str) -> Verificatio
     ):
         raise ValueError(f"passed={result.passed!r} contradicts error_type={error_type!r}")
     if type(confidence) is not float and not isinstance(confidence, numbers.Real):
-        raise TypeError(f"confidence is a {type(confidence).__name__}, not a number")
+        raise TypeError(f"confidence must be a number, got {type(confidence).__name__}")
     if not 0.0 <= confidence <= 1.0:
-        raise ValueError(f"confidence={confidence!r} is not between 0 and 1")
+        raise ValueError(f"confidence must be between 0 and 1, got {confidence!r}")
     if not isinstance(evidence, (tuple, list)):
-        raise TypeError(f"evidence is a {type(evidence).__name__}, not a tuple")
+        raise TypeError(f"evidence must be a tuple, got {type(evidence).__name__}")
     return VerificationResult(
         result.passed,
         error_type,
@@ -185,14 +171,16 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str) -> Verificatio
 
 
 def _plain_failure(failure: object) -> VerifierFault:
-    """Raises TypeError or ValueError where it contradicts its types."""
+    """Copy a fault using plain types, or raise TypeError or ValueError if it is invalid."""
     if not isinstance(failure, VerifierFault) or not isinstance(failure.kind, FaultKind):
-        raise TypeError(f"failure is {failure!r}, not a VerifierFault")
+        raise TypeError(f"failure must be a VerifierFault, got {failure!r}")
     retry_after_s = None if failure.retry_after_s is None else float(failure.retry_after_s)
     if retry_after_s is not None and not 0.0 <= retry_after_s < float("inf"):
-        raise ValueError(f"retry_after_s={retry_after_s!r} is no time from now")
+        raise ValueError(
+            f"retry_after_s must be a finite, non-negative number, got {retry_after_s!r}"
+        )
     message, source = (
-        plain_text(failure.message, _FAULT_CHARS_MAX),
-        plain_text(failure.source, _SOURCE_CHARS_MAX),
+        plain_text(failure.message, _MAX_FAULT_CHARS),
+        plain_text(failure.source, _MAX_SOURCE_CHARS),
     )
     return VerifierFault(failure.kind, message, source, retry_after_s, int(failure.status))

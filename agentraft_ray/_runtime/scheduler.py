@@ -1,9 +1,8 @@
-"""The scheduler: advances the runs that this process owns. Answers and time go in; appends, calls
-and events come out.
+"""The scheduler, which advances the runs that this process owns.
 
-It hosts the protocol's machines, thousands of them, and never waits: it feeds a machine, judges by
-rules if that takes no time, passes work to an executor, and queues appends, which its host writes
-in batches.
+Replies and timer ticks go in, and appends, calls and events come out. The scheduler hosts thousands
+of state machines and never waits. It feeds a machine, runs fast verification rules inline, passes
+other work to an executor, and queues appends for its host to write in batches.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from agentraft_ray._protocol.messages import (
     Call,
     CallAcknowledged,
     CancelAttempt,
+    OpenBreaker,
     PermitDenied,
     PermitGranted,
     Ready,
     ReleasePermit,
     RunStep,
-    ShutScope,
     StepCalled,
     StepRaised,
     StepReturned,
@@ -45,7 +44,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
     Wait,
     abbreviated,
-    in_words,
+    describe_waits,
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import command_event
@@ -53,7 +52,7 @@ from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray._runtime.judging import waits_long
 from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray._runtime.run_log import append_entry
-from agentraft_ray._runtime.sanitize import described, misfit_verdict, summary
+from agentraft_ray._runtime.sanitize import described, summary, type_mismatch_verdict
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import OutputMismatch, StoreError
@@ -69,14 +68,16 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class ActiveRun:
-    """One run, from a claimed state until it finishes, waits, or has another owner.
+    """A claimed run, until it finishes, is released or gets another owner.
 
-    `acknowledged` = the store's answer to its last append. `ready` = what waits for the append that
-    is queued or in flight. `calls` = the open calls as the executor knows them, by number.
-    `recording` = what waits until inner calls of its steps are in the log, by number. `wake_at` =
-    when the timer is due, seconds since the epoch. `announced_waits` = the waits that its observers
-    know. `on_leave` = a function of the executor that releases the run's resources, called with the
-    run id.
+    Attributes:
+        acknowledged: The store's reply to the last append.
+        ready: The append that is queued or in flight, with the commands that follow it.
+        calls: The executor's data for each open call, by number.
+        recording: The futures of journal messages that are waiting to be stored, by number.
+        wake_at: The Unix time at which the run's timer is due.
+        announced_waits: The waits that were last reported to observers.
+        on_leave: The executor's callback that releases the run's resources, given the run id.
     """
 
     __slots__ = (
@@ -113,11 +114,11 @@ class ActiveRun:
         self.run_id = state.run_id
         self.hosted = hosted
         self.state = state
-        self.task = task_copy(state.task)  # for rules of this process alone
+        self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
-        self.commits: Commits | None = None  # for hosts that make its result
+        self.commits: Commits | None = None  # set by hosts that build the run's result
         self.ready: Ready | None = None
         self.calls: dict[int, Any] = {}
         self.recording: dict[int, asyncio.Future[CallAcknowledged | None]] | None = None
@@ -135,9 +136,7 @@ class ActiveRun:
         self.on_leave: Callable[[str], None] | None = None
 
     def appended(self, answer: Answer) -> tuple[Sequence[AnyCommand], int]:
-        """The append is stored. The commands that may now be carried out, and how many steps it
-        committed.
-        """
+        """Process a stored append, and return its commands and its number of commits."""
         ready = self.ready
         assert ready is not None
         self.ready = None
@@ -171,15 +170,15 @@ class ActiveRun:
         return ready.commands, commits
 
     def call_acknowledged(self, answer: CallAcknowledged) -> None:
-        """An inner call of a step is in the log: its caller continues."""
+        """Resume the step that is waiting for its journal events to be stored."""
         done = None if self.recording is None else self.recording.pop(answer.number, None)
         if done is not None and not done.done():
             done.set_result(answer)
 
     def leave(self) -> None:
-        """This process drives it no more. Steps that still run may record nothing."""
+        """Mark the run as no longer driven here, so that its running steps cannot record calls."""
         self.is_gone = True
-        # By the next call, a successor may have the same run id.
+        # Call it only once, because a successor may later have the same run id.
         on_leave, self.on_leave = self.on_leave, None
         if on_leave is not None:
             on_leave(self.run_id)
@@ -189,22 +188,22 @@ class ActiveRun:
 
 
 def _is_clean_success(state: RunState, record: RunFinished | RunParked) -> bool:
-    """Return True if a run has succeeded under its first owner, who therefore made all its calls."""
+    """Return True if a run succeeded under its first owner, which made all of its calls."""
     return (
         isinstance(record, RunFinished) and record.outcome == "succeeded" and state.token.epoch == 1
     )
 
 
 def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
-    """Log why a run failed, or what it waits for: its result may have no reader."""
+    """Log why a run failed or is waiting, in case nobody reads its result."""
     about = {"run_id": run_id}
     if isinstance(record, RunParked):
         is_trouble = any(wait.kind == "verifier" for wait in record.waits)
         _log.log(
             logging.WARNING if is_trouble else logging.INFO,
-            "run %s waits for %s",
+            "run %s is waiting for %s",
             run_id,
-            in_words(abbreviated(wait.summary) for wait in record.waits),
+            describe_waits(abbreviated(wait.summary) for wait in record.waits),
             extra=about,
         )
     elif record.outcome == "failed" and record.error is not None:
@@ -221,8 +220,9 @@ R_contra = TypeVar("R_contra", bound=ActiveRun, contravariant=True)
 
 
 class Executor(Protocol[R_contra]):
-    """Carries out the calls of runs. Each is answered with the protocol's own event, through
-    `Scheduler.answered`.
+    """The interface for running steps and verifiers.
+
+    An executor reports each result as a protocol event, through `Scheduler.answered`.
     """
 
     def run_step(self, run: R_contra, command: RunStep) -> None:
@@ -232,44 +232,42 @@ class Executor(Protocol[R_contra]):
         """Call a verifier."""
 
     def cancel(self, run: R_contra, number: int) -> AnyEvent | None:
-        """Stop the work on a call. Return the event that reports its cost, if that is already
-        known.
-        """
+        """Stop a call, and return the event that reports its cost if that is already known."""
 
     def spent(self, run: R_contra) -> Cost:
         """Return the cost of the run's open calls so far, as far as it is known."""
 
 
 class SchedulerHost(Protocol[R_contra]):
-    """The receiver of a scheduler's output, which is `RunManager`."""
+    """The receiver of a scheduler's output. `RunManager` implements it."""
 
     def on_append(self) -> None:
-        """`Scheduler.appends` has new entries."""
+        """Handle new entries in `Scheduler.appends`."""
 
     def on_timer(self, due: float) -> None:
-        """`Scheduler.tick` must be called by this time, in seconds since the epoch."""
+        """Arrange for `Scheduler.tick` to be called by the Unix time `due`."""
 
     def on_event(self, run: R_contra, announce: Announce) -> None:
-        """A run has an event."""
+        """Handle an event of a run."""
 
     def on_ending(self, run: R_contra) -> None:
-        """A run with child runs is about to end. Cancel them, then call `Scheduler.append`."""
+        """Cancel the children of a run that is about to end, then call `Scheduler.append`."""
 
     def on_finished(self, run: R_contra) -> None:
-        """The end of a run is in its log."""
+        """Handle a run whose end has been recorded."""
 
     def on_waiting(self, run: R_contra) -> None:
-        """A run waits for a long time, or was released if it `is_gone`."""
+        """Handle a run that has started a long wait or, if it `is_gone`, was released."""
 
     def on_refused(self, run: R_contra, answer: Answer | StoreError) -> None:
-        """The store has rejected an append, and the run was dropped. It may have a new owner."""
+        """Handle a run that was dropped because the store rejected its append."""
 
     def on_broken(self, run: R_contra, error: Exception) -> None:
-        """A run cannot continue here, and was dropped."""
+        """Handle a run that was dropped because of an error."""
 
 
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
-    """Return the verdict of rules that take no time, or None if the executor must call a verifier."""
+    """Return the verdict of fast inline rules, or None if the executor must call a verifier."""
     # A large output may be in the store only.
     if command.output is None or command.output.data is None or command.previous:
         return None
@@ -282,7 +280,7 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
         try:
             output = known.output_type.decode(data, is_new=True)
         except OutputMismatch as error:
-            return hosted.checked(misfit_verdict(error))
+            return hosted.checked(type_mismatch_verdict(error))
         history = History(run.outputs, step, {})
         request = VerifyInput(
             run.task,
@@ -308,7 +306,7 @@ _TIMERS_SPARE = 256
 
 
 class Scheduler(Generic[R]):
-    """The active runs of one owner. `clock` gives seconds since the epoch."""
+    """The scheduler of one owner's active runs. `clock` returns the Unix time."""
 
     def __init__(
         self,
@@ -326,9 +324,9 @@ class Scheduler(Generic[R]):
         self.appends: list[R] = []  # runs whose next append waits to be sent
         self.host = host
         self.is_draining = False
-        self.commits = 0  # of all runs, since this process started
-        # Calls that the breaker itself will answer, by identity: two runs of one owner number their
-        # calls alike.
+        self.commits = 0  # the total for all runs since this process started
+        # The pending requests to remote breakers. They are keyed by object identity, because two
+        # runs of one owner can have equal call numbers.
         self._asked: dict[int, tuple[Call, R]] = {}
         self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
         self._events: list[tuple[R, AnyEvent]] = []  # for the next round of `advance`
@@ -336,7 +334,7 @@ class Scheduler(Generic[R]):
         self._timers: list[tuple[float, str]] = []
         self._seen_at = 0.0
 
-    # --- runs come and go ---
+    # --- adding and removing runs ---
 
     def adopt(self, run: R, commands: Iterable[Command] = ()) -> None:
         """Accept a run that this owner has claimed, and continue it."""
@@ -351,16 +349,16 @@ class Scheduler(Generic[R]):
                     self._command(run, command, now)
             self._go(run)
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-            self._broke(run, error)
+            self._drop_broken(run, error)
 
     def park(self, run: R, record: RunParked) -> None:
-        """Accept a run that this owner has claimed, and park it without starting any of its steps."""
+        """Accept a claimed run and mark it as waiting, without starting any of its steps."""
         self.runs[run.run_id] = run
         run.machine.persist(record)
         self._go(run)
 
     def take(self, run_id: str, commands: Iterable[Command]) -> None:
-        """Commands from outside have come for a run."""
+        """Apply external commands to a run."""
         self._deliver()
         run = self.runs.get(run_id)
         if run is None:
@@ -371,7 +369,7 @@ class Scheduler(Generic[R]):
                 self._command(run, command, now)
             self._go(run)
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-            self._broke(run, error)
+            self._drop_broken(run, error)
 
     def drain(self) -> None:
         """Release every run; each leaves when its last append is stored."""
@@ -380,14 +378,14 @@ class Scheduler(Generic[R]):
             self.release(run)
 
     def release(self, run: R) -> None:
-        """Release one run: its work is stopped, and its log says that it waits for an owner."""
+        """Stop a run's work, and record that it is waiting for a new owner."""
         self._deliver()
         now = self.clock()
         try:
             self._drain(run, now)
             self._go(run)
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-            self._broke(run, error)
+            self._drop_broken(run, error)
 
     def _drain(self, run: R, now: float) -> None:
         if not run.is_draining:
@@ -395,13 +393,13 @@ class Scheduler(Generic[R]):
             run.machine.late = run.machine.late + self.executor.spent(run)
             run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * self.drain_s)
 
-    def _broke(self, run: R, error: Exception) -> None:
-        """Drop a run that cannot continue, without effect on the others."""
+    def _drop_broken(self, run: R, error: Exception) -> None:
+        """Drop a run that cannot continue, without affecting other runs."""
         self.drop(run)
         self.host.on_broken(run, error)
 
     def drop(self, run: R) -> None:
-        """Forget a run: it has another owner, or is claimed again. Its work is cancelled."""
+        """Cancel a run's work and forget it, because it has a new owner or will be reclaimed."""
         run.leave()
         if self.runs.get(run.run_id) is run:
             del self.runs[run.run_id]
@@ -412,16 +410,17 @@ class Scheduler(Generic[R]):
         if run.trace is not None:
             run.trace.end()
 
-    # --- what comes in ---
+    # --- inputs ---
 
     def answered(self, run: R, event: AnyEvent, step: int) -> None:
-        """`feed` one answer, and `advance`."""
+        """Call `feed` with one reply, and then `advance`."""
         self.feed(run, event, step)
         self.advance()
 
     def feed(self, run: R, event: AnyEvent, step: int) -> None:
-        """The executor has answered a call about `step`; `advance` must follow. Answers to
-        cancelled calls count too: the machine books what they cost.
+        """Queue the executor's reply to a call for `step`. Call `advance` afterwards.
+
+        Replies to cancelled calls must be fed too, so that their cost is charged.
         """
         if run.is_gone:
             return
@@ -437,11 +436,12 @@ class Scheduler(Generic[R]):
                 )
             self._events.append((run, event))
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-            self._broke(run, error)
+            self._drop_broken(run, error)
 
     def _deliver(self) -> None:
-        """Feed the queued events to their machines. Call this before anything that can end a run,
-        because events carry costs.
+        """Feed the queued events to their machines.
+
+        Call this before anything that can end a run, because events carry costs.
         """
         events, self._events = self._events, []
         now = self.clock()
@@ -453,13 +453,15 @@ class Scheduler(Generic[R]):
                 elif type(event) is PermitGranted:
                     run.hosted.breakers.settle(event.permit, "released", now)
             except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-                self._broke(run, error)
+                self._drop_broken(run, error)
 
     def record(
         self, run: R, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]
     ) -> None:
-        """Append an inner call of a running step. `done` gets the answer then; None if the step is
-        no longer awaited: it must do nothing else.
+        """Append the journal events of a running step.
+
+        `done` receives the reply once they are stored, or None if the attempt was abandoned and
+        must stop.
         """
         self._deliver()
         if run.is_gone or not run.machine.waits_for(event.call):
@@ -473,20 +475,20 @@ class Scheduler(Generic[R]):
         self.answered(run, event, -1)
 
     def permitted(self, event: PermitGranted | PermitDenied) -> None:
-        """The breaker itself has answered."""
+        """Handle a remote breaker's reply to a request for a permit."""
         run = self._asked.pop(id(event.call), (None, None))[1]
         if run is not None:
             self._events.append((run, event))
             self.advance()
 
     def append(self, run: R) -> None:
-        """Queue the append that a run is ready for."""
+        """Queue a run's pending append."""
         if not run.is_gone:
             self.appends.append(run)
             self.host.on_append()
 
     def take_appends(self, max_runs: int) -> list[tuple[R, AppendEntry]]:
-        """The appends that wait, at most `max_runs` of them, as they go to the store."""
+        """Remove and return up to `max_runs` queued appends, encoded for the store."""
         taken, self.appends = self.appends[:max_runs], self.appends[max_runs:]
         cipher = self.cipher
         return [
@@ -498,7 +500,7 @@ class Scheduler(Generic[R]):
     def appended(
         self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]
     ) -> None:
-        """The store has answered; each run alone."""
+        """Process the store's replies to a batch of appends. Each run succeeds or fails alone."""
         now = self.clock()
         for (run, _), answer in zip(taken, answers, strict=True):
             if run.is_gone:
@@ -511,20 +513,20 @@ class Scheduler(Generic[R]):
                 self.commits += commits
                 self._act(run, commands, now)
             except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-                self._broke(run, error)
+                self._drop_broken(run, error)
         self.advance()
 
     def refused(self, run: R, answer: Answer | StoreError) -> None:
-        """The store has not taken what the run is ready for."""
+        """Drop a run whose append the store has rejected."""
         if not run.is_gone:
             self.drop(run)
             self.host.on_refused(run, answer)
 
     def tick(self) -> None:
-        """Time has passed."""
+        """Fire the timers that are due."""
         self._deliver()
         now = self._seen_time()
-        # Most of them are of runs that are over.
+        # Prune the timers when most of them belong to finished runs.
         if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:
             runs = self.runs
             self._timers = [
@@ -540,21 +542,19 @@ class Scheduler(Generic[R]):
 
     @property
     def next_tick(self) -> float | None:
-        """When `tick` is due next, seconds since the epoch; None where no run waits for a time."""
+        """The Unix time at which `tick` is next due, or None if no run has a timer."""
         return self._timers[0][0] if self._timers else None
 
     def _seen_time(self) -> float:
-        """The time now; where the clock was set back, the timers follow."""
+        """Return the current time, and adjust the timers if the clock has moved backwards."""
         now = self.clock()
         if now < self._seen_at:
-            self._set_back(self._seen_at - now)
+            self._shift_timers(self._seen_at - now)
         self._seen_at = now
         return now
 
-    def _set_back(self, by_s: float) -> None:
-        """The clock was set back: the timers are due as much earlier, or runs would wait until it
-        has caught up.
-        """
+    def _shift_timers(self, by_s: float) -> None:
+        """Move all timers earlier, so that runs do not wait for the clock to catch up."""
         self._timers = [(due - by_s, run_id) for due, run_id in self._timers]
         for run in self.runs.values():
             if run.wake_at is not None:
@@ -574,11 +574,10 @@ class Scheduler(Generic[R]):
         self.advance()
 
     def advance(self) -> None:
-        """Act on all that is ready in the runs that were fed, up to the next append of each; one is
-        in flight at most.
+        """Advance each run that received events, up to its next append.
 
-        All runs go through each stage together, which takes less CPU than advancing one run after
-        another.
+        A run has at most one append in flight. All runs go through each stage together, which takes
+        less CPU than advancing one run after another.
         """
         while self._due or self._events:
             if self._events:
@@ -602,12 +601,12 @@ class Scheduler(Generic[R]):
                     else:
                         self._rest(run)
                 except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-                    self._broke(run, error)
+                    self._drop_broken(run, error)
             if has_appends:
                 self.host.on_append()
 
     def _rest(self, run: R) -> None:
-        """There is nothing to do for a run now: others work for it, it waits, or it is over."""
+        """Handle a run that has no pending output: finish it, set its timer or report its wait."""
         if run.state.finished is not None:
             self._leave(run)
             self.host.on_finished(run)
@@ -620,7 +619,7 @@ class Scheduler(Generic[R]):
             if self._timers[0][0] == wake_at:
                 self.host.on_timer(wake_at)
         parked = run.state.parked
-        # Also a run that waited for something else before: its log says for what.
+        # A draining run that was already waiting keeps its recorded reason.
         if parked is not None and run.is_draining:
             self._leave(run)
             self.host.on_waiting(run)
@@ -631,8 +630,9 @@ class Scheduler(Generic[R]):
             self.host.on_waiting(run)
 
     def _waits_long(self, run: R, wake_at: float | None) -> bool:
-        """Whether observers should get this wait: a breaker's cooldown passes by itself, as most
-        waits for a verifier do.
+        """Return True if a wait should be reported to observers.
+
+        A breaker's cooldown and most waits for a verifier end automatically, and are not reported.
         """
         return wake_at is None or waits_long(
             run.state, wake_at - self.clock(), run.hosted.compiled.limits
@@ -663,8 +663,8 @@ class Scheduler(Generic[R]):
                     self._asked[id(command.call)] = (command.call, run)  # type: ignore[union-attr]
             elif kind is Verify:
                 self._verify(run, command)  # type: ignore[arg-type]
-            elif kind is ShutScope:
-                breakers.shut(command.scope, command.for_s)  # type: ignore[union-attr]
+            elif kind is OpenBreaker:
+                breakers.open_for(command.scope, command.for_s)  # type: ignore[union-attr]
             elif kind is Announce:
                 self.host.on_event(run, command)  # type: ignore[arg-type]
             elif kind is CallAcknowledged:
@@ -680,7 +680,7 @@ class Scheduler(Generic[R]):
     def _verify(self, run: R, command: Verify) -> None:
         if not run.machine.waits_for(command.call):
             return
-        # A trace is read from the store.
+        # A trace must be read from the store, so it cannot be verified inline.
         verdict = None if command.trace else _instant_verdict(run, command)
         if verdict is None:
             self.executor.verify(run, command)
@@ -693,8 +693,10 @@ class Scheduler(Generic[R]):
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
-    """Trace and count a verdict. If the verifier is unavailable, the returned event reports whether
-    it has ever worked here.
+    """Record a verdict in traces and metrics, and return its event.
+
+    If the verifier is unavailable, the event also reports whether it has ever worked in this
+    process.
     """
     hosted, result = run.hosted, event.result
     if run.trace is not None:
@@ -704,8 +706,8 @@ def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned
     if hosted.counter is not None:
         hosted.counter.judged(step, result)
     known = hosted.block[step % hosted.width]
-    if not known.was_judged:
-        known.was_judged = result.kind is not VerdictKind.FAULT
+    if not known.has_verdict:
+        known.has_verdict = result.kind is not VerdictKind.FAULT
     elif result.failure is not None:
         failure = msgspec.structs.replace(result.failure, has_answered=True)
         return msgspec.structs.replace(event, result=replace(result, failure=failure))

@@ -1,8 +1,7 @@
-"""Runs step functions, in one process and in workers: async ones on the event loop, sync ones in
-threads. The outcome is an event.
+"""Execution of step functions: async ones on the event loop, and sync ones in threads.
 
-A pool of tasks runs one job after the other, so that a step that never waits needs no task of its
-own.
+Both the local executor and cluster workers use this module. A pool of tasks runs jobs one after
+another, so that a step that never waits does not need its own task.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 from agentraft_ray.telemetry._logs import running_step
 
-__all__ = ["Job", "RunningStep", "StepHost", "StepRunner", "TaskPool", "ends_us"]
+__all__ = ["Job", "RunningStep", "StepHost", "StepRunner", "TaskPool", "is_cancellation_or_exit"]
 
 
 T = TypeVar("T")
@@ -58,21 +57,20 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class StepHost(Protocol):
-    """What a running step needs of the executor or worker that started it."""
+    """The interface that a running step needs from the executor or worker that started it."""
 
     def recorder(self) -> Recorder:
-        """The way to the owner of the run, for inner calls."""
+        """Return the recorder that sends the step's calls to the run's owner."""
 
     def stop(self, running: RunningStep) -> None:
         """Stop an attempt that is suspended or has timed out, and report `running.ended()`."""
 
 
 class RunningStep:
-    """One attempt at a step function, with its clock and its bill. `call` is its id at the host; it
-    is in the event.
+    """One attempt at a step function, with its clock and its cost.
 
-    The clock starts when the function does: waiting for a thread does not count. `replay` is the
-    history for its journal.
+    The clock starts when the function does, so waiting for a thread does not count. `call` is the
+    host's id for the attempt, and `replay` is the history for its journal.
     """
 
     __slots__ = (
@@ -124,24 +122,23 @@ class RunningStep:
         self._timer: asyncio.TimerHandle | None = None
         self._began = 0.0
         self._billed = FREE
-        self._coroutine: Any = None  # what runs, to report where a step hangs
+        self._coroutine: Any = None  # used to report where a step hangs
         self._thread: int | None = None
         self._journal: StepJournal | None = None
         self._interceptor: Interceptor | None = None
 
     def __deepcopy__(self, memo: object) -> Self:
-        """What copies a step's context, as `dataclasses.asdict` does, gets the same host."""
+        """Return this object, so that a deep copy of a step's context keeps the same host."""
         return self
 
     def __reduce__(self) -> Any:
-        """A step may send its context to another process, which cannot record anything."""
-        return _Elsewhere, ()
+        """Pickle as a placeholder, because a context in another process cannot record calls."""
+        return _RemoteHost, ()
 
     async def run(self) -> StepReturned | StepRaised:
-        """Run to its end. Whatever the function raises is a value here; only cancellation passes
-        through.
+        """Run the step and return its outcome as an event. Only cancellation propagates.
 
-        The host calls `watch_timeout` when an async function first suspends. For a sync function
+        The host calls `watch_timeout` when an async function first suspends. For a sync function,
         the timer is set here.
         """
         ctx = self._ctx
@@ -162,7 +159,7 @@ class RunningStep:
                 self._began = time.perf_counter()
                 output = self._function.fn(ctx)
             else:
-                await self._runner.threads.take_room()
+                await self._runner.threads.acquire_slot()
                 self._began = time.perf_counter()
                 self.watch_timeout()
                 output = await self._runner.threads.call(self._in_thread, ctx)
@@ -174,7 +171,7 @@ class RunningStep:
                 await self.journal.check_output()
             event = self._returned(output)
         except BaseException as error:
-            if ends_us(error):
+            if is_cancellation_or_exit(error):
                 raise
             event = self.raised(error)
         finally:
@@ -189,17 +186,15 @@ class RunningStep:
         return event
 
     def _release_journal(self) -> None:
-        """Break the reference cycles that would hold the step's inputs until a full garbage
-        collection.
-        """
+        """Break the reference cycles that would keep the step's inputs in memory."""
         with _changing:
             # An effect in flight still needs the journal.
             if self._journal is not None and self._journal.execution.is_idle:
-                self._ctx.host, self._journal = _OVER, None
+                self._ctx.host, self._journal = _FINISHED_HOST, None
 
     def _close(self) -> None:
         if self._journal is None:
-            self._ctx.host = _OVER
+            self._ctx.host = _FINISHED_HOST
         else:
             self._journal.execution.close()
         if self._timer is not None:
@@ -211,12 +206,11 @@ class RunningStep:
 
     @property
     def journal(self) -> StepJournal:
-        """The journal of this execution. It is created at the first call, since most steps make
-        none.
-        """
+        """The journal of this execution, created lazily because most steps make no calls."""
         with _changing:  # the step may call from several threads
             if self._journal is None:
-                if self._ctx.host is _OVER:  # a copy of the context
+                # The caller has a copy of a finished step's context.
+                if self._ctx.host is _FINISHED_HOST:
                     raise AttemptOver
                 self._journal = self._create_journal()
             return self._journal
@@ -246,7 +240,7 @@ class RunningStep:
         return StepJournal(execution, root, replay, self._runner.children, restriction)
 
     def note_cost(self, cost: Cost) -> None:
-        """Attribute usage that the step has charged to the call that is running, if there is one."""
+        """Attribute usage that the step has charged to the running call, if there is one."""
         count_tokens(cost.tokens)
         if (journal := self._journal) is not None:  # the event loop may release it meanwhile
             journal.scope.charge(cost)
@@ -278,8 +272,9 @@ class RunningStep:
                 self._stopped_s += time.perf_counter() - since
 
     def watch_timeout(self) -> None:
-        """Stop the step when its time is up. Time spent waiting for an unavailable service or a
-        rate limit does not count.
+        """Set the timer that stops the step at its timeout.
+
+        Time spent waiting for an unavailable service or a rate limit does not count.
         """
         left_s = self.left_s()
         if self._timer is not None:
@@ -297,11 +292,11 @@ class RunningStep:
 
     @property
     def context(self) -> StepContext:
-        """What the function was called with."""
+        """The context that the step function received."""
         return self._ctx
 
     def left_s(self) -> float | None:
-        """How much of its time a running step has left; None where it has no bound."""
+        """Return the seconds until the step's timeout, or None if it has no timeout."""
         if self.timeout_s is None:
             return None
         count, since = self._stops
@@ -312,14 +307,14 @@ class RunningStep:
         )
 
     def expire(self) -> None:
-        """End the attempt now, as its timeout would. Tests use this to time out at an exact point."""
+        """End the attempt now as if it had timed out. Tests use this for exact timing."""
         self._loop.call_soon_threadsafe(self._host.stop, self)
 
     def bill(self) -> Cost:
-        """What the attempt has used since this was last asked."""
+        """Return the attempt's cost since the previous call of this method."""
         used = self._ctx.cost
         seconds = time.perf_counter() - self._began if self._began else 0.0
-        if used is FREE and self._billed is FREE:  # it has booked nothing, as most steps
+        if used is FREE and self._billed is FREE:  # The common case: the step reported no usage.
             self._billed = Cost(0, 0.0, seconds)
             return self._billed
         try:
@@ -331,7 +326,7 @@ class RunningStep:
         return part
 
     def raised(self, error: BaseException) -> StepRaised:
-        """The event for an attempt that ended in `error`."""
+        """Return the event for an attempt that raised `error`."""
         final = is_final(error)
         return self._raised(
             FailureCause.NON_RETRYABLE if final else FailureCause.RAISED,
@@ -342,27 +337,27 @@ class RunningStep:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether its journal has stopped it, as opposed to its timeout."""
+        """Whether the step was stopped by its journal rather than by its timeout."""
         return self._journal is not None and self._journal.execution.pause is not None
 
     def ended(self) -> StepRaised | StepAsked:
-        """Return the event for an attempt that the host stops: it was suspended, or has timed out."""
+        """Return the event for an attempt that was suspended or has timed out."""
         self._close()
         pause = None if self._journal is None else self._journal.execution.pause
         if pause is not None and pause.error is not None:
             return msgspec.structs.replace(self.raised(pause.error), waited_s=pause.waited_s)
         if pause is not None:
             return StepAsked(self.call, self.bill(), pause.children, pause.children_due)
-        place = at_work(self._coroutine, self._thread)
-        where = f"; it was at {place}" if place else ""
+        location = at_work(self._coroutine, self._thread)
+        where = f"; it was at {location}" if location else ""
         return self._raised(
-            FailureCause.TIMED_OUT, f"it did not return within {self.timeout_s} s{where}"
+            FailureCause.TIMED_OUT, f"the step did not return within {self.timeout_s} s{where}"
         )
 
-    def called_off(self) -> StepRaised:
-        """The event for an attempt that is no longer awaited: it only carries the bill."""
+    def cancelled_event(self) -> StepRaised:
+        """Return an event that reports only the cost of a cancelled attempt."""
         self._close()
-        return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
+        return StepRaised(self.call, FailureCause.RAISED, "the attempt was cancelled", self.bill())
 
     def _returned(self, output: Any) -> StepReturned | StepRaised:
         max_bytes = self._runner.max_bytes
@@ -376,8 +371,8 @@ class RunningStep:
             return self._raised(FailureCause.NOT_ENCODABLE, described(error), error=error)
         if len(data) > max_bytes:
             message = (
-                f"PayloadTooLarge: the output is {len(data):,} bytes, over {max_bytes:,}; store "
-                "it elsewhere and return a reference"
+                f"PayloadTooLarge: the output must be at most {max_bytes:,} bytes, got "
+                f"{len(data):,}. Store it elsewhere and return a reference."
             )
             return self._raised(FailureCause.TOO_LARGE, message, final=True)
         return StepReturned(self.call, data, self.bill())
@@ -390,10 +385,10 @@ class RunningStep:
         final: bool = False,
         error: BaseException | None = None,
     ) -> StepRaised:
-        """The event; it is also logged in this process, where the author of the step looks first."""
+        """Log a failure in the step's own process, and return its event."""
         ctx, traceback = self._ctx, "" if error is None else traceback_of(error)
         execution = None if self._journal is None else self._journal.execution
-        away = (
+        outage = (
             None
             if error is None or final
             else unavailable_service(error)
@@ -402,7 +397,7 @@ class RunningStep:
         )
         about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
         logged = None if error is None else summary_if_quoting(error)
-        if away is None:
+        if outage is None:
             logged = logged or (f"{message}\n{traceback}" if traceback else message)
             _log.warning(
                 "run %s: step %r failed, attempt %d: %s",
@@ -412,7 +407,7 @@ class RunningStep:
                 logged,
                 extra=about,
             )
-        else:  # where that was raised is of no interest, and it may come again and again
+        else:  # Omit the traceback, because an outage may repeat many times.
             logged = logged or message
             _log.warning(
                 "run %s: step %r found a service unavailable, attempt %d: %s",
@@ -425,9 +420,9 @@ class RunningStep:
         causes = (
             ()
             if execution is None or error is None
-            else execution.causes_of(error, is_outage=away is not None)
+            else execution.causes_of(error, is_outage=outage is not None)
         )
-        return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, causes)
+        return StepRaised(self.call, cause, message, self.bill(), final, traceback, outage, causes)
 
 
 class _NoHost:
@@ -437,34 +432,32 @@ class _NoHost:
         """Do nothing, because no call is running."""
 
 
-class _Elsewhere(_NoHost):
-    """What the context of a step has in the place of its host in another process."""
+class _RemoteHost(_NoHost):
+    """The placeholder host of a step's context that was sent to another process."""
 
     @property
     def journal(self) -> StepJournal:
         raise AgentRaftError(
-            "the context of a step was sent to another process, where it can call nothing: do "
-            "that in the step itself"
+            "a step's context cannot make calls from another process. Make the call in the step "
+            "itself."
         )
 
 
-class _Over(_NoHost):
-    """What the context of a step has in the place of its host when the step is over."""
+class _FinishedHost(_NoHost):
+    """The placeholder host of a step's context after the step has ended."""
 
     @property
     def journal(self) -> StepJournal:
         raise AttemptOver
 
 
-_OVER = _Over()
+_FINISHED_HOST = _FinishedHost()
 _MIN_TIMER_S = 0.05
 _changing = threading.Lock()
 
 
-def ends_us(error: BaseException) -> bool:
-    """Whether an exception from user code is meant for this task or this process, and is not a
-    failure of that code.
-    """
+def is_cancellation_or_exit(error: BaseException) -> bool:
+    """Return True if an exception cancels this task or process, rather than being a failure."""
     if isinstance(error, asyncio.CancelledError):
         task = asyncio.current_task()
         return task is not None and task.cancelling() > 0
@@ -472,7 +465,7 @@ def ends_us(error: BaseException) -> bool:
 
 
 class StepRunner:
-    """Runs steps on this event loop and in `threads`; outputs may have `max_bytes`."""
+    """The runner of steps on this event loop and in `threads`, with outputs up to `max_bytes`."""
 
     def __init__(
         self,
@@ -496,7 +489,7 @@ class StepRunner:
         near: dict[int, bytes],
         host: StepHost,
     ) -> RunningStep:
-        """An attempt that is about to `run`. `near` = the encoded outputs of its parents, by step."""
+        """Create an attempt that is ready to `run`. `near` has its parents' encoded outputs."""
         step, plan = asked.step, compiled.plan
         context = StepContext(
             task_copy(task),
@@ -519,10 +512,10 @@ class StepRunner:
 # --- the tasks that steps and verdicts run in ---
 
 
-HELD_S_MAX = 0.05
-"""How long a task may keep the event loop; then results can leave, and others have their turn. A
-batch of some hundred instant steps takes a tenth of that, also on a machine that has too much to
-do.
+MAX_LOOP_HOLD_S = 0.05
+"""The longest time in seconds that a task may hold the event loop before yielding.
+
+A batch of a few hundred instant steps takes a tenth of this, even on an overloaded machine.
 """
 
 _EMPTY = contextvars.Context()
@@ -530,10 +523,9 @@ _is_batch = operator.attrgetter("is_batch")
 
 
 class Job:
-    """Something to do. It is settled once, by the first of its end, its time-out and its
-    cancellation.
+    """A unit of work that is settled once, when it finishes, times out or is cancelled.
 
-    It starts in a copy of `context`, so that no context variable of one job reaches another.
+    It starts in a copy of `context`, so that context variables do not leak between jobs.
     """
 
     __slots__ = ("context", "is_batch", "is_settled", "running", "timer", "worker")
@@ -543,11 +535,11 @@ class Job:
         self.is_batch = is_batch
         self.is_settled = False
         self.worker: _Worker | None = None
-        self.running: Any = None  # the host's data about it while it is in progress
-        self.timer: asyncio.TimerHandle | None = None  # ends when the job is settled
+        self.running: Any = None  # the host's data for the job while it is in progress
+        self.timer: asyncio.TimerHandle | None = None  # cancelled when the job is settled
 
     def settle(self, answer: Any) -> None:
-        """Answer the job; only while it is not settled."""
+        """Settle the job with its result. The job must not be settled yet."""
         self.is_settled = True
         self.running = None
         if self.timer is not None:
@@ -555,29 +547,27 @@ class Job:
         self.answered(answer)
 
     def answered(self, answer: Any) -> None:
-        """Where the answer goes."""
+        """Receive the job's result. Subclasses must implement this."""
         raise NotImplementedError
 
 
 class JobHost(Protocol):
-    """Defines what a job does."""
+    """The interface through which a `TaskPool` runs jobs."""
 
     def begin(self, job: Any) -> Awaitable[Any]:
-        """Accept a job; await the result to run it."""
+        """Return an awaitable that runs the job."""
 
     def waits(self, job: Any) -> None:
-        """A job has started and takes a while: the time to set a timer."""
+        """Handle a job that has suspended, for example by setting its timeout."""
 
     def reply(self, job: Any, done: Any) -> Any:
-        """The answer for what awaiting it gave."""
+        """Convert the value that a job returned to its result."""
 
     def failed(self, job: Any, error: BaseException) -> Any:
-        """The answer for what it raised instead. A cancellation that this pool did not ask for
-        comes here too.
-        """
+        """Convert a job's exception to its result, including unexpected cancellations."""
 
     def name(self, job: Any) -> str:
-        """Its name, for people who look for what blocks their event loop."""
+        """Return the job's name, for warnings about a blocked event loop."""
 
 
 class _Worker:
@@ -587,17 +577,18 @@ class _Worker:
         self.context = context
         self.task: asyncio.Task[None] | None = None
         self.job: Job | None = None
-        self.is_watched = False  # the event loop reports when the task waits
+        # Whether a callback is scheduled to detect that the task has suspended.
+        self.is_watched = False
         self.is_yielding = False
-        self.since = 0.0  # when it got the event loop
+        self.since = 0.0  # the time at which the task last got the event loop
 
 
 class TaskPool:
-    """The jobs of one host and the tasks that do them.
+    """A pool of asyncio tasks that run one host's jobs.
 
-    With `slots`, at most so many at a time; the others wait in order. A job that waits for another
-    run, which has its own limits, takes no slot meanwhile (`leave_slot`, `take_slot`). `on_full` is
-    called when a job has to wait for a slot.
+    If `slots` is given, at most that many jobs run concurrently and the others wait in order. A job
+    that waits for another run releases its slot with `leave_slot` and reclaims it with `take_slot`.
+    `on_full` is called when a job has to wait for a slot.
     """
 
     def __init__(self, host: JobHost, slots: int | None = None) -> None:
@@ -605,7 +596,7 @@ class TaskPool:
         self._slots = slots
         self._queue: deque[Any] = deque()
         self._workers: set[_Worker] = set()
-        self._next: _Worker | None = None  # the one that is about to take from the queue
+        self._next: _Worker | None = None  # the worker that will take the next job
         self._elsewhere = 0
         self._watch = WatchedLoop(lambda: bool(self._workers), self._running)
         self._is_watching = False
@@ -614,20 +605,20 @@ class TaskPool:
 
     @property
     def queued(self) -> int:
-        """How many jobs wait for a task."""
+        """The number of jobs that are waiting for a task."""
         return len(self._queue)
 
     @property
     def busy(self) -> int:
-        """How many tasks there are; all but one of them are in a job."""
+        """The number of tasks. At most one of them is not running a job."""
         return len(self._workers)
 
     def add(self, job: Job) -> None:
-        """Queue a job, ahead of those of batches unless it is one of them. `go` must follow."""
+        """Queue a job, with batch jobs last. Call `go` afterwards."""
         enqueue(self._queue, job, _is_batch)
 
     def go(self) -> None:
-        """Make a task take the queued jobs."""
+        """Start a task for the queued jobs, if one is needed and a slot is free."""
         if (
             self._queue
             and self._next is None
@@ -648,36 +639,34 @@ class TaskPool:
             self.on_full()
 
     def leave_slot(self) -> None:
-        """A job waits for another run."""
+        """Release the slot of a job that is waiting for another run."""
         self._elsewhere += 1
         self.go()
 
     def take_slot(self) -> None:
-        """It continues without waiting for a slot, because it has started."""
+        """Reclaim a slot for a job that has already started, without waiting for a free one."""
         self._elsewhere -= 1
 
     def take_back(self) -> list[Any]:
-        """The jobs that have not started; none will now."""
+        """Remove and return the jobs that have not started."""
         queued = [job for job in self._queue if not job.is_settled]
         self._queue.clear()
         return queued
 
     def stop(self, job: Job) -> asyncio.Task[None] | None:
-        """End a job that was settled: what is queued never starts, what runs is cancelled. The task
-        that runs it, if one does.
-        """
+        """Cancel and return the task that runs a settled job, or return None if it is queued."""
         task = None if job.worker is None else job.worker.task
         if task is not None:
             task.cancel()
         return task
 
     def _running(self, task: asyncio.Task[object]) -> str:
-        """The job of a task, for readers in another thread."""
+        """Return the name of a task's job. This is safe to call from another thread."""
         job = next((worker.job for worker in list(self._workers) if worker.task is task), None)
         return "" if job is None else self._host.name(job)
 
     def _waits(self, worker: _Worker) -> None:
-        """Called by the event loop, so the task has yielded: it waits, or has ended."""
+        """Handle a worker that has yielded to the event loop, because it suspended or ended."""
         worker.is_watched = False
         if worker.job is not None and not worker.job.is_settled:
             self._host.waits(worker.job)
@@ -698,7 +687,7 @@ class TaskPool:
                 del queue[0]
                 if job.is_settled:
                     continue
-                if not worker.is_watched:  # it has waited
+                if not worker.is_watched:  # The task has suspended since the last job.
                     worker.is_watched = True
                     worker.since = time.perf_counter()
                     asyncio.get_running_loop().call_soon(self._waits, worker)
@@ -712,14 +701,14 @@ class TaskPool:
                 job.worker = worker.job = None
                 self.done += 1
                 is_clean = not task.cancelling() and contextvars.copy_context() == context
-                # What the answer adds to the queue is for this task.
+                # This task will also run any jobs that the result adds to the queue.
                 if is_clean and self._next is None:
                     self._next = worker
                 if not job.is_settled:
                     job.settle(answer)
                 if not is_clean:
-                    return  # what it leaves behind must not reach the next one
-                if time.perf_counter() - worker.since > HELD_S_MAX and queue:
+                    return  # Its cancellation or context changes must not affect the next job.
+                if time.perf_counter() - worker.since > MAX_LOOP_HOLD_S and queue:
                     worker.is_yielding = True
                     await asyncio.sleep(0)
                     worker.is_yielding = False

@@ -1,4 +1,4 @@
-"""Runs sync steps in threads, up to a limit."""
+"""Execution of sync steps in a limited number of threads."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ T = TypeVar("T")
 _log = logging.getLogger("agentraft_ray")
 
 
-_HANGING_S = 0.5  # an abandoned step may end by itself just then
+_HANGING_S = 0.5  # a delay before warning, in case an abandoned step is about to return
 
 
 class _Call:
-    """One call of a step function. Its loop alone touches it."""
+    """One call of a step function. Only its event loop may access it."""
 
     __slots__ = ("done", "is_abandoned", "is_over", "step")
 
@@ -48,24 +48,23 @@ class _Call:
             self.done.set_result(output)
         elif isinstance(error, Exception) and not isinstance(error, StopIteration):
             self.done.set_exception(error)
-        else:  # what would end the event loop, were it raised there
+        else:  # Raising this exception on the event loop would stop the loop.
             self.done.set_exception(RuntimeError(f"the step raised {described(error)}"))
 
 
 class StepThreads:
-    """The thread slots of one pipeline on one event loop: at most `max_threads` of its sync steps
-    run at a time.
+    """The thread slots of one pipeline on one event loop.
 
-    A thread cannot be stopped, so a step that is abandoned at its timeout keeps its slot until its
-    function returns.
+    At most `max_threads` sync steps run concurrently. A thread cannot be stopped, so a step that is
+    abandoned at its timeout keeps its slot until its function returns.
     """
 
     def __init__(self, max_threads: int) -> None:
         self._max_threads = max_threads
-        self._room = asyncio.Semaphore(max_threads)
+        self._slots = asyncio.Semaphore(max_threads)
         self._batch_turn = asyncio.Lock()  # other runs wait behind at most one step of a batch
         self._ended: deque[tuple[_Call, Any, BaseException | None]] = deque()
-        self._is_notified = False  # the event loop will process what has ended
+        self._is_notified = False  # whether the event loop is already scheduled to process `_ended`
         self._active = 0
         self._abandoned: set[_Call] = set()
         self._queueing = ThrottledWarning()
@@ -73,7 +72,7 @@ class StepThreads:
 
     @property
     def overdue(self) -> int:
-        """How many threads hang in abandoned steps."""
+        """The number of threads that are still running abandoned steps."""
         return len(self._abandoned)
 
     @property
@@ -81,11 +80,9 @@ class StepThreads:
         """The number of threads whose steps are still awaited."""
         return self._active
 
-    async def take_room(self) -> None:
-        """Wait for room for one more call. `call` must follow at once; the room is free again when
-        the function has returned.
-        """
-        if self._room.locked():
+    async def acquire_slot(self) -> None:
+        """Wait for a free slot. `call` must follow immediately, and releases the slot when done."""
+        if self._slots.locked():
             self._queueing.log(
                 "Sync steps are waiting for a thread: this process runs at most %d at a time for "
                 "each pipeline. Raise Limits(max_step_threads=), or use `async def` steps.",
@@ -93,23 +90,24 @@ class StepThreads:
             )
         if is_batch():
             async with self._batch_turn:
-                await self._room.acquire()
+                await self._slots.acquire()
         else:
-            await self._room.acquire()
+            await self._slots.acquire()
 
-    def lend_room(self) -> None:
-        """A function only waits for now: another one may start."""
-        self._room.release()
+    def release_slot(self) -> None:
+        """Release the slot of a function that is only waiting, so that another can start."""
+        self._slots.release()
 
-    def take_room_back(self) -> None:
-        """It continues at once; the next free slot is not given away."""
-        task = asyncio.get_running_loop().create_task(self._room.acquire())
+    def reclaim_slot(self) -> None:
+        """Reclaim the next free slot for a function that continues without waiting for it."""
+        task = asyncio.get_running_loop().create_task(self._slots.acquire())
         self._reclaiming.add(task)
         task.add_done_callback(self._reclaiming.discard)
 
     async def call(self, fn: Callable[[StepContext], Any], ctx: StepContext) -> Any:
-        """`fn(ctx)` in a thread, in a copy of the caller's context. Cancelling it abandons the
-        function, which runs to its end.
+        """Call `fn(ctx)` in a thread, with a copy of the caller's context variables.
+
+        Cancelling this call abandons the function, which still runs to completion.
         """
         loop = asyncio.get_running_loop()
         call = _Call(ctx.step_name, loop)
@@ -118,8 +116,8 @@ class StepThreads:
                 partial(contextvars.copy_context().run, _run_named, fn, ctx),
                 partial(self._on_done, call, loop),
             )
-        except RuntimeError:  # the system has no thread to give
-            self._room.release()
+        except RuntimeError:  # The operating system cannot start another thread.
+            self._slots.release()
             raise
         self._active += 1
         try:
@@ -130,29 +128,25 @@ class StepThreads:
                 self._abandon(call, loop)
 
     def beside(self, fn: Callable[[], T]) -> concurrent.futures.Future[T]:
-        """`fn()` in a thread beside that of a step, which only waits for it and has the room for
-        both.
-        """
+        """Call `fn` in an extra thread that shares the slot of the step waiting for it."""
         return user_threads.submit(contextvars.copy_context().run, fn)
 
     def _on_done(
         self, call: _Call, loop: asyncio.AbstractEventLoop, output: Any, error: BaseException | None
     ) -> None:
-        """Report the end of a call from its thread. Calls that end together wake the event loop
-        once.
-        """
+        """Report a finished call from its thread. Calls that end together wake the loop once."""
         self._ended.append((call, output, error))
         if not self._is_notified:
             self._is_notified = True
-            # The loop has closed: no one awaits an abandoned step.
+            # If the loop has closed, nothing is waiting for the abandoned step.
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(self._settle)
 
     def _settle(self) -> None:
-        self._is_notified = False  # before the check: whatever ends from here on reports again
+        self._is_notified = False  # Reset this first, so that calls that end later notify again.
         while self._ended:
             call, output, error = self._ended.popleft()
-            self._room.release()
+            self._slots.release()
             call.end(output, error)
             if call.is_abandoned:
                 self._abandoned.remove(call)
@@ -167,9 +161,9 @@ class StepThreads:
         if any(call.is_over for call in suspects):
             return
         _log.warning(
-            "all %d threads for sync steps hang in abandoned steps (%s); no sync step starts "
-            "before one returns. Give what they wait for a time-out, or raise "
-            "Limits(max_step_threads=)",
+            "all %d threads for sync steps are stuck in abandoned steps (%s), so no sync step can "
+            "start until one returns. Add timeouts to their blocking calls, or raise "
+            "Limits(max_step_threads=).",
             self._max_threads,
             ", ".join(sorted({call.step for call in suspects})),
         )

@@ -1,6 +1,4 @@
-"""Builds the trace of an attempt from the records of its log. `agentraft_ray._protocol.trace`
-selects those records.
-"""
+"""Construction of an attempt's trace from the records that `_protocol.trace` selects."""
 
 from __future__ import annotations
 
@@ -23,15 +21,23 @@ from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.trace import Action, BlockedAction, TracedCall
 
-__all__ = ["ActionCache", "CallReader", "TracePlace", "build_trace", "trace_order", "traced_call"]
+__all__ = [
+    "ActionCache",
+    "CallReader",
+    "TracePosition",
+    "build_trace",
+    "trace_order",
+    "traced_call",
+]
 
 _MAX_READ_RECORDS = 256
 _MAX_CACHED_LOG_BYTES = 64 * 1024 * 1024
 
 
-class TracePlace(NamedTuple):
-    """The place of a call in a trace. `record` is the index of its record; see `TracedCall` for the
-    other attributes.
+class TracePosition(NamedTuple):
+    """The position of a call in a trace.
+
+    `record` is the index of its record. See `TracedCall` for the other attributes.
     """
 
     record: int
@@ -40,24 +46,22 @@ class TracePlace(NamedTuple):
 
 
 def build_trace(records: Sequence[CallRecorded]) -> tuple[TracedCall, ...]:
-    """Return the trace that consists of `records`, which are in log order and include their blobs."""
+    """Build a trace from records that are in log order and include their blobs."""
     calls: list[TracedCall] = []
-    for place in trace_order(records):
-        record = records[place.record]
-        calls.append(traced_call(record, place.depth, is_repeat=place.is_repeat))
+    for trace_position in trace_order(records):
+        record = records[trace_position.record]
+        calls.append(traced_call(record, trace_position.depth, is_repeat=trace_position.is_repeat))
         if record.details is not None and record.details.actions is not None:
-            calls += decode_actions(_data(record.details.actions), place.depth + 1)
+            calls += decode_actions(_data(record.details.actions), trace_position.depth + 1)
     return tuple(calls)
 
 
-def trace_order(records: Sequence[CallRecorded]) -> list[TracePlace]:
-    """Return the calls in the order in which they finished, except that a call precedes the calls
-    inside it.
-    """
+def trace_order(records: Sequence[CallRecorded]) -> list[TracePosition]:
+    """Order the calls by when they finished, with each call before the calls inside it."""
     paths = {record.path for record in records}
     first: dict[bytes, int] = {}  # the index of the first record at or inside each path
     effects: set[bytes] = set()
-    calls: list[tuple[list[int], TracePlace]] = []
+    calls: list[tuple[list[int], TracePosition]] = []
     for index, record in enumerate(records):
         enclosing = [path for path in enclosing_paths(record.path) if path in paths]
         order = (
@@ -68,8 +72,8 @@ def trace_order(records: Sequence[CallRecorded]) -> list[TracePlace]:
         is_repeat = record.stage == "reused" and record.id in effects
         if record.kind == "effect":
             effects.add(record.id)
-        calls.append((order, TracePlace(index, len(enclosing), is_repeat)))
-    return [place for _, place in sorted(calls)]
+        calls.append((order, TracePosition(index, len(enclosing), is_repeat)))
+    return [trace_position for _, trace_position in sorted(calls)]
 
 
 def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedCall:
@@ -131,9 +135,7 @@ def _data(payload: Payload) -> bytes:
 
 
 class _OwnActions(NamedTuple):
-    """The actions in the log that ends with `head`, and the child runs that may have more, each
-    with its step.
-    """
+    """The actions in the log that ends with `head`, and each child run's step by its run id."""
 
     head: bytes
     actions: list[Action]
@@ -141,18 +143,14 @@ class _OwnActions(NamedTuple):
 
 
 class ActionCache:
-    """The actions of recently read child runs, so that a repeated view of their parent reads only
-    the logs that have changed.
-    """
+    """A cache of child runs' actions, so that viewing a parent again reads only changed logs."""
 
     def __init__(self) -> None:
         self._runs: OrderedDict[str, tuple[_OwnActions, int]] = OrderedDict()
         self._size_bytes = 0
 
     def get(self, run_id: str, head: bytes) -> _OwnActions | None:
-        """Return the actions of a run, or None unless they were read from the log that ends with
-        `head`.
-        """
+        """Return a run's cached actions if its log still ends with `head`, otherwise None."""
         found = self._runs.get(run_id)
         return found[0] if found is not None and found[0].head == head else None
 
@@ -165,8 +163,9 @@ class ActionCache:
 
 
 class CallReader:
-    """Reads the call records of one run. Its methods raise LogCorrupted if a record or blob is
-    missing, and StoreError.
+    """A reader of one run's call records.
+
+    Its methods raise LogCorrupted if a record or blob is missing, and may raise StoreError.
     """
 
     def __init__(self, store: RunStore, cipher: Cipher, run_id: str) -> None:
@@ -179,9 +178,7 @@ class CallReader:
         return build_trace(await self.records(positions))
 
     async def actions(self, state: RunState, cache: ActionCache | None = None) -> list[Action]:
-        """Return the effects and blocked calls of the run and its descendants, in the order in
-        which they started.
-        """
+        """Return the effects and blocked calls of the run and its descendants, by start time."""
         actions = await self._with_descendants(await self._own_actions(state), cache)
         return sorted(actions, key=lambda action: action.started_at)
 

@@ -1,4 +1,4 @@
-"""Many runs with limited concurrency, for `map`, batches and the command line."""
+"""Execution of many runs with limited concurrency, for `map`, batches and the command line."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _DEFAULT_CONCURRENCY = 1_000
 _MAX_WAITING = 1_000  # runs that wait for a human and are held back until the others have ended
 # The longest time for which the consumer blocks, so that progress is reported and Ctrl-C works.
 _POLL_S = 0.2
-_RECHECK_S = 0.5  # between two checks of the waiting runs
+_RECHECK_S = 0.5  # the interval between checks of the waiting runs
 
 
 class RunWait(NamedTuple):
@@ -54,12 +54,11 @@ OnWaiting = Callable[[RunWait], None]
 
 
 class RunWindow:
-    """Follows runs until each has finished or waits for a human. Iterate once, with `results` or
-    `blocking_results`.
+    """A bounded set of runs, each followed until it finishes or waits for a human.
 
-    A run that waits for a human stays followed, so a decision continues it, but it does not count
-    towards `max_concurrency`. It is returned as a waiting result when nothing else is running, or
-    when a thousand runs wait.
+    Iterate over it once, with `results` or `blocking_results`. A run that waits for a human stays
+    followed, so a decision continues it, but it does not count towards `max_concurrency`. It is
+    returned as a waiting result when nothing else is running, or when a thousand runs are waiting.
 
     Args:
         follow: Runs a task, or resumes a run by its id; see `ManagerConnection.run`.
@@ -104,7 +103,7 @@ class RunWindow:
 
     @property
     def running(self) -> int:
-        """The number of other runs that have not been returned."""
+        """The number of unreturned runs that are not waiting for a human."""
         return self._unreturned - self.waiting
 
     # --- the consumer ---
@@ -112,9 +111,7 @@ class RunWindow:
     async def results(
         self, items: Iterable[Task | str] | AsyncIterable[Task | str]
     ) -> AsyncGenerator[RunResult, None]:
-        """Follow the runs on the running event loop, and yield their results in the order in which
-        they end.
-        """
+        """Follow the runs on the current event loop, and yield each result as its run ends."""
         may_start = asyncio.Event()
         starter = asyncio.create_task(self._start_all(items, may_start))
         starter.add_done_callback(lambda _: self._put(None))
@@ -136,8 +133,9 @@ class RunWindow:
     def blocking_results(
         self, items: Iterable[Task | str], loop: EventLoopThread
     ) -> Generator[RunResult, None, None]:
-        """Like `results`, but follow the runs on `loop`. The items are taken in the calling thread,
-        where they may block.
+        """Yield results like `results`, but follow the runs on `loop`.
+
+        `items` is iterated in the calling thread, so it may block.
         """
         source, is_exhausted = iter(items), False
         try:
@@ -253,8 +251,9 @@ class RunWindow:
             self._check = asyncio.create_task(self._return_undecided())
 
     async def _return_undecided(self) -> None:
-        """Stop following the runs that still wait. While decided runs continue, the others are held
-        back up to the limit.
+        """Stop following the runs that are still waiting for a decision.
+
+        While decided runs are continuing, the others are kept until the limit is reached.
         """
         waiting = [(task, _run_id(self._tasks[task]), stop) for task, stop in self._waiting.items()]
         run_ids = [run_id for _, run_id, _ in waiting]
@@ -277,8 +276,9 @@ class RunWindow:
 
 
 def refused(item: Task | str, error: AgentRaftError) -> RunResult:
-    """Return the result of a run in a window that could not start or resume: waiting if the store
-    is unavailable, otherwise failed.
+    """Return the result for a run that could not start or resume.
+
+    Its status is "waiting" if the store is unavailable, and "failed" otherwise.
     """
     result = error_result(_run_id(item), error, 0, time.perf_counter())
     return (

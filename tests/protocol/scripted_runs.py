@@ -1,5 +1,6 @@
-"""Short runs of the machine, scripted by hand: no host, no faults. Each leaves a log and a trace of
-all that went in and out.
+"""Short hand-scripted runs of the state machine, without a host or faults.
+
+Each run produces a log and a trace of all events and commands.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Cost, FailureCause, VerificationResult
 
 RUN = "run-1"
-_USUAL = Policies(verifier="v1")
+_DEFAULT_POLICIES = Policies(verifier="v1")
 
 
 def _path(name: str) -> bytes:
@@ -50,9 +51,9 @@ def _path(name: str) -> bytes:
 
 
 class ScriptedRun:
-    """One owner's epoch after the other over one log; `trace` has a line for everything."""
+    """A run that is driven by hand. `trace` has a line for each event, record and command."""
 
-    def __init__(self, policies: Policies = _USUAL, **steps: StepSpec | None) -> None:
+    def __init__(self, policies: Policies = _DEFAULT_POLICIES, **steps: StepSpec | None) -> None:
         block = tuple(
             spec or StepSpec(name, (k - 1,) if k else (), goal=f"do {name}")
             for k, (name, spec) in enumerate(steps.items())
@@ -71,7 +72,7 @@ class ScriptedRun:
         self.claim()
 
     def claim(self) -> None:
-        """A new owner takes over from the log alone."""
+        """Claim the run for a new owner, which restores it from the log."""
         self.epoch += 1
         self._write(
             encode_record(OwnerClaimed(self.epoch, f"owner-{self.epoch}", self.now)),
@@ -84,10 +85,10 @@ class ScriptedRun:
         self._take()
 
     def reopen(self) -> None:
-        """A person wants the run to be tried again, and a new owner does so."""
+        """Retry the failed run under a new owner."""
         self.epoch += 1
         record = RunReopened(
-            self.epoch, "retry", self.now, fold(RUN, self.log).to_begin_anew(), by="ann"
+            self.epoch, "retry", self.now, fold(RUN, self.log).steps_to_restart(), by="ann"
         )
         self._write(encode_record(record), _short(record))
         self.claim()
@@ -99,7 +100,7 @@ class ScriptedRun:
         self._take()
         return self
 
-    # --- answers to the oldest open command of a kind ---
+    # --- replies to the oldest open command of each kind ---
 
     def returns(self, output: str, tokens: int = 0) -> ScriptedRun:
         return self.feed(StepReturned(self._next(RunStep).call, output.encode(), Cost(tokens)))
@@ -126,7 +127,7 @@ class ScriptedRun:
         question: Question | None = None,
         tokens: int = 0,
     ) -> ScriptedRun:
-        """The step that runs calls something; with `effect`, something that must happen once."""
+        """Report a call of the running step, or the given stage of an `effect`."""
         running = next(command for command in self.open if isinstance(command, RunStep))
         data = None if output is None else output.encode()
         kind: CallKind = "question" if question else "effect" if effect else "call"
@@ -175,7 +176,7 @@ class ScriptedRun:
     def commits(self, output: str) -> ScriptedRun:
         return self.returns(output).passes()
 
-    def says(
+    def receives_command(
         self, kind: str, step: int = -1, output: str = "", lineage: int = 0, name: str = "c1"
     ) -> ScriptedRun:
         data = digest(output.encode()) if output else b""
@@ -203,7 +204,7 @@ class ScriptedRun:
 
 
 def _short(value: object) -> str:
-    """Type and fields of a value, digests cut to 4 bytes, without what says nothing."""
+    """Format a value's type and non-empty fields, with digests truncated to 4 bytes."""
     skipped = {
         "plan",
         "fingerprint",
@@ -235,7 +236,7 @@ def _short(value: object) -> str:
     return " ".join([type(value).__name__, *parts])
 
 
-def retries_with_a_hint() -> ScriptedRun:
+def retry_with_hint() -> ScriptedRun:
     return (
         ScriptedRun(first=None, second=None)
         .commits("one")
@@ -246,61 +247,65 @@ def retries_with_a_hint() -> ScriptedRun:
     )
 
 
-def goes_back_by_blame() -> ScriptedRun:
+def rollback_after_blame() -> ScriptedRun:
     policies = Policies(verifier="v1", max_rollback_depth=2)
     run = ScriptedRun(policies, first=None, second=None, third=None).commits("one").commits("two")
-    run.returns("three?").rejects(blame="second").passes()  # the suspect stands
-    # The suspect falls, with its dependents.
+    run.returns("three?").rejects(blame="second").passes()  # The blamed step is cleared.
+    # The blamed step is rolled back with its dependents.
     run.returns("three??").rejects(blame="first").rejects(verifier="v2")
     return run.commits("one again").commits("two again").commits("three")
 
 
-def waits_for_people() -> ScriptedRun:
+def approval_wait() -> ScriptedRun:
     gate = StepSpec("gate", (), approve_before=True)
     publish = StepSpec("publish", (0,), needs_approval=True)
-    run = ScriptedRun(gate=gate, publish=publish).says("approve", 0, name="c1").commits("one")
-    run.returns("two").passes().says("approve", 1, "another", name="c2").says(
-        "deny", 1, "two", name="c3"
+    run = (
+        ScriptedRun(gate=gate, publish=publish)
+        .receives_command("approve", 0, name="c1")
+        .commits("one")
     )
+    run.returns("two").passes().receives_command(
+        "approve", 1, "another", name="c2"
+    ).receives_command("deny", 1, "two", name="c3")
     run.returns("two better").passes().claim()
-    return run.says("approve", 1, "two better", name="c4")
+    return run.receives_command("approve", 1, "two better", name="c4")
 
 
-def keeps_to_its_budget() -> ScriptedRun:
+def budget_exhaustion() -> ScriptedRun:
     budget = BudgetSpec(attempts=4, tokens=100, reserve=(10, 0.0, 0.0))
     run = ScriptedRun(Policies(verifier="v1", budget=budget), first=None, second=None)
     run.loses_worker().returns("one", tokens=7).passes().claim()
     return run.returns("two?", tokens=9).rejects()
 
 
-def waits_for_the_breaker() -> ScriptedRun:
+def breaker_wait() -> ScriptedRun:
     run = ScriptedRun(Policies(verifier="v1", breaker=True), only=None)
     return run.denies_permit(30.0).feed(Tick(), 30.0).grants().commits("one")
 
 
-def waits_for_a_verifier() -> ScriptedRun:
+def verifier_wait() -> ScriptedRun:
     run = ScriptedRun(Policies(verifier="v1", max_verifier_faults=1), only=None)
     run.returns("one").answers(VerificationResult.fault("down", verifier="v1")).claim()
     return run.passes()
 
 
-def votes() -> ScriptedRun:
+def vote() -> ScriptedRun:
     run = ScriptedRun(only=StepSpec("only", (), vote_margin=2, max_samples=6))
     return run.returns("a").returns("b").raises("malformed").returns("a").returns("a").passes()
 
 
-def books_what_comes_late() -> ScriptedRun:
+def late_reply_cost() -> ScriptedRun:
     run = ScriptedRun(slow=StepSpec("slow", (), timeout_s=4.0), last=None)
     late = run._next(RunStep).call
     run.feed(Tick(), 4.0).feed(StepReturned(late, b"too late", Cost(tokens=5)))
     return run.commits("one").commits("two")
 
 
-def is_cancelled() -> ScriptedRun:
-    return ScriptedRun(first=None, second=None).commits("one").says("cancel")
+def cancellation() -> ScriptedRun:
+    return ScriptedRun(first=None, second=None).commits("one").receives_command("cancel")
 
 
-def drains() -> ScriptedRun:
+def drain_and_resume() -> ScriptedRun:
     run = ScriptedRun(only=None)
     run.machine.drain(run.now)
     run._take()
@@ -308,12 +313,12 @@ def drains() -> ScriptedRun:
     return run.commits("one")
 
 
-def insists() -> ScriptedRun:
+def repeated_output() -> ScriptedRun:
     run = ScriptedRun(date=None).returns("2 May").rejects()
-    return run.returns("2 May").answers(None).says("approve", 0, "2 May")
+    return run.returns("2 May").answers(None).receives_command("approve", 0, "2 May")
 
 
-def is_tried_again() -> ScriptedRun:
+def manual_retry() -> ScriptedRun:
     run = ScriptedRun(pay=None, book=None).commits("paid")
     for _ in range(3):
         run.raises("unknown account")
@@ -321,9 +326,10 @@ def is_tried_again() -> ScriptedRun:
     return run.raises("busy").commits("booked")
 
 
-def calls_inside() -> ScriptedRun:
-    """A crash between two calls, an effect whose end is lost, and two errors, of which the second
-    rewinds the journal.
+def journal_replay() -> ScriptedRun:
+    """Script a crash between two calls, a lost effect result, and a repeated error.
+
+    The second error rewinds the journal.
     """
     budget = BudgetSpec(attempts=20, tokens=200, reserve=(50, 0.0, 0.0))
     run = ScriptedRun(Policies(verifier="v1", budget=budget), agent=None)
@@ -336,8 +342,8 @@ def calls_inside() -> ScriptedRun:
     return run.raises("unknown sum").calls("sum", "5", tokens=5).commits("done")
 
 
-def asks_people() -> ScriptedRun:
-    """One question is answered, the other one has its default; a person answers too late."""
+def questions() -> ScriptedRun:
+    """Script one answered question, one that gets its default, and one late answer."""
     run = ScriptedRun(agent=None)
     run.calls("pay?", question=Question("Pay?", ("yes", "no"))).calls(
         "when?", question=Question("When?", (), "now", 200.0)
@@ -355,19 +361,19 @@ def asks_people() -> ScriptedRun:
 SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
     one.__name__: one
     for one in (
-        retries_with_a_hint,
-        goes_back_by_blame,
-        waits_for_people,
-        keeps_to_its_budget,
-        waits_for_the_breaker,
-        waits_for_a_verifier,
-        votes,
-        books_what_comes_late,
-        is_cancelled,
-        drains,
-        insists,
-        is_tried_again,
-        calls_inside,
-        asks_people,
+        retry_with_hint,
+        rollback_after_blame,
+        approval_wait,
+        budget_exhaustion,
+        breaker_wait,
+        verifier_wait,
+        vote,
+        late_reply_cost,
+        cancellation,
+        drain_and_resume,
+        repeated_output,
+        manual_retry,
+        journal_replay,
+        questions,
     )
 }

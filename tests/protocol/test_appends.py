@@ -1,6 +1,4 @@
-"""What a machine wants appended at once is bounded, however much came in while the append before it
-was under way.
-"""
+"""Tests that the size of an append is bounded, however many events arrive before it is taken."""
 
 from __future__ import annotations
 
@@ -23,7 +21,7 @@ from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray.taxonomy import VerificationResult
 from tests.protocol.scripted_runs import RUN, ScriptedRun
 
-BYTES_MAX = 10_000
+MAX_BYTES = 10_000
 
 
 def taken(driven: RunMachine) -> Iterator[Ready]:
@@ -34,9 +32,7 @@ def taken(driven: RunMachine) -> Iterator[Ready]:
 def wide(
     size: int, width: int = 20, policies: Policies | None = None
 ) -> tuple[ScriptedRun, list[bytes]]:
-    """A run of steps that need nothing, all of which returned and were judged good during one
-    append.
-    """
+    """Return a run whose independent steps have all returned and passed within one append."""
     run = ScriptedRun(
         policies or Policies(verifier="v1", max_inline_bytes=1_000),
         **{f"s{k}": StepSpec(f"s{k}", ()) for k in range(width)},
@@ -53,24 +49,24 @@ def wide(
     return run, outputs
 
 
-@pytest.mark.parametrize("size", [900, 3_000, 50_000])  # in the records, and beside them
-def test_outputs_that_pile_up_are_appended_part_by_part(
+@pytest.mark.parametrize("size", [900, 3_000, 50_000])  # outputs stored inline and as blobs
+def test_large_pending_outputs_are_split_across_appends(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machine, "_APPEND_BYTES_MAX", BYTES_MAX)
+    monkeypatch.setattr(machine, "_MAX_APPEND_BYTES", MAX_BYTES)
     run, outputs = wide(size)
     log, beside = run.log, set()
     for ready in taken(run.machine):
         assert (
             sum(map(len, ready.records)) + sum(len(data) for _, data in ready.blobs)
-            < BYTES_MAX + size + 1_000
+            < MAX_BYTES + size + 1_000
         )
         assert (ready.index, ready.head) == (len(log), fold(RUN, log).head)
         log += ready.records
         beside |= {name for name, _ in ready.blobs}
         for commit in [record for record in ready.decided if isinstance(record, StepCommitted)]:
             assert commit.output.data is not None or commit.output.digest in beside
-        state = fold(RUN, log)  # a run whose owner dies between two parts continues from here
+        state = fold(RUN, log)  # A new owner can continue from the end of any append.
         assert (state.head, ready.outcome) == (
             ready.new_head,
             "succeeded" if state.finished else "",
@@ -82,6 +78,6 @@ def test_outputs_that_pile_up_are_appended_part_by_part(
     )
 
 
-def test_small_outputs_that_pile_up_are_one_append() -> None:
+def test_small_pending_outputs_share_one_append() -> None:
     run, _ = wide(10)
     assert len(list(taken(run.machine))) == 1

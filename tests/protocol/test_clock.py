@@ -1,4 +1,4 @@
-"""A run whose owner's clock is set back: what it waits for is not further away than before."""
+"""Tests that a run's waits do not get longer when its owner's clock moves backwards."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def backs_off() -> ScriptedRun:
     return ScriptedRun(Policies(verifier="v1", base_delay_s=8.0), only=None).raises("boom")
 
 
-def is_with_a_worker() -> ScriptedRun:
+def runs_on_a_worker() -> ScriptedRun:
     return ScriptedRun(only=StepSpec("only", (), timeout_s=30.0))
 
 
@@ -33,9 +33,9 @@ def waits_for_a_verifier() -> ScriptedRun:
 
 
 @pytest.mark.parametrize(
-    "make", [backs_off, is_with_a_worker, waits_for_the_breaker, waits_for_a_verifier]
+    "make", [backs_off, runs_on_a_worker, waits_for_the_breaker, waits_for_a_verifier]
 )
-def test_a_clock_that_is_set_back_makes_no_wait_longer(make: Callable[[], ScriptedRun]) -> None:
+def test_backward_clock_jump_does_not_extend_waits(make: Callable[[], ScriptedRun]) -> None:
     run = make()
     assert run.machine.wake_at is not None
     left_s = run.machine.wake_at - run.now
@@ -43,4 +43,4 @@ def test_a_clock_that_is_set_back_makes_no_wait_longer(make: Callable[[], Script
     assert run.machine.wake_at == pytest.approx(run.now + left_s)
     before = len(run.trace)
     run.feed_tick(left_s + 0.1)
-    assert len(run.trace) > before + 1, "it goes on"
+    assert len(run.trace) > before + 1, "the run continues"

@@ -1,6 +1,4 @@
-"""What a run may use, and what of it is known: every cost is booked once, wherever it was made, and
-budgets see all of it.
-"""
+"""Tests that every cost is recorded once and counts against the run's budget."""
 
 from __future__ import annotations
 
@@ -29,16 +27,16 @@ def policies(**budget: object) -> Policies:
     )  # type: ignore[arg-type]
 
 
-def ended_by(run: ScriptedRun) -> str:
+def exhausted_resource(run: ScriptedRun) -> str:
     finished = run.machine.state.finished
     return finished.error.fields["resource"] if finished and finished.error else ""  # type: ignore[return-value]
 
 
-def test_an_unknown_price_ends_a_money_budget() -> None:
+def test_unknown_price_exhausts_dollar_budget() -> None:
     run = ScriptedRun(policies(usd=1.0), first=None, second=None)
     call = run._next(type(run.open[0])).call  # type: ignore[union-attr]
     run.feed(StepReturned(call, b"one", Cost(5, None))).passes()
-    assert ended_by(run) == "usd"
+    assert exhausted_resource(run) == "usd"
     finished = run.machine.state.finished
     assert finished is not None
     assert finished.error is not None
@@ -46,12 +44,12 @@ def test_an_unknown_price_ends_a_money_budget() -> None:
         assert advice in finished.error.message
 
 
-def test_an_unknown_price_costs_what_was_reserved_for_it() -> None:
+def test_unknown_price_is_charged_as_the_reservation() -> None:
     run = ScriptedRun(policies(usd=1.0, reserve=(0, 0.4, 0.0)), first=None, second=None, third=None)
     for _ in range(2):
         call = run._next(type(run.open[0])).call  # type: ignore[union-attr]
         run.feed(StepReturned(call, b"one", Cost(5, None))).passes()
-    assert ended_by(run) == "usd"
+    assert exhausted_resource(run) == "usd"
     assert run.machine.state.committed == 2
     assert run.machine.state.cost.usd is None
 
@@ -60,7 +58,7 @@ UNPRICED = Cost(10, None)
 
 
 def unpriced(**steps: StepSpec | None) -> ScriptedRun:
-    """A run under $10, with $1 reserved for each attempt."""
+    """Return a run with a budget of $10 that reserves $1 for each attempt."""
     return ScriptedRun(policies(usd=10.0, reserve=(0, 1.0, 0.0)), **steps)
 
 
@@ -69,7 +67,7 @@ def returns_unpriced(run: ScriptedRun) -> ScriptedRun:
 
 
 def assert_charged(run: ScriptedRun, usd: float) -> None:
-    """`usd` without what is reserved for the attempt that is under way."""
+    """Assert that `usd` is charged, in addition to the open attempt's reservation."""
     state = run.machine.state
     assert state.finished is None
     assert state.cost.usd is None
@@ -77,14 +75,14 @@ def assert_charged(run: ScriptedRun, usd: float) -> None:
     assert fold(RUN, run.log) == state
 
 
-def test_an_unknown_price_is_charged_once_when_a_person_approves_the_output() -> None:
+def test_unknown_price_is_charged_once_after_approval() -> None:
     run = returns_unpriced(
         unpriced(first=StepSpec("first", (), needs_approval=True), second=None)
     ).passes()
-    assert_charged(run.says("approve", 0, "one"), 1.0)
+    assert_charged(run.receives_command("approve", 0, "one"), 1.0)
 
 
-def test_an_unknown_price_is_charged_once_when_the_verifier_fails_in_between() -> None:
+def test_unknown_price_is_charged_once_after_verifier_fault() -> None:
     run = returns_unpriced(unpriced(first=None, second=None)).answers(
         VerificationResult.fault("down", verifier="v1")
     )
@@ -94,9 +92,7 @@ def test_an_unknown_price_is_charged_once_when_the_verifier_fails_in_between() -
     assert_charged(run.passes(), 1.0)
 
 
-def test_a_verdict_of_unknown_price_about_an_output_of_known_price_is_charged_what_is_reserved_for_one() -> (
-    None
-):
+def test_unpriced_verdict_is_charged_one_reservation() -> None:
     run = unpriced(first=None, second=None)
     run.feed(StepReturned(run._next(RunStep).call, b"one", Cost(10, 0.5))).answers(
         VerificationResult.fault("down", verifier="v1")
@@ -105,7 +101,7 @@ def test_a_verdict_of_unknown_price_about_an_output_of_known_price_is_charged_wh
     assert_charged(run, 1.5)
 
 
-def test_an_unknown_price_of_an_attempt_that_took_too_long_is_what_was_reserved_for_it() -> None:
+def test_unpriced_timeout_is_charged_its_reservation() -> None:
     run = unpriced(only=None)
     run.feed(
         StepRaised(run._next(RunStep).call, FailureCause.TIMED_OUT, "it did not return", UNPRICED)
@@ -113,31 +109,31 @@ def test_an_unknown_price_of_an_attempt_that_took_too_long_is_what_was_reserved_
     assert_charged(run, 1.0)
 
 
-def test_samples_of_unknown_price_are_charged_what_was_reserved_for_each() -> None:
+def test_unpriced_samples_are_each_charged_a_reservation() -> None:
     run = unpriced(vote=StepSpec("vote", (), vote_margin=3, max_samples=9), last=None)
     for _ in range(3):
         returns_unpriced(run)
     assert_charged(run.passes(), 3.0)
 
 
-def test_a_money_budget_needs_a_reserve_whose_price_is_known() -> None:
-    with pytest.raises(InvalidConfig, match="price is known"):
+def test_dollar_budget_rejects_reserve_with_unknown_price() -> None:
+    with pytest.raises(InvalidConfig, match="must have a known price"):
         Budget(usd=1.0, reserve=Cost(10, None))
 
 
-def test_what_an_attempt_used_is_booked_when_another_step_fails_the_run() -> None:
+def test_open_attempt_is_charged_when_another_step_fails() -> None:
     steps = {"left": StepSpec("left", ()), "right": StepSpec("right", (), max_retries=0)}
     run = ScriptedRun(Policies(verifier="v1"), **steps)
-    run.returns("left", tokens=1_000)  # now with the verifier
+    run.returns("left", tokens=1_000)  # The output is now being verified.
     run.raises("boom")
     assert run.machine.state.finished is not None
     assert run.machine.state.cost.tokens == 1_000
 
 
-def test_what_an_attempt_used_is_booked_when_a_rollback_closes_it() -> None:
+def test_attempt_closed_by_rollback_is_charged() -> None:
     steps = {"root": StepSpec("root", ()), "a": StepSpec("a", (0,)), "b": StepSpec("b", (0,))}
     run = ScriptedRun(policies(tokens=10_000), **steps).commits("root")
-    run.returns("a?").rejects(blame="root")  # root is judged again
+    run.returns("a?").rejects(blame="root")  # The root step is verified again.
     run.returns("b", tokens=700)  # b's output goes to the verifier
     recheck = next(one for one in run.open if isinstance(one, Verify) and one.position >= 0)
     run.open.remove(recheck)
@@ -150,27 +146,27 @@ def test_what_an_attempt_used_is_booked_when_a_rollback_closes_it() -> None:
     assert run.machine.state.cost.tokens == 700
 
 
-def test_a_late_reply_counts_against_the_budget_of_the_next_owner_too() -> None:
+def test_late_reply_counts_against_budget_after_owner_change() -> None:
     run = ScriptedRun(policies(tokens=100), only=None)
     call = run.open[0].call  # type: ignore[union-attr]
     run.loses_worker().feed(StepReturned(call, b"late", Cost(150)))
     run.claim()
-    assert ended_by(run) == "tokens"
+    assert exhausted_resource(run) == "tokens"
 
 
-def test_an_unknown_price_that_comes_late_costs_what_is_reserved_for_one() -> None:
+def test_unpriced_late_reply_is_charged_one_reservation() -> None:
     run = ScriptedRun(policies(usd=1.0, reserve=(0, 0.4, 0.0)), only=None)
     call = run.open[0].call  # type: ignore[union-attr]
     run.loses_worker().feed(StepReturned(call, b"late", Cost(5, None, 0.0, 0.1)))
     state = run.machine.state
     assert (state.cost.usd, state.cost.usd_at_least) == (None, 0.1)
-    assert state.charged.usd == pytest.approx(1.2)  # two attempts under way, and the late reply
+    assert state.charged.usd == pytest.approx(1.2)  # two open attempts and the late reply
     run.returns("one").passes()
     assert run.machine.state.finished is not None
     assert not run.machine.state.finished.error
 
 
-def test_what_is_reserved_for_a_lost_worker_stays_charged() -> None:
+def test_reservation_of_lost_worker_stays_charged() -> None:
     run = ScriptedRun(policies(tokens=1_000, reserve=(10, 0.0, 0.0)), only=None)
     for _ in range(4):
         run.loses_worker()
@@ -181,7 +177,7 @@ def test_what_is_reserved_for_a_lost_worker_stays_charged() -> None:
     assert state.charged.tokens == 43
 
 
-def test_what_is_reserved_for_a_sample_that_took_too_long_stays_charged() -> None:
+def test_reservation_of_timed_out_sample_stays_charged() -> None:
     vote = StepSpec("vote", (), vote_margin=2, max_samples=6)
     run = ScriptedRun(policies(tokens=1_000, reserve=(10, 0.0, 0.0)), vote=vote, last=None)
     late = run._next(RunStep).call
@@ -201,7 +197,7 @@ def test_what_is_reserved_for_a_sample_that_took_too_long_stays_charged() -> Non
 @pytest.mark.parametrize(
     "cause", [FailureCause.RAISED, FailureCause.TOO_LARGE, FailureCause.TIMED_OUT]
 )
-def test_the_reservations_of_samples_that_still_run_stay_charged_when_another_one_ends_the_attempt(
+def test_reservations_of_abandoned_samples_stay_charged(
     cause: FailureCause,
 ) -> None:
     run = ScriptedRun(
@@ -213,12 +209,10 @@ def test_the_reservations_of_samples_that_still_run_stay_charged_when_another_on
     assert fold(RUN, run.log).charged.tokens == 2 * 10 + 4 + 10 * (cause is FailureCause.TIMED_OUT)
 
 
-def test_a_verdict_that_the_budget_does_not_allow_ends_the_run_and_without_such_a_budget_it_is_a_fault() -> (
-    None
-):
+def test_unaffordable_verdict_fails_run_only_with_that_budget() -> None:
     short = VerificationResult.fault("dear", verifier="v1", cost=Cost(20), short_of="tokens")
     run = ScriptedRun(policies(tokens=100), only=None).returns("one", tokens=50).answers(short)
-    assert ended_by(run) == "tokens"
+    assert exhausted_resource(run) == "tokens"
     assert run.machine.state.cost.tokens == 70
     for limits in (policies(attempts=5), Policies(verifier="v1")):
         run = ScriptedRun(limits, only=None).returns("one").answers(short)
@@ -227,7 +221,7 @@ def test_a_verdict_that_the_budget_does_not_allow_ends_the_run_and_without_such_
         assert run.machine.state.finished is not None
 
 
-def test_a_verdict_may_cost_what_the_budget_leaves_and_what_was_reserved_for_its_attempt() -> None:
+def test_verdict_allowance_is_remaining_budget_plus_reservation() -> None:
     run = ScriptedRun(
         policies(tokens=100, usd=1.0, reserve=(30, 0.25, 0.0)), first=None, second=None
     )
@@ -241,10 +235,10 @@ def test_a_verdict_may_cost_what_the_budget_leaves_and_what_was_reserved_for_its
     assert next(one for one in free.open if isinstance(one, Verify)).allowance is None
 
 
-def test_a_verifier_that_fails_after_every_resume_spends_no_more_than_the_budget() -> None:
+def test_failing_verifier_stays_within_budget_across_resumes() -> None:
     run = ScriptedRun(policies(tokens=500), only=None).returns("one")
     asked = 0
-    while not ended_by(run):
+    while not exhausted_resource(run):
         asked += 1
         assert asked < 20
         if not any(isinstance(one, Verify) for one in run.open):
@@ -255,7 +249,7 @@ def test_a_verifier_that_fails_after_every_resume_spends_no_more_than_the_budget
     assert run.machine.state.cost.tokens == 500
 
 
-def test_rollbacks_stay_within_their_limit_when_two_steps_accuse_at_once() -> None:
+def test_rollback_limit_holds_when_two_steps_blame_concurrently() -> None:
     steps = {
         "a": StepSpec("a", ()),
         "b": StepSpec("b", ()),
@@ -268,12 +262,12 @@ def test_rollbacks_stay_within_their_limit_when_two_steps_accuse_at_once() -> No
     assert len(run.machine.state.accusations) == 1
 
 
-def test_samples_of_one_attempt_lose_their_workers_each_for_itself() -> None:
+def test_worker_losses_are_counted_per_sample() -> None:
     run = ScriptedRun(only=StepSpec("only", (), vote_margin=5, max_samples=9))
     calls = [one.call for one in run.open]  # type: ignore[union-attr]
     for call in calls:
         run.feed(WorkerLost(call))
-    assert run.machine.state.history(0).made == 0
+    assert run.machine.state.history(0).attempts_ended == 0
 
 
 def forged(source: ScriptedRun, record_type: type, changes: dict[str, object]) -> bytes:
@@ -296,7 +290,7 @@ def forged(source: ScriptedRun, record_type: type, changes: dict[str, object]) -
         {"parents": (9,)},
     ],
 )
-def test_a_rollback_needs_a_verdict_about_exactly_the_suspect(changes: dict[str, object]) -> None:
+def test_fold_rejects_rollback_with_mismatched_verdict(changes: dict[str, object]) -> None:
     run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
     run.commits("one").returns("two?").rejects(blame="first").rejects(verifier="v2")
     place = next(
@@ -308,7 +302,7 @@ def test_a_rollback_needs_a_verdict_about_exactly_the_suspect(changes: dict[str,
 
 
 @pytest.mark.parametrize("changes", [{"run": "another"}, {"kind": "reject"}, {"output": b"x" * 32}])
-def test_a_suspect_is_cleared_only_by_a_verdict_about_it(changes: dict[str, object]) -> None:
+def test_fold_rejects_cleared_blame_with_mismatched_verdict(changes: dict[str, object]) -> None:
     run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
     run.commits("one").returns("two?").rejects(blame="first").passes()
     place = next(
@@ -318,10 +312,10 @@ def test_a_suspect_is_cleared_only_by_a_verdict_about_it(changes: dict[str, obje
         fold(RUN, [*run.log[:place], forged(run, SuspectCleared, changes)])
 
 
-def test_a_step_that_nobody_let_run_cannot_be_committed() -> None:
+def test_fold_rejects_commit_without_approval_to_run() -> None:
     run = (
         ScriptedRun(gate=StepSpec("gate", (), approve_before=True))
-        .says("approve", 0)
+        .receives_command("approve", 0)
         .commits("one")
     )
     without = [stored for stored in run.log if not isinstance(decode_record(stored), CommandTaken)]

@@ -1,4 +1,4 @@
-"""What a fork takes over from its origin's log, and may resume."""
+"""Tests that a fork can resume the state that it copied from the original run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FORK = "fork-1"
 
 
 def forked(origin: ScriptedRun) -> list[bytes]:
-    """The log of a fork that has copied all that the origin's has, and was claimed."""
+    """Return the log of a claimed fork that has copied all records of `origin`."""
     admitted = decode_record(origin.log[0])
     assert isinstance(admitted, RunAdmitted)
     first = msgspec.structs.replace(admitted, run=FORK, forked_from=(RUN, len(origin.log)))
@@ -28,7 +28,7 @@ def forked(origin: ScriptedRun) -> list[bytes]:
     ]
 
 
-def test_an_output_that_waited_for_approval_in_the_origin_can_be_approved_in_the_fork() -> None:
+def test_fork_can_approve_inherited_pending_output() -> None:
     log = forked(ScriptedRun(only=StepSpec("only", (), needs_approval=True)).commits("one"))
     machine = RunMachine(fold(FORK, log))
     machine.start(200.0)

@@ -1,6 +1,4 @@
-"""Laws of the protocol core that need no host: golden traces and logs, folding, tampering,
-determinism, pickling.
-"""
+"""Tests of the protocol without a host: golden files, folding, tampering and determinism."""
 
 from __future__ import annotations
 
@@ -47,15 +45,15 @@ scripted = pytest.mark.parametrize("make", SCRIPTED.values(), ids=SCRIPTED)
 
 
 def golden(folder: str, name: str, text: str) -> str:
-    """The kept text of `name`; rewritten first if the environment says so."""
+    """Return the content of a golden file, rewriting it first if `REWRITE` is set."""
     file = GOLDEN / folder / f"{name}.txt"
     if os.environ.get(REWRITE):
         file.write_text(text)
-    assert file.is_file(), f"{file.name} is missing; make it with {REWRITE}=1"
+    assert file.is_file(), f"{file.name} is missing; create it with {REWRITE}=1"
     return file.read_text()
 
 
-def kept_logs() -> dict[str, list[bytes]]:
+def golden_logs() -> dict[str, list[bytes]]:
     return {
         file.stem: [bytes.fromhex(line) for line in file.read_text().split()]
         for file in sorted((GOLDEN / "logs").glob("*.txt"))
@@ -75,14 +73,14 @@ LOGS = simulated_logs()
 
 
 @scripted
-def test_what_a_scripted_run_does_is_what_it_always_did(make: Callable[[], ScriptedRun]) -> None:
-    """After a change that is meant: AGENTRAFT_REWRITE_GOLDEN=1, then read the difference."""
+def test_scripted_run_matches_golden_trace(make: Callable[[], ScriptedRun]) -> None:
+    """After an intended change, set AGENTRAFT_REWRITE_GOLDEN=1 and review the diff."""
     trace = "\n".join(make().trace) + "\n"
     assert trace == golden("traces", make.__name__, trace)
 
 
 @scripted
-def test_every_scripted_run_ends_with_its_live_state_equal_to_the_fold(
+def test_live_state_equals_state_folded_from_log(
     make: Callable[[], ScriptedRun],
 ) -> None:
     run = make()
@@ -91,14 +89,14 @@ def test_every_scripted_run_ends_with_its_live_state_equal_to_the_fold(
     assert state.finished is not None
 
 
-def test_the_golden_logs_have_every_record_type_and_always_restore() -> None:
+def test_golden_logs_restore_and_cover_all_record_types() -> None:
     if os.environ.get(REWRITE):
         for name, make in SCRIPTED.items():
             file = GOLDEN / "logs" / f"{name}.txt"
-            # A kept log is what some release has written: it is never written anew.
+            # Golden logs represent earlier releases, so an existing one is never rewritten.
             if not file.exists():
                 file.write_text("\n".join(stored.hex() for stored in make().log) + "\n")
-    logs = kept_logs()
+    logs = golden_logs()
     assert logs.keys() >= SCRIPTED.keys()
     seen = set()
     for name, log in logs.items():
@@ -109,9 +107,9 @@ def test_the_golden_logs_have_every_record_type_and_always_restore() -> None:
     assert set(get_args(Record)) - seen == set()
 
 
-@pytest.mark.parametrize("name", sorted(kept_logs()))
-def test_a_golden_log_can_be_resumed_at_every_point(name: str) -> None:
-    log = kept_logs()[name]
+@pytest.mark.parametrize("name", sorted(golden_logs()))
+def test_golden_log_resumes_from_every_position(name: str) -> None:
+    log = golden_logs()[name]
     for length in range(2, len(log) + 1):
         machine = RunMachine(fold(RUN, log[:length]))
         machine.start(1e6)
@@ -119,36 +117,39 @@ def test_a_golden_log_can_be_resumed_at_every_point(name: str) -> None:
         assert machine.state.finished is not None or ready is not None or machine.idle
 
 
-def test_every_record_comes_back_from_its_bytes() -> None:
+def test_records_survive_encoding_round_trip() -> None:
     for _, log in LOGS:
         for stored in log:
             assert encode_record(decode_record(stored)) == stored
 
 
 @given(st.data())
-def test_a_changed_record_is_refused_or_changes_the_head(data: st.DataObject) -> None:
+def test_modified_record_is_detected(data: st.DataObject) -> None:
     run, log = data.draw(st.sampled_from(LOGS))
-    place = data.draw(st.integers(0, len(log) - 1))
-    offset = data.draw(st.integers(0, len(log[place]) - 1))
-    changed = bytearray(log[place])
+    position = data.draw(st.integers(0, len(log) - 1))
+    offset = data.draw(st.integers(0, len(log[position]) - 1))
+    changed = bytearray(log[position])
     changed[offset] ^= data.draw(st.integers(1, 255))
-    assert_noticed(run, log, [*log[:place], bytes(changed), *log[place + 1 :]])
+    assert_tampering_detected(run, log, [*log[:position], bytes(changed), *log[position + 1 :]])
 
 
 @given(st.data())
-def test_an_omitted_repeated_or_moved_record_is_refused_or_changes_the_head(
+def test_omitted_repeated_or_moved_record_is_detected(
     data: st.DataObject,
 ) -> None:
     run, log = data.draw(st.sampled_from(LOGS))
-    place, other = data.draw(st.integers(0, len(log) - 1)), data.draw(st.integers(0, len(log) - 1))
-    rest = [*log[:place], *log[place + 1 :]]
-    assert_noticed(run, log, rest)
-    assert_noticed(run, log, [*log[: place + 1], *log[place:]])
-    if log[place] != log[other]:
-        assert_noticed(run, log, [*rest[:other], log[place], *rest[other:]])
+    position, other = (
+        data.draw(st.integers(0, len(log) - 1)),
+        data.draw(st.integers(0, len(log) - 1)),
+    )
+    rest = [*log[:position], *log[position + 1 :]]
+    assert_tampering_detected(run, log, rest)
+    assert_tampering_detected(run, log, [*log[: position + 1], *log[position:]])
+    if log[position] != log[other]:
+        assert_tampering_detected(run, log, [*rest[:other], log[position], *rest[other:]])
 
 
-def assert_noticed(run: str, log: list[bytes], tampered: list[bytes]) -> None:
+def assert_tampering_detected(run: str, log: list[bytes], tampered: list[bytes]) -> None:
     if tampered == log:
         return
     try:
@@ -158,9 +159,9 @@ def assert_noticed(run: str, log: list[bytes], tampered: list[bytes]) -> None:
     assert (state.index, state.head) != (len(log), fold(run, log).head)
 
 
-def test_a_digest_known_by_heart_vouches_for_no_other_bytes() -> None:
+def test_cached_digest_does_not_validate_other_bytes() -> None:
     for run, log in LOGS:
-        for place, stored in enumerate(log):
+        for position, stored in enumerate(log):
             record = decode_record(stored)
             if not isinstance(record, StepCommitted) or record.output.data is None:
                 continue
@@ -169,27 +170,29 @@ def test_a_digest_known_by_heart_vouches_for_no_other_bytes() -> None:
                 msgspec.structs.replace(output, data=output.data + b"x"),
                 msgspec.structs.replace(output, digest=bytes(32)),
             ):
-                state = fold(run, log[:place])
+                state = fold(run, log[:position])
                 assert state.payload_of(output.data) == output
                 with pytest.raises(LogCorrupted):
                     state.apply(msgspec.structs.replace(record, output=forged), stored)
-            state = fold(run, log[:place])
+            state = fold(run, log[:position])
             state.apply(
                 msgspec.structs.replace(record, output=state.payload_of(output.data)), stored
             )
-            assert state == fold(run, log[: place + 1])
+            assert state == fold(run, log[: position + 1])
 
 
 @given(st.sampled_from(LOGS), st.data())
-def test_a_commit_with_any_other_certificate_is_refused(
+def test_fold_rejects_commit_with_altered_certificate(
     found: tuple[str, list[bytes]], data: st.DataObject
 ) -> None:
     run, log = found
-    places = [k for k, stored in enumerate(log) if isinstance(decode_record(stored), StepCommitted)]
-    if not places:
+    positions = [
+        k for k, stored in enumerate(log) if isinstance(decode_record(stored), StepCommitted)
+    ]
+    if not positions:
         return
-    place = data.draw(st.sampled_from(places))
-    record = decode_record(log[place])
+    position = data.draw(st.sampled_from(positions))
+    record = decode_record(log[position])
     assert isinstance(record, StepCommitted)
     certificate = record.certificate
     forged = msgspec.structs.replace(
@@ -211,21 +214,22 @@ def test_a_commit_with_any_other_certificate_is_refused(
             )
         ),
     )
-    if forged == certificate:  # a person has approved what a verifier rejected
+    if forged == certificate:  # A human approved an output that the verifier rejected.
         return
     with pytest.raises(LogCorrupted):
         fold(
-            run, [*log[:place], encode_record(msgspec.structs.replace(record, certificate=forged))]
+            run,
+            [*log[:position], encode_record(msgspec.structs.replace(record, certificate=forged))],
         )
 
 
-def test_a_log_of_another_run_is_refused() -> None:
+def test_fold_rejects_log_of_another_run() -> None:
     for run, log in LOGS:
         with pytest.raises(LogCorrupted):
             fold(run + "-other", log)
 
 
-def test_the_head_is_the_hash_over_the_stored_bytes() -> None:
+def test_log_head_is_hash_chain_of_stored_bytes() -> None:
     for run, log in LOGS:
         head = GENESIS
         for stored in log:
@@ -233,7 +237,7 @@ def test_the_head_is_the_hash_over_the_stored_bytes() -> None:
         assert fold(run, log).head == head
 
 
-def test_folding_a_prefix_and_then_the_rest_is_folding_the_whole() -> None:
+def test_applying_records_one_by_one_equals_fold() -> None:
     for run, log in LOGS:
         state = RunState(run)
         for stored in log:
@@ -242,7 +246,7 @@ def test_folding_a_prefix_and_then_the_rest_is_folding_the_whole() -> None:
 
 
 @scripted
-def test_the_same_events_give_the_same_bytes(make: Callable[[], ScriptedRun]) -> None:
+def test_same_events_produce_identical_logs(make: Callable[[], ScriptedRun]) -> None:
     first, second = make(), make()
     assert first.log == second.log
     assert first.trace == second.trace
@@ -279,7 +283,7 @@ def test_late_and_unknown_replies_change_nothing(make: Callable[[], ScriptedRun]
 
 
 @given(st.text(max_size=12), st.integers(-2, 3), st.integers(0, 3), st.binary(max_size=32))
-def test_a_command_of_an_unknown_kind_leaves_the_inbox_and_has_no_effect(
+def test_unknown_command_leaves_inbox_without_effect(
     kind: str, step: int, lineage: int, output: bytes
 ) -> None:
     if kind in {"approve", "deny", "cancel"}:
@@ -304,16 +308,16 @@ def test_a_command_of_an_unknown_kind_leaves_the_inbox_and_has_no_effect(
         assert machine.state.parked == parked
 
 
-def test_a_clock_that_is_behind_makes_no_back_off_longer() -> None:
+def test_slow_clock_of_new_owner_does_not_extend_backoff() -> None:
     run = ScriptedRun(Policies(verifier="v1", base_delay_s=2.0), only=None).raises("boom")
-    run.now -= 5_000.0  # the next owner's
+    run.now -= 5_000.0  # The next owner's clock is behind.
     run.claim()
     assert run.machine.wake_at is not None
     assert run.now + 1.0 <= run.machine.wake_at <= run.now + 2.0
 
 
-def test_ticks_that_come_early_change_nothing() -> None:
-    run = SCRIPTED["retries_with_a_hint"]()
+def test_early_tick_has_no_effect() -> None:
+    run = SCRIPTED["retry_with_hint"]()
     machine = RunMachine(fold(RUN, run.log[:3]))
     machine.start(200.0)
     machine.take_ready()
@@ -321,7 +325,7 @@ def test_ticks_that_come_early_change_nothing() -> None:
     assert machine.take_ready() is None
 
 
-def test_a_finished_log_starts_nothing() -> None:
+def test_finished_run_emits_no_commands_when_restored() -> None:
     for run, log in LOGS:
         machine = RunMachine(fold(run, log))
         machine.start(1e6)
@@ -336,7 +340,7 @@ def test_a_finished_log_starts_nothing() -> None:
     [Wait("rewound", "3 records are gone"), Wait("poisoned", "claimed too often")],
     ids=lambda wait: wait.kind,
 )
-def test_an_answer_does_not_resume_a_run_that_waits_for_an_operator(wait: Wait) -> None:
+def test_answer_does_not_resume_run_waiting_for_operator(wait: Wait) -> None:
     run = ScriptedRun(agent=None).calls("pay?", question=Question("Pay?"))
     run.machine = RunMachine(fold(RUN, run.log), listening=False)
     run.machine.persist(RunParked.on([wait], run.now))

@@ -1,6 +1,4 @@
-"""What a run does whose step finds a service away: how long it waits, what that costs, and what its
-log says.
-"""
+"""Tests of how long a run waits for an unavailable service, and what the wait costs."""
 
 from __future__ import annotations
 
@@ -10,11 +8,11 @@ from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.attempt import Phase
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
+    OpenBreaker,
     PermitDenied,
     PermitGranted,
     ReleasePermit,
     RunStep,
-    ShutScope,
     StepRaised,
 )
 from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
@@ -24,10 +22,10 @@ from agentraft_ray.taxonomy import Cost, FailureCause, FaultKind
 from tests.protocol.scripted_runs import RUN, ScriptedRun
 
 REFUSED = Outage(FaultKind.CONNECTION, True, "api.example:443", has_answered=True)
-BROKEN_OFF = Outage(FaultKind.SERVER_ERROR, False, "api.example:443", has_answered=True)
+AMBIGUOUS = Outage(FaultKind.SERVER_ERROR, False, "api.example:443", has_answered=True)
 
 
-def finds_away(run: ScriptedRun, outage: Outage = REFUSED, tokens: int = 0) -> ScriptedRun:
+def hit_outage(run: ScriptedRun, outage: Outage = REFUSED, tokens: int = 0) -> ScriptedRun:
     return run.feed(
         StepRaised(
             run._next(RunStep).call, FailureCause.RAISED, "no answer", Cost(tokens), outage=outage
@@ -35,12 +33,12 @@ def finds_away(run: ScriptedRun, outage: Outage = REFUSED, tokens: int = 0) -> S
     )
 
 
-def waits_out(run: ScriptedRun) -> float:
-    """Let the run come to its next try; how long that took."""
+def wait_for_retry(run: ScriptedRun) -> float:
+    """Advance time until the step is dispatched again, and return the seconds elapsed."""
     began = run.now
     while not any(isinstance(command, RunStep) for command in run.open):
         wake_at = run.machine.wake_at
-        assert wake_at is not None, "it tries no more"
+        assert wake_at is not None, "the run has stopped retrying"
         run.feed_tick(wake_at - run.now)
     return run.now - began
 
@@ -49,17 +47,17 @@ def failures(run: ScriptedRun) -> int:
     return sum(isinstance(decode_record(stored), AttemptFailed) for stored in run.log)
 
 
-def test_waiting_costs_no_retry_and_is_1_to_60_seconds_apart() -> None:
-    run = finds_away(ScriptedRun(only=StepSpec("only", (), max_retries=0)))
+def test_outage_is_polled_every_1_to_60_s_without_using_retries() -> None:
+    run = hit_outage(ScriptedRun(only=StepSpec("only", (), max_retries=0)))
     began, pauses = run.now, []
     while run.now < began + 700.0:
-        pauses.append(waits_out(run))
-        finds_away(run)
+        pauses.append(wait_for_retry(run))
+        hit_outage(run)
     assert pauses[0] < 2.0
     assert min(pauses) >= 1.0
     assert 50.0 < max(pauses) < 60.1
     assert len(pauses) < 35
-    waits_out(run)
+    wait_for_retry(run)
     run.commits("one")
     assert run.machine.state.finished is not None
     assert (run.machine.state.finished.outcome, failures(run)) == ("succeeded", 0)
@@ -73,12 +71,12 @@ def test_waiting_costs_no_retry_and_is_1_to_60_seconds_apart() -> None:
         (Outage(FaultKind.QUOTA, True, "api.example", has_answered=True), 60.0),
     ],
 )
-def test_after_a_while_the_run_is_parked_for_a_resume(outage: Outage, limit_s: float) -> None:
-    run = finds_away(ScriptedRun(only=None), outage)
+def test_run_waits_for_manual_resume_after_outage_timeout(outage: Outage, limit_s: float) -> None:
+    run = hit_outage(ScriptedRun(only=None), outage)
     began = run.now
     while run.machine.wake_at is not None:
-        waits_out(run)
-        finds_away(run, outage)
+        wait_for_retry(run)
+        hit_outage(run, outage)
     assert 0.7 * limit_s < run.now - began <= limit_s + 1.0
     state = run.machine.state
     assert state.parked == (Wait("outage", "only: no answer"),)
@@ -89,57 +87,58 @@ def test_after_a_while_the_run_is_parked_for_a_resume(outage: Outage, limit_s: f
     assert run.machine.state.finished is not None
 
 
-def test_a_service_that_says_when_it_is_back_is_left_alone_until_then() -> None:
+def test_retry_after_of_unavailable_service_is_respected() -> None:
     assert (
         100.0
-        <= waits_out(
-            finds_away(
+        <= wait_for_retry(
+            hit_outage(
                 ScriptedRun(only=None),
                 Outage(FaultKind.RATE_LIMITED, True, "a", 100.0, has_answered=True),
             )
         )
         <= 110.0
     )
-    run = finds_away(
+    run = hit_outage(
         ScriptedRun(only=None), Outage(FaultKind.RATE_LIMITED, True, "a", 3600.0, has_answered=True)
     )
     assert run.machine.wake_at is None
 
 
-def test_what_may_have_gone_through_is_repeated_only_as_often_as_retries_allow_and_late() -> None:
-    run = finds_away(ScriptedRun(only=StepSpec("only", (), max_retries=2)), BROKEN_OFF)
+def test_ambiguous_failure_uses_retries_with_long_delays() -> None:
+    run = hit_outage(ScriptedRun(only=StepSpec("only", (), max_retries=2)), AMBIGUOUS)
     assert run.machine.state.parked == (Wait("outage", "only: no answer"),)
-    first = waits_out(run)
-    second = waits_out(finds_away(run, BROKEN_OFF))
+    first = wait_for_retry(run)
+    second = wait_for_retry(hit_outage(run, AMBIGUOUS))
     assert 4.0 <= first <= 7.0
     assert 29.0 <= second <= 40.0
-    finds_away(run, BROKEN_OFF)
+    hit_outage(run, AMBIGUOUS)
     assert run.machine.state.finished is not None
     assert run.machine.state.finished.error is not None
     assert run.machine.state.finished.error.kind == "MaxRetriesExceeded"
 
 
-def test_the_hint_of_a_rejection_outlives_an_outage() -> None:
+def test_rejection_hint_survives_outage() -> None:
     run = ScriptedRun(only=None).returns("one?").rejects()
     hint = run.machine.attempts[0].hint
-    finds_away(run, BROKEN_OFF)
-    waits_out(run)
+    hit_outage(run, AMBIGUOUS)
+    wait_for_retry(run)
     assert hint
     assert run.machine.attempts[0].hint == hint
 
 
-def test_one_run_tries_for_all_that_wait_for_the_same_service() -> None:
+def test_only_one_run_probes_an_unavailable_service() -> None:
     run = ScriptedRun(Policies(verifier="v1", breaker=True), only=None).grants()
-    finds_away(run)
-    shut = run._next(ShutScope)
-    assert isinstance(shut, ShutScope)
-    assert shut.scope == "outage:api.example:443"
-    run.feed_tick(shut.for_s + 1.0)
+    hit_outage(run)
+    opened = run._next(OpenBreaker)
+    assert isinstance(opened, OpenBreaker)
+    assert opened.scope == "outage:api.example:443"
+    run.feed_tick(opened.for_s + 1.0)
     asked = run._next(AcquirePermit)
     assert isinstance(asked, AcquirePermit)
-    assert asked.scope == shut.scope
-    run.feed(PermitDenied(asked.call, asked.scope, run.now + 2.0))  # another run tries
-    assert run.machine.attempts[0].phase is Phase.AWAY
+    assert asked.scope == opened.scope
+    # Another run is probing the service.
+    run.feed(PermitDenied(asked.call, asked.scope, run.now + 2.0))
+    assert run.machine.attempts[0].phase is Phase.OUTAGE
     assert sum(isinstance(decode_record(stored), RunParked) for stored in run.log) == 1
     run.feed_tick(2.0)
     asked = run._next(AcquirePermit)
@@ -151,13 +150,13 @@ def test_one_run_tries_for_all_that_wait_for_the_same_service() -> None:
     )
 
 
-def test_the_budget_stands_still_while_a_run_waits_for_the_world() -> None:
+def test_outage_uses_no_attempts_or_time_from_budget() -> None:
     budget = BudgetSpec(attempts=1, tokens=100, seconds=60.0, reserve=(50, 0.0, 0.0))
-    run = finds_away(ScriptedRun(Policies(verifier="v1", budget=budget), only=None), tokens=3)
+    run = hit_outage(ScriptedRun(Policies(verifier="v1", budget=budget), only=None), tokens=3)
     for _ in range(12):
-        waits_out(run)
-        finds_away(run, tokens=3)
-    waits_out(run)
+        wait_for_retry(run)
+        hit_outage(run, tokens=3)
+    wait_for_retry(run)
     state = run.machine.state
     assert run.now > 120.0
     assert state.elapsed_s(run.now) < 3.0
@@ -170,18 +169,18 @@ def test_the_budget_stands_still_while_a_run_waits_for_the_world() -> None:
     )
 
 
-def test_a_vote_continues_with_the_samples_that_it_has() -> None:
+def test_vote_keeps_its_samples_across_outage() -> None:
     run = ScriptedRun(only=StepSpec("only", (), vote_margin=2, max_samples=2)).returns("one")
-    finds_away(run)
-    assert run.machine.attempts[0].phase is Phase.AWAY
-    waits_out(run)
+    hit_outage(run)
+    assert run.machine.attempts[0].phase is Phase.OUTAGE
+    wait_for_retry(run)
     assert [command.sample for command in run.open if isinstance(command, RunStep)] == [2]
     run.returns("one").passes()
     assert run.machine.state.finished is not None
 
 
-def test_who_takes_a_waiting_run_over_finds_in_the_log_what_it_waits_for() -> None:
-    run = finds_away(ScriptedRun(first=None, second=None).commits("one"))
+def test_new_owner_reads_outage_wait_from_log() -> None:
+    run = hit_outage(ScriptedRun(first=None, second=None).commits("one"))
     state = fold(RUN, run.log)
     assert state == run.machine.state
     assert state.parked == (Wait("outage", "second: no answer"),)
@@ -190,13 +189,13 @@ def test_who_takes_a_waiting_run_over_finds_in_the_log_what_it_waits_for() -> No
     assert run.machine.state.finished is not None
 
 
-def test_a_run_that_waits_can_be_cancelled() -> None:
-    run = finds_away(ScriptedRun(only=None)).says("cancel")
+def test_run_can_be_cancelled_during_outage() -> None:
+    run = hit_outage(ScriptedRun(only=None)).receives_command("cancel")
     assert run.machine.state.finished is not None
     assert run.machine.state.finished.outcome == "cancelled"
 
 
-def test_a_rejection_of_the_probe_of_an_open_breaker_costs_no_retry() -> None:
+def test_rejected_breaker_probe_uses_no_retry() -> None:
     run = ScriptedRun(
         Policies(verifier="v1", breaker=True), only=StepSpec("only", (), max_retries=0)
     )
@@ -211,36 +210,36 @@ def test_a_rejection_of_the_probe_of_an_open_breaker_costs_no_retry() -> None:
     assert run.machine.state.finished is not None
 
 
-def test_a_vote_does_not_burn_its_samples_within_a_second_of_an_outage() -> None:
+def test_vote_delays_new_samples_during_outage() -> None:
     run = ScriptedRun(only=StepSpec("only", (), vote_margin=1, max_samples=3))
     began = run.now
-    finds_away(run, BROKEN_OFF)
-    waits_out(run)
-    finds_away(run, BROKEN_OFF)
-    waits_out(run)
+    hit_outage(run, AMBIGUOUS)
+    wait_for_retry(run)
+    hit_outage(run, AMBIGUOUS)
+    wait_for_retry(run)
     run.returns("one").passes()
     assert run.machine.state.finished is not None
     assert run.machine.state.finished.outcome == "succeeded"
     assert run.now - began > 2.0
 
 
-def test_a_new_owner_knows_that_the_service_is_worth_a_long_wait() -> None:
-    run = finds_away(ScriptedRun(only=None))
+def test_new_owner_keeps_long_timeout_for_known_service() -> None:
+    run = hit_outage(ScriptedRun(only=None))
     run.claim()
-    # Its process has never seen the step work.
+    # The new owner's process has never seen the step succeed.
     unknown = Outage(FaultKind.CONNECTION, True, "api.example:443")
     began = run.now
-    finds_away(run, unknown)
+    hit_outage(run, unknown)
     while run.machine.wake_at is not None:
-        waits_out(run)
-        finds_away(run, unknown)
+        wait_for_retry(run)
+        hit_outage(run, unknown)
     assert run.now - began > 600.0
 
 
-def test_a_run_does_not_give_up_while_another_one_tries_the_service() -> None:
+def test_run_keeps_waiting_while_another_run_probes() -> None:
     run = ScriptedRun(Policies(verifier="v1", breaker=True), only=None).grants()
-    # It never answered: a minute is all that it gets.
-    finds_away(run, Outage(FaultKind.CONNECTION, True, "api.example:443"))
+    # The service has never responded, so the run waits for at most a minute.
+    hit_outage(run, Outage(FaultKind.CONNECTION, True, "api.example:443"))
     for is_tried in (True, False):
         run.feed_tick(90.0)
         asked = run._next(AcquirePermit)

@@ -1,6 +1,4 @@
-"""A run whose verifier names a time, needs a person's help, or just failed: when it is asked again,
-and what the log says meanwhile.
-"""
+"""Tests of when a failed verifier is retried, and what is recorded in the meantime."""
 
 from __future__ import annotations
 
@@ -43,7 +41,7 @@ def asked(run: ScriptedRun) -> bool:
     return any(isinstance(command, Verify) for command in run.open)
 
 
-def test_a_short_wait_is_none_of_the_logs_business() -> None:
+def test_short_verifier_wait_is_not_recorded() -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=2.0))
     assert run.machine.attempts[0].phase is Phase.FAULTED
     run.feed_tick(1.9)
@@ -54,7 +52,7 @@ def test_a_short_wait_is_none_of_the_logs_business() -> None:
     assert kinds(run) == ["RunAdmitted", "OwnerClaimed", "StepCommitted", "RunFinished"]
 
 
-def test_a_long_wait_parks_the_run_until_then_and_not_before() -> None:
+def test_long_retry_after_makes_run_wait_until_that_time() -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=3600.0))
     assert run.machine.idle
     parked = decode_record(run.log[-1])
@@ -71,21 +69,21 @@ def test_a_long_wait_parks_the_run_until_then_and_not_before() -> None:
     assert kinds(run)[2:] == ["OutputProposed", "RunParked", "StepCommitted", "RunFinished"]
 
 
-def test_asking_again_and_again_adds_nothing_to_the_log() -> None:
+def test_repeated_verifier_faults_do_not_grow_log() -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=60.0))
     before = len(run.log)
-    for after_s in (60.0, 61.0, 62.0):  # what the fault says is another thing each time
+    for after_s in (60.0, 61.0, 62.0):  # Each fault has a different message.
         run.feed_tick(70.0)
         run.answers(fault(after_s=after_s))
     assert len(run.log) == before
     run.feed_tick(70.0).passes()
     commit = decode_record(run.log[-2])
     assert isinstance(commit, StepCommitted)
-    assert commit.cost.seconds >= 1.2  # all that was asked for is booked in the end
+    assert commit.cost.seconds >= 1.2  # The commit includes the time of all failed requests.
     assert not any(isinstance(decode_record(stored), RunResumed) for stored in run.log)
 
 
-def test_a_wait_continues_when_its_reason_changes() -> None:
+def test_wait_keeps_start_time_when_reason_changes() -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=60.0))
     began_at = run.now
     run.feed_tick(70.0).answers(fault(FaultKind.CLOSED, 60.0))
@@ -98,7 +96,7 @@ def test_a_wait_continues_when_its_reason_changes() -> None:
     assert state.paused_s == run.now - began_at
 
 
-def test_under_a_budget_every_verdict_is_booked_when_it_comes() -> None:
+def test_verifier_faults_are_charged_immediately_under_budget() -> None:
     budget = BudgetSpec(tokens=1_000)
     run = ScriptedRun(Policies(verifier="v1", budget=budget), only=None).returns("one")
     run.answers(fault(after_s=60.0, cost=Cost(10, 0.0, 0.1)))
@@ -116,7 +114,7 @@ def test_under_a_budget_every_verdict_is_booked_when_it_comes() -> None:
         FaultKind.TRUNCATED,
     ],
 )
-def test_what_needs_somebodys_help_is_not_asked_again_at_once(kind: FaultKind) -> None:
+def test_fault_that_needs_operator_is_not_retried(kind: FaultKind) -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(kind))
     assert run.machine.idle
     assert run.machine.wake_at is None
@@ -126,7 +124,7 @@ def test_what_needs_somebodys_help_is_not_asked_again_at_once(kind: FaultKind) -
 @pytest.mark.parametrize(
     "kind", [FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.OVERLOADED]
 )
-def test_what_may_pass_by_itself_is_asked_again_a_few_times(kind: FaultKind) -> None:
+def test_transient_verifier_fault_is_retried_before_waiting(kind: FaultKind) -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one")
     for _ in range(2):
         run.answers(fault(kind)).feed_tick(5.0)
@@ -135,7 +133,7 @@ def test_what_may_pass_by_itself_is_asked_again_a_few_times(kind: FaultKind) -> 
     assert run.machine.state.parked == (Wait("verifier", f"only: p:m {kind.value}: after None s"),)
 
 
-def test_short_waits_without_end_park_the_run_too() -> None:
+def test_repeated_short_verifier_waits_mark_run_as_waiting() -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one")
     for _ in range(2):
         run.answers(fault(after_s=1.0)).feed_tick(1.5)
@@ -146,7 +144,7 @@ def test_short_waits_without_end_park_the_run_too() -> None:
     assert run.machine.state.finished is not None
 
 
-def test_a_new_owner_asks_at_once_and_the_step_does_not_run_again() -> None:
+def test_new_owner_retries_verifier_without_rerunning_step() -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=3600.0))
     run.claim()
     assert asked(run)
@@ -156,7 +154,7 @@ def test_a_new_owner_asks_at_once_and_the_step_does_not_run_again() -> None:
     assert sum(isinstance(decode_record(stored), OutputProposed) for stored in run.log) == 1
 
 
-def test_a_suspect_that_cannot_be_judged_again_waits_as_well() -> None:
+def test_run_waits_when_blamed_step_cannot_be_reverified() -> None:
     run = ScriptedRun(
         Policies(verifier="v1", max_rollback_depth=2), first=None, second=None
     ).commits("one")

@@ -1,6 +1,4 @@
-"""People decide: approvals of outputs and of running, denials, cancelling; from this coordinator or
-another one on the same store.
-"""
+"""Tests of approvals, denials and cancellations, from the owner or another coordinator."""
 
 from __future__ import annotations
 
@@ -34,10 +32,8 @@ pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 QUICK = Limits(lease_ttl_s=2.0)
 
 
-class Scene:
-    """A pipeline whose middle step needs a person, two coordinators on one store, and a tally of
-    calls.
-    """
+class ApprovalSetup:
+    """Two coordinators on one store, for a pipeline whose middle step needs approval."""
 
     def __init__(self, **options: Any) -> None:
         self.calls: list[str] = []
@@ -59,9 +55,9 @@ class Scene:
         return wrap(pipeline, store=self.store, limits=QUICK, **options)
 
 
-async def test_a_step_that_needs_approval_parks_the_run_until_someone_approves() -> None:
-    scene = Scene(needs_approval=True)
-    waiting = await scene.here.run(Task("t", id="r"))
+async def test_run_waits_until_output_is_approved() -> None:
+    setup = ApprovalSetup(needs_approval=True)
+    waiting = await setup.here.run(Task("t", id="r"))
     assert (waiting.status, waiting.waiting_for, waiting.success) == (
         "waiting",
         ("approval:asked",),
@@ -72,13 +68,13 @@ async def test_a_step_that_needs_approval_parks_the_run_until_someone_approves()
     assert waiting.steps[1].status == "waiting"
     with pytest.raises(RunWaiting):
         waiting.raise_for_error()
-    await scene.elsewhere.approve("r", "asked", by="ann")
-    done = await scene.elsewhere.resume("r")
+    await setup.elsewhere.approve("r", "asked", by="ann")
+    done = await setup.elsewhere.resume("r")
     assert (done.success, done.output) == (True, "last 0")
-    assert scene.calls == ["first", "asked", "last"], "what was approved was not made again"
+    assert setup.calls == ["first", "asked", "last"], "what was approved was not made again"
 
 
-async def test_a_long_output_is_approved_after_a_change_of_keys() -> None:
+async def test_large_output_can_be_approved_after_key_rotation() -> None:
     store, old, new = InMemoryCheckpointStore(), b"o" * 32, b"n" * 32
 
     def coordinator(*keys: bytes) -> Coordinator:
@@ -93,107 +89,105 @@ async def test_a_long_output_is_approved_after_a_change_of_keys() -> None:
     assert await store.outputs("r") == {"long": "x" * 70_000}
 
 
-async def test_a_denied_output_is_discarded_and_the_note_becomes_the_hint() -> None:
-    scene = Scene(needs_approval=True)
-    await scene.here.run(Task("t", id="r"))
-    await scene.elsewhere.deny("r", "asked", by="ann", note="Say it shorter.")
-    again = await scene.here.resume("r")
+async def test_denial_discards_output_and_uses_note_as_hint() -> None:
+    setup = ApprovalSetup(needs_approval=True)
+    await setup.here.run(Task("t", id="r"))
+    await setup.elsewhere.deny("r", "asked", by="ann", note="Say it shorter.")
+    again = await setup.here.resume("r")
     assert (again.status, again.rollbacks) == ("waiting", 1)
-    assert scene.calls == ["first", "asked", "asked"]
-    assert scene.hints[-1] == "Say it shorter."
-    await scene.here.approve("r", "asked")
-    assert (await scene.here.resume("r")).success
+    assert setup.calls == ["first", "asked", "asked"]
+    assert setup.hints[-1] == "Say it shorter."
+    await setup.here.approve("r", "asked")
+    assert (await setup.here.resume("r")).success
 
 
-async def test_approve_before_gates_the_running() -> None:
-    scene = Scene(approve_before=True)
-    waiting = await scene.here.run(Task("t", id="r"))
+async def test_approve_before_delays_step_until_approved() -> None:
+    setup = ApprovalSetup(approve_before=True)
+    waiting = await setup.here.run(Task("t", id="r"))
     assert waiting.status == "waiting"
-    assert scene.calls == ["first"]
-    await scene.elsewhere.approve("r", "asked")
-    assert (await scene.here.resume("r")).success
-    assert scene.calls == ["first", "asked", "last"]
+    assert setup.calls == ["first"]
+    await setup.elsewhere.approve("r", "asked")
+    assert (await setup.here.resume("r")).success
+    assert setup.calls == ["first", "asked", "last"]
 
 
-async def test_a_step_that_may_not_run_ends_the_run() -> None:
-    scene = Scene(approve_before=True)
-    await scene.here.run(Task("t", id="r"))
-    await scene.elsewhere.deny("r", "asked", note="too dear")
-    result = await scene.here.resume("r")
+async def test_run_fails_when_step_is_denied_before_running() -> None:
+    setup = ApprovalSetup(approve_before=True)
+    await setup.here.run(Task("t", id="r"))
+    await setup.elsewhere.deny("r", "asked", note="too dear")
+    result = await setup.here.resume("r")
     assert result.status == "failed"
     with pytest.raises(ApprovalDenied, match="too dear"):
         result.raise_for_error()
-    assert scene.calls == ["first"]
+    assert setup.calls == ["first"]
 
 
-async def test_both_gates_on_one_step() -> None:
-    scene = Scene(approve_before=True, needs_approval=True)
-    await scene.here.run(Task("t", id="r"))
-    await scene.here.approve("r", "asked")
-    assert (await scene.here.resume("r")).waiting_for == ("approval:asked",)
-    await scene.here.approve("r", "asked")
-    assert (await scene.here.resume("r")).success
+async def test_step_can_need_approval_before_and_after_running() -> None:
+    setup = ApprovalSetup(approve_before=True, needs_approval=True)
+    await setup.here.run(Task("t", id="r"))
+    await setup.here.approve("r", "asked")
+    assert (await setup.here.resume("r")).waiting_for == ("approval:asked",)
+    await setup.here.approve("r", "asked")
+    assert (await setup.here.resume("r")).success
 
 
-async def test_an_approval_of_an_output_that_changed_meanwhile_has_no_effect() -> None:
+async def test_approval_of_outdated_output_has_no_effect() -> None:
     from agentraft_ray._runtime.commands import approval_command
 
-    scene = Scene(needs_approval=True)
-    await scene.here.run(Task("t", id="r"))
-    manager = await scene.elsewhere.connection.manager()
+    setup = ApprovalSetup(needs_approval=True)
+    await setup.here.run(Task("t", id="r"))
+    manager = await setup.elsewhere.connection.manager()
     stale = approval_command(await manager.logs.fold("r"), "approve", "asked", "ann", "")
-    await scene.here.deny("r", "asked")
-    await scene.here.resume("r")
-    await scene.store.push_command("r", stale)
-    still = await scene.here.resume("r")
+    await setup.here.deny("r", "asked")
+    await setup.here.resume("r")
+    await setup.store.push_command("r", stale)
+    still = await setup.here.resume("r")
     assert still.status == "waiting"
-    assert "last" not in scene.calls
-    assert await scene.store.inbox("r") == [], "a command without effect leaves the inbox too"
+    assert "last" not in setup.calls
+    assert await setup.store.inbox("r") == [], "a command without effect leaves the inbox too"
 
 
-async def test_deciding_where_nothing_waits_is_refused() -> None:
-    scene = Scene(needs_approval=True)
+async def test_approve_raises_when_step_is_not_waiting() -> None:
+    setup = ApprovalSetup(needs_approval=True)
     with pytest.raises(RunNotFound):
-        await scene.here.approve("r", "asked")
-    await scene.here.run(Task("t", id="r"))
-    with pytest.raises(AgentRaftError, match="waits for no approval"):
-        await scene.here.approve("r", "first")
+        await setup.here.approve("r", "asked")
+    await setup.here.run(Task("t", id="r"))
+    with pytest.raises(AgentRaftError, match="is not waiting for approval"):
+        await setup.here.approve("r", "first")
     with pytest.raises(AgentRaftError, match="no step"):
-        await scene.here.approve("r", "nobody")
+        await setup.here.approve("r", "nobody")
 
 
-async def test_a_resume_without_a_decision_waits_on() -> None:
-    scene = Scene(needs_approval=True)
-    await scene.here.run(Task("t", id="r"))
+async def test_resume_without_decision_keeps_waiting() -> None:
+    setup = ApprovalSetup(needs_approval=True)
+    await setup.here.run(Task("t", id="r"))
     for _ in range(6):
-        assert (await scene.here.resume("r")).waiting_for == ("approval:asked",)
-    assert scene.calls == ["first", "asked"]
+        assert (await setup.here.resume("r")).waiting_for == ("approval:asked",)
+    assert setup.calls == ["first", "asked"]
 
 
-async def test_a_submitted_run_continues_by_itself_when_approved_elsewhere() -> None:
-    scene = Scene(needs_approval=True)
-    async with scene.here, asyncio.timeout(5):
-        handle = await scene.here.submit(Task("t", id="r"))
+async def test_submitted_run_continues_after_approval_elsewhere() -> None:
+    setup = ApprovalSetup(needs_approval=True)
+    async with setup.here, asyncio.timeout(5):
+        handle = await setup.here.submit(Task("t", id="r"))
         while (status := await handle.status()).status != "waiting":
             assert (status.status, status.error) == ("running", None)
             await asyncio.sleep(0.005)
-        await scene.elsewhere.approve("r", "asked")
+        await setup.elsewhere.approve("r", "asked")
         assert (await handle.result()).success
         assert handle.run_id == "r"
 
 
-async def test_another_coordinator_resumes_a_parked_run_while_the_first_one_lives() -> None:
-    """A parked run is at nobody's work, so the first coordinator's lease, alive for other runs,
-    holds nobody up.
-    """
-    scene = Scene(needs_approval=True)
+async def test_waiting_run_can_be_claimed_from_live_owner() -> None:
+    """A waiting run can be claimed even while its previous owner's lease is alive."""
+    setup = ApprovalSetup(needs_approval=True)
     release = asyncio.Event()
     async with asyncio.timeout(5):
-        await scene.here.run(Task("t", id="r"))
-        holding = asyncio.create_task(_hold(scene.here, release))
+        await setup.here.run(Task("t", id="r"))
+        holding = asyncio.create_task(_hold(setup.here, release))
         await asyncio.sleep(0)
-        await scene.elsewhere.approve("r", "asked")
-        assert (await scene.elsewhere.resume("r")).success
+        await setup.elsewhere.approve("r", "asked")
+        assert (await setup.elsewhere.resume("r")).success
         release.set()
         await holding
 
@@ -207,20 +201,20 @@ async def _hold(coordinator: Coordinator, release: asyncio.Event) -> None:
 # --- cancel ---
 
 
-async def test_a_parked_run_is_cancelled_from_anywhere() -> None:
-    scene = Scene(needs_approval=True)
-    await scene.here.run(Task("t", id="r"))
+async def test_any_coordinator_can_cancel_waiting_run() -> None:
+    setup = ApprovalSetup(needs_approval=True)
+    await setup.here.run(Task("t", id="r"))
     async with asyncio.timeout(5):
-        await scene.elsewhere.cancel("r", by="ann")
-    result = await scene.here.result("r")
+        await setup.elsewhere.cancel("r", by="ann")
+    result = await setup.here.result("r")
     assert result.status == "cancelled"
     with pytest.raises(RunCancelled, match="ann"):
         result.raise_for_error()
-    assert scene.calls == ["first", "asked"]
+    assert setup.calls == ["first", "asked"]
 
 
 @pytest.mark.parametrize("from_elsewhere", [False, True])
-async def test_a_running_run_is_cancelled(from_elsewhere: bool) -> None:
+async def test_cancel_stops_running_step(from_elsewhere: bool) -> None:
     store = InMemoryCheckpointStore()
     begun, stopped = asyncio.Event(), asyncio.Event()
 
@@ -247,7 +241,7 @@ async def test_a_running_run_is_cancelled(from_elsewhere: bool) -> None:
     assert stopped.is_set()
 
 
-async def test_cancelling_a_drained_run_starts_nothing() -> None:
+async def test_cancelling_drained_run_starts_no_step() -> None:
     store = InMemoryCheckpointStore()
     calls: list[int] = []
     begun = asyncio.Event()
@@ -270,7 +264,7 @@ async def test_cancelling_a_drained_run_starts_nothing() -> None:
     assert calls == [1]
 
 
-async def test_cancelling_a_finished_or_unknown_run() -> None:
+async def test_cancel_ignores_finished_run_and_raises_for_unknown_run() -> None:
     coordinator = wrap(Pipeline([Step("a", lambda ctx: 1)]), store=InMemoryCheckpointStore())
     with pytest.raises(RunNotFound):
         await coordinator.cancel("r")
@@ -279,10 +273,10 @@ async def test_cancelling_a_finished_or_unknown_run() -> None:
     assert (await coordinator.result("r")).success
 
 
-async def test_commands_are_announced() -> None:
+async def test_approval_emits_command_event() -> None:
     events: list[Any] = []
-    scene = Scene(needs_approval=True)
-    here = scene.coordinator(on_event=events.append)
+    setup = ApprovalSetup(needs_approval=True)
+    here = setup.coordinator(on_event=events.append)
     await here.run(Task("t", id="r"))
     assert events[-1].type is EventType.RUN_PARKED
     await here.approve("r", "asked", by="ann")
@@ -291,7 +285,7 @@ async def test_commands_are_announced() -> None:
     assert events[-1].type is EventType.RUN_SUCCESS
 
 
-async def test_a_rejected_output_never_reaches_a_person() -> None:
+async def test_rejected_output_is_not_sent_for_approval() -> None:
     store = InMemoryCheckpointStore()
     verifier = MockVerifier({"asked": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     coordinator = wrap(
@@ -305,7 +299,7 @@ async def test_a_rejected_output_never_reaches_a_person() -> None:
     assert (await coordinator.resume("r")).output == 1
 
 
-async def test_passes_that_wait_for_a_person_keep_the_breaker_closed() -> None:
+async def test_outputs_waiting_for_approval_keep_breaker_closed() -> None:
     verifier = MockVerifier({"asked": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     pipeline = Pipeline([Step("asked", lambda ctx: ctx.attempt, needs_approval=True)])
     coordinator = wrap(
@@ -322,7 +316,7 @@ async def test_passes_that_wait_for_a_person_keep_the_breaker_closed() -> None:
         assert (await coordinator.resume(run_id)).success
 
 
-async def test_two_steps_that_wait_side_by_side_are_decided_one_by_one() -> None:
+async def test_parallel_steps_are_approved_independently() -> None:
     store = InMemoryCheckpointStore()
     steps = [
         Step(name, lambda ctx: ctx.step_name, after=(), needs_approval=True)
@@ -341,7 +335,7 @@ async def test_two_steps_that_wait_side_by_side_are_decided_one_by_one() -> None
     assert (await coordinator.resume("r")).success
 
 
-async def test_one_branch_works_on_while_another_waits_for_a_person() -> None:
+async def test_branch_continues_while_another_waits_for_approval() -> None:
     begun, gate = asyncio.Event(), asyncio.Event()
 
     async def long(ctx: StepContext) -> str:
@@ -368,17 +362,17 @@ async def test_one_branch_works_on_while_another_waits_for_a_person() -> None:
         assert (await work).success, "approved while it worked on, it never parked"
 
 
-async def test_what_was_approved_is_approved_anew_after_a_rollback() -> None:
+async def test_rollback_requires_new_approval() -> None:
     store = InMemoryCheckpointStore()
-    looks: list[str] = []
+    verified: list[str] = []
 
     def judge(request: Any) -> Any:
-        looks.append(request.step.name)
-        if request.step.name == "last" and looks.count("last") == 1:
+        verified.append(request.step.name)
+        if request.step.name == "last" and verified.count("last") == 1:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="asked")
         return (
             ErrorType.HALLUCINATION
-            if request.step.name == "asked" and looks.count("asked") == 2
+            if request.step.name == "asked" and verified.count("asked") == 2
             else ErrorType.NONE
         )
 
@@ -397,16 +391,16 @@ async def test_what_was_approved_is_approved_anew_after_a_rollback() -> None:
     assert (await coordinator.resume("r")).output == "try 1"
 
 
-async def test_denials_use_up_the_retries() -> None:
-    scene = Scene(needs_approval=True, max_retries=1)
-    result = await scene.here.run(Task("t", id="r"))
+async def test_denials_count_against_max_retries() -> None:
+    setup = ApprovalSetup(needs_approval=True, max_retries=1)
+    result = await setup.here.run(Task("t", id="r"))
     for _ in range(2):
-        await scene.here.deny("r", "asked", by="ann")
-        result = await scene.here.resume("r")
+        await setup.here.deny("r", "asked", by="ann")
+        result = await setup.here.resume("r")
     assert (result.error_kind, result.error_fields["attempts"]) == ("MaxRetriesExceeded", 2)
 
 
-async def test_a_run_that_waits_for_its_delay_or_a_breaker_is_cancelled_at_once() -> None:
+async def test_cancel_interrupts_backoff_and_breaker_waits() -> None:
     slow = AgentRaftConfig(
         retry=RetryPolicy(base_delay=60, max_delay=60),
         verifier=MockVerifier(default=ErrorType.GOAL_DRIFT),
@@ -434,22 +428,20 @@ async def test_a_run_that_waits_for_its_delay_or_a_breaker_is_cancelled_at_once(
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_notes_are_bounded() -> None:
-    scene = Scene(needs_approval=True)
-    await scene.here.run(Task("t", id="r"))
-    await scene.here.deny("r", "asked", note="x" * 100_000)
-    await scene.here.resume("r")
-    assert len(scene.hints[-1] or "") <= 2_000
-    assert max(len(record) for record in await scene.store.read("r")) < 10_000
+async def test_long_denial_note_is_truncated() -> None:
+    setup = ApprovalSetup(needs_approval=True)
+    await setup.here.run(Task("t", id="r"))
+    await setup.here.deny("r", "asked", note="x" * 100_000)
+    await setup.here.resume("r")
+    assert len(setup.hints[-1] or "") <= 2_000
+    assert max(len(record) for record in await setup.store.read("r")) < 10_000
 
 
-async def test_a_submitted_run_that_nobody_claimed_yet_is_taken_by_the_process_that_resumes_it() -> (
-    None
-):
-    scene = Scene()
-    manager = await scene.here.connection.manager()
+async def test_resume_claims_run_without_owner() -> None:
+    setup = ApprovalSetup()
+    manager = await setup.here.connection.manager()
     from agentraft_ray._runtime.run_log import task_record
 
-    await manager.logs.admit("r", task_record(Task("t"), QUICK), scene.here.compiled.plan)
-    assert (await scene.here.result("r")).status == "running"
-    assert (await scene.elsewhere.resume("r")).success
+    await manager.logs.admit("r", task_record(Task("t"), QUICK), setup.here.compiled.plan)
+    assert (await setup.here.result("r")).status == "running"
+    assert (await setup.elsewhere.resume("r")).success

@@ -1,6 +1,4 @@
-"""Runs that a coordinator drives in the background: many that wait, runs that are recovered, and
-none that is begun twice.
-"""
+"""Tests of runs that a coordinator executes in the background after `submit` or `recover`."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ QUICK = Limits(lease_ttl_s=2.0)
 
 
 class Gated:
-    """A pipeline that waits for a person before it publishes."""
+    """A pipeline whose publish step needs approval, with two coordinators."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, str]] = []
@@ -38,7 +36,7 @@ class Gated:
         return ctx.step_name
 
     async def park(self, run_id: str, reason: str) -> None:
-        """Suspend a run as an owner does that has gone since."""
+        """Mark a run as waiting, on behalf of an owner that no longer exists."""
         logs = self.client.logs
         await logs.claim(run_id, "gone", await logs.meta(run_id), 0)
         machine = RunMachine(await logs.fold(run_id))
@@ -65,7 +63,7 @@ async def test_many_waiting_runs_continue_when_approved() -> None:
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_a_run_that_is_submitted_again_is_not_begun_a_second_time() -> None:
+async def test_duplicate_submit_does_not_start_run_again() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator:
         first, second = (
@@ -82,7 +80,7 @@ async def test_a_run_that_is_submitted_again_is_not_begun_a_second_time() -> Non
     assert (await gated.client.audit("r")).owners == 1
 
 
-async def test_a_run_that_is_recovered_is_left_as_it_is_until_what_it_waits_for_has_come() -> None:
+async def test_recovered_run_keeps_waiting_until_approved() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
@@ -98,7 +96,7 @@ async def test_a_run_that_is_recovered_is_left_as_it_is_until_what_it_waits_for_
 @pytest.mark.parametrize(
     "reason", ["poisoned:claimed 4 times without progress", "rewound: the log ends at record 3"]
 )
-async def test_a_run_that_a_person_has_to_look_at_is_recovered_without_continuing(
+async def test_recover_does_not_continue_run_waiting_for_operator(
     reason: str,
 ) -> None:
     gated = Gated()
@@ -122,7 +120,7 @@ async def test_a_run_that_a_person_has_to_look_at_is_recovered_without_continuin
         assert (await handle.result()).success
 
 
-async def test_a_run_that_a_person_has_resumed_by_hand_and_left_is_resumed() -> None:
+async def test_recovered_run_continues_after_operator_releases_it() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
@@ -133,7 +131,7 @@ async def test_a_run_that_a_person_has_resumed_by_hand_and_left_is_resumed() -> 
             await asyncio.sleep(0.005)
 
 
-async def test_a_drained_run_that_is_recovered_continues_at_once() -> None:
+async def test_recovered_drained_run_continues_immediately() -> None:
     gated = Gated()
     begun = asyncio.Event()
 

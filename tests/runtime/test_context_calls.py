@@ -1,6 +1,4 @@
-"""What a step calls through its context is judged and recorded once; an effect happens once,
-whatever becomes of its step.
-"""
+"""Tests of `ctx.call`, `ctx.once`, `ctx.ask` and `ctx.run` through a coordinator."""
 
 from __future__ import annotations
 
@@ -51,14 +49,14 @@ def small_records(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @dataclass
 class Facts:
-    """What a call returns in the type that it declares."""
+    """A declared result type for a call."""
 
     total: int
     sources: tuple[str, ...]
 
 
-class Desk:
-    """Tools that count how often they were really used."""
+class Tools:
+    """Fake tools that record each real invocation."""
 
     def __init__(self) -> None:
         self.used: list[Any] = []
@@ -87,54 +85,57 @@ class Desk:
         return await self.coordinator(*steps, **options).run(Task("t", id="r"))
 
 
-async def test_a_run_that_another_process_continues_makes_no_recorded_call_again() -> None:
-    desk = Desk()
+async def test_resume_in_another_process_replays_recorded_calls() -> None:
+    tools = Tools()
     reached = asyncio.Event()
 
     async def agent(ctx: StepContext) -> int:
         total = 0
         for number in range(5):
-            total += len(await ctx.call(desk.fetch, str(number), name="fetch"))
+            total += len(await ctx.call(tools.fetch, str(number), name="fetch"))
         if not reached.is_set():
             reached.set()
-            await asyncio.Event().wait()  # its process ends here
+            await asyncio.Event().wait()  # The process is stopped here.
         return total
 
-    first = desk.coordinator(Step("agent", agent))
+    first = tools.coordinator(Step("agent", agent))
     run = asyncio.create_task(first.run(Task("t", id="r")))
     await reached.wait()
     run.cancel()
     await asyncio.gather(run, return_exceptions=True)
-    result = await desk.coordinator(Step("agent", agent)).resume("r")
+    result = await tools.coordinator(Step("agent", agent)).resume("r")
     assert result.output == 5 * 200
-    assert desk.used == ["0", "1", "2", "3", "4"]
+    assert tools.used == ["0", "1", "2", "3", "4"]
 
 
-async def test_a_fork_does_not_repeat_an_effect_unless_it_has_new_keys() -> None:
-    desk = Desk()
+async def test_fork_repeats_effect_only_with_new_keys() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
-        return str(await ctx.once("pay", desk.pay, 120))
+        return str(await ctx.once("pay", tools.pay, 120))
 
-    coordinator = desk.coordinator(Step("first", lambda _: "one"), Step("agent", agent))
+    coordinator = tools.coordinator(Step("first", lambda _: "one"), Step("agent", agent))
     assert (await coordinator.run(Task("t", id="r"))).output == "paid 120"
     fork = await coordinator.fork("r", "agent")
     assert (await coordinator.resume(fork)).output == "paid 120"
-    assert desk.used == [120]
+    assert tools.used == [120]
     other = await coordinator.fork("r", "agent", new_keys=True)
     assert (await coordinator.resume(other)).output == "paid 120"
-    assert desk.used == [120, 120]
+    assert tools.used == [120, 120]
 
 
-async def test_a_fork_knows_the_end_of_an_effect_that_another_branch_was_at_when_its_step_began() -> (
-    None
-):
-    desk, is_paying, has_begun, has_paid = Desk(), asyncio.Event(), asyncio.Event(), asyncio.Event()
+async def test_fork_keeps_result_of_effect_in_parallel_branch() -> None:
+    tools, is_paying, has_begun, has_paid = (
+        Tools(),
+        asyncio.Event(),
+        asyncio.Event(),
+        asyncio.Event(),
+    )
 
     async def pay() -> str:
         is_paying.set()
         await has_begun.wait()
-        return desk.pay(7)
+        return tools.pay(7)
 
     async def first(ctx: StepContext) -> str:
         await is_paying.wait()
@@ -142,7 +143,7 @@ async def test_a_fork_knows_the_end_of_an_effect_that_another_branch_was_at_when
 
     async def second(ctx: StepContext) -> str:
         has_begun.set()
-        found = str(await ctx.once("pay too", desk.pay, 8))
+        found = str(await ctx.once("pay too", tools.pay, 8))
         has_paid.set()
         return found
 
@@ -158,14 +159,14 @@ async def test_a_fork_knows_the_end_of_an_effect_that_another_branch_was_at_when
         Step("first", first, after=()),
         Step("second", second, after=("first",)),
     ]
-    coordinator = desk.coordinator(*steps)
+    coordinator = tools.coordinator(*steps)
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
     fork = await coordinator.resume(await coordinator.fork("r", "second", new_id="f"))
     assert fork.success, fork.error
-    assert sorted(desk.used) == [7, 8]
+    assert sorted(tools.used) == [7, 8]
 
 
-async def test_time_and_chance_are_the_same_when_a_step_begins_again(
+async def test_now_and_random_are_replayed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     seen: list[tuple[float, float, float]] = []
@@ -174,7 +175,7 @@ async def test_time_and_chance_are_the_same_when_a_step_begins_again(
         seen.append((await ctx.now(), await ctx.random(), await ctx.random()))
         return str(await ctx.ask("Go on?"))
 
-    coordinator = Desk().coordinator(Step("agent", agent))
+    coordinator = Tools().coordinator(Step("agent", agent))
     began = time.time()
     await coordinator.run(Task("t", id="r"))
     await coordinator.answer("r", "yes")
@@ -186,70 +187,70 @@ async def test_time_and_chance_are_the_same_when_a_step_begins_again(
     assert "not exact" not in caplog.text
 
 
-async def test_a_call_of_a_plain_step_blocks_and_returns_the_value() -> None:
-    desk = Desk()
+async def test_call_in_sync_step_blocks_and_returns_value() -> None:
+    tools = Tools()
 
     def agent(ctx: StepContext) -> list[Any]:
         me = threading.current_thread()
         here = ctx.call(lambda: threading.current_thread() is me, name="where")
         return [
-            ctx.call(desk.fetch, "x", name="fetch")[:10],
-            ctx.call(desk.pay, 3, name="pay", timeout_s=5.0),
+            ctx.call(tools.fetch, "x", name="fetch")[:10],
+            ctx.call(tools.pay, 3, name="pay", timeout_s=5.0),
             here,
         ]
 
-    assert (await desk.run(Step("agent", agent))).output == ["the page x", "paid 3", True]
+    assert (await tools.run(Step("agent", agent))).output == ["the page x", "paid 3", True]
 
 
-async def test_a_step_with_an_event_loop_of_its_own_can_call() -> None:
-    desk = Desk()
+async def test_step_can_call_from_its_own_event_loop() -> None:
+    tools = Tools()
 
     def agent(ctx: StepContext) -> list[Any]:
         async def main() -> list[Any]:
             return await asyncio.gather(
-                ctx.call(desk.fetch, "x", name="fetch"),
-                ctx.call(desk.pay, 3, name="pay"),
-                ctx.once("b", desk.pay, 4),
+                ctx.call(tools.fetch, "x", name="fetch"),
+                ctx.call(tools.pay, 3, name="pay"),
+                ctx.once("b", tools.pay, 4),
             )
 
         return asyncio.run(main())
 
-    output = (await desk.run(Step("agent", agent))).output
+    output = (await tools.run(Step("agent", agent))).output
     assert [str(one)[:10] for one in output] == ["the page x", "paid 3", "paid 4"]
 
 
-async def test_equal_calls_in_parallel_are_each_made_and_recorded() -> None:
-    desk = Desk()
+async def test_identical_parallel_calls_each_run_and_are_recorded() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> int:
-        found = await asyncio.gather(*(ctx.call(desk.fetch, "x", name="fetch") for _ in range(3)))
+        found = await asyncio.gather(*(ctx.call(tools.fetch, "x", name="fetch") for _ in range(3)))
         if ctx.attempt == 0:
-            await ctx.call(desk.pay, 1, name="last")
+            await ctx.call(tools.pay, 1, name="last")
             raise ValueError("again")
         return len(found)
 
-    assert (await desk.run(Step("agent", agent))).output == 3
-    assert desk.used == ["x", "x", "x", 1]
+    assert (await tools.run(Step("agent", agent))).output == 3
+    assert tools.used == ["x", "x", "x", 1]
 
 
-async def test_equal_effects_in_parallel_happen_once() -> None:
-    desk = Desk()
+async def test_identical_parallel_effects_run_once() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> list[str]:
-        return list(await asyncio.gather(*(ctx.once("pay", desk.pay, 5) for _ in range(3))))
+        return list(await asyncio.gather(*(ctx.once("pay", tools.pay, 5) for _ in range(3))))
 
-    assert (await desk.run(Step("agent", agent))).output == ["paid 5"] * 3
-    assert desk.used == [5]
+    assert (await tools.run(Step("agent", agent))).output == ["paid 5"] * 3
+    assert tools.used == [5]
 
 
-async def test_a_rejected_result_reaches_the_step_with_its_hint_and_is_not_recorded() -> None:
-    desk = Desk()
+async def test_rejected_call_raises_call_rejected_with_hint() -> None:
+    tools = Tools()
     told: list[Any] = []
 
     async def agent(ctx: StepContext) -> str:
         for url in ("a", "b"):
             try:
-                return str(await ctx.call(desk.fetch, url, name="fetch", verify=only_b))
+                return str(await ctx.call(tools.fetch, url, name="fetch", verify=only_b))
             except CallRejected as error:
                 told.append((error.error_type, error.hint))
         raise AssertionError
@@ -261,17 +262,17 @@ async def test_a_rejected_result_reaches_the_step_with_its_hint_and_is_not_recor
             else VerificationResult.fail(ErrorType.INCOMPLETE, hint="Take b.")
         )
     )
-    result = await desk.run(Step("agent", agent))
+    result = await tools.run(Step("agent", agent))
     assert result.success
     assert told == [("INCOMPLETE", "Take b.")]
-    entries = (await Client(desk.store).timeline("r")).entries
+    entries = (await Client(tools.store).timeline("r")).entries
     assert [entry.detail.split(" in ")[0] for entry in entries if entry.kind == "called"] == [
         "fetch",
         "fetch",
-    ]  # what it continued after, too
+    ]  # including the rejection that the step handled
 
 
-async def test_an_error_that_the_step_continues_after_is_recorded_and_another_one_is_not() -> None:
+async def test_retry_replays_handled_error_and_repeats_unhandled_one() -> None:
     tried: list[str] = []
 
     def broken(name: str) -> str:
@@ -286,12 +287,12 @@ async def test_an_error_that_the_step_continues_after_is_recorded_and_another_on
             await ctx.call(broken, "b", name="broken")
         return "done"
 
-    assert (await Desk().run(Step("agent", agent))).output == "done"
+    assert (await Tools().run(Step("agent", agent))).output == "done"
     assert tried == ["a", "between", "b"]
 
 
-async def test_what_a_call_has_cost_is_booked_once_over_a_crash() -> None:
-    desk = Desk()
+async def test_call_cost_is_charged_once_across_crash() -> None:
+    tools = Tools()
     reached = asyncio.Event()
 
     async def ask(ctx: StepContext, question: str) -> str:
@@ -308,21 +309,21 @@ async def test_what_a_call_has_cost_is_booked_once_over_a_crash() -> None:
         return "done"
 
     budget = Budget(tokens=90, reserve=Cost(tokens=40))
-    run = asyncio.create_task(desk.run(Step("agent", agent), budget=budget))
+    run = asyncio.create_task(tools.run(Step("agent", agent), budget=budget))
     await reached.wait()
     run.cancel()
     await asyncio.gather(run, return_exceptions=True)
-    result = await desk.coordinator(Step("agent", agent), budget=budget).resume("r")
+    result = await tools.coordinator(Step("agent", agent), budget=budget).resume("r")
     assert (result.output, result.cost.tokens, result.cost.usd) == ("done", 31, 1.5)
     assert result.steps[0].cost.tokens == 31
 
 
-async def test_what_a_step_has_used_before_an_effect_that_has_happened_counts() -> None:
-    desk = Desk()
+async def test_spending_before_replayed_effect_is_charged() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
         ctx.spend(tokens=10)
-        return str(await ctx.once("pay", desk.pay, 5)) + ("" if ctx.hint else "?")
+        return str(await ctx.once("pay", tools.pay, 5)) + ("" if ctx.hint else "?")
 
     def judged(request: VerifyInput) -> VerificationResult:
         is_good = not str(request.output).endswith("?")
@@ -332,13 +333,11 @@ async def test_what_a_step_has_used_before_an_effect_that_has_happened_counts() 
             else VerificationResult.fail(ErrorType.FORMAT, hint="No question marks.")
         )
 
-    result = await desk.run(Step("agent", agent), verifier=CallableVerifier(judged))
-    assert (result.output, result.cost.tokens, desk.used) == ("paid 5", 20, [5])
+    result = await tools.run(Step("agent", agent), verifier=CallableVerifier(judged))
+    assert (result.output, result.cost.tokens, tools.used) == ("paid 5", 20, [5])
 
 
-async def test_an_effect_whose_end_is_missing_is_repeated_with_its_key_and_else_people_are_asked() -> (
-    None
-):
+async def test_interrupted_effect_repeats_if_keyed_or_asks_human() -> None:
     keys: list[str] = []
     reached = asyncio.Event()
 
@@ -360,14 +359,14 @@ async def test_an_effect_whose_end_is_missing_is_repeated_with_its_key_and_else_
     ):
         keys.clear()
         reached.clear()
-        desk = Desk()
+        tools = Tools()
         run = asyncio.create_task(
-            desk.coordinator(Step("agent", agent)).run(Task("t", {"keyed": keyed}, id="r"))
+            tools.coordinator(Step("agent", agent)).run(Task("t", {"keyed": keyed}, id="r"))
         )
         await reached.wait()
         run.cancel()
         await asyncio.gather(run, return_exceptions=True)
-        coordinator = desk.coordinator(Step("agent", agent))
+        coordinator = tools.coordinator(Step("agent", agent))
         result = await coordinator.resume("r")
         if answer:
             assert "Has it happened?" in result.waiting_for[0]
@@ -377,20 +376,18 @@ async def test_an_effect_whose_end_is_missing_is_repeated_with_its_key_and_else_
         assert ("none" in keys) is not keyed
 
 
-async def test_a_question_parks_the_run_and_its_answer_lets_the_step_continue_without_repeating_anything() -> (
-    None
-):
-    desk = Desk()
+async def test_answer_resumes_step_without_repeating_calls() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
-        await ctx.call(desk.fetch, "x", name="fetch")
+        await ctx.call(tools.fetch, "x", name="fetch")
         answer = await ctx.ask("Pay 12,000?", options=("pay", "refuse"))
-        return str(await ctx.once("pay", desk.pay, 12_000)) if answer == "pay" else "refused"
+        return str(await ctx.once("pay", tools.pay, 12_000)) if answer == "pay" else "refused"
 
-    coordinator = desk.coordinator(Step("agent", agent, max_errors=0), budget=Budget(attempts=1))
+    coordinator = tools.coordinator(Step("agent", agent, max_errors=0), budget=Budget(attempts=1))
     result = await coordinator.run(Task("t", id="r"))
     assert (result.status, result.waiting_for) == ("waiting", ("answer:agent: Pay 12,000?",))
-    [wait] = (await Client(desk.store).view("r")).waits
+    [wait] = (await Client(tools.store).view("r")).waits
     assert (wait.about, wait.step, wait.question, wait.options) == (
         "question",
         "agent",
@@ -400,34 +397,34 @@ async def test_a_question_parks_the_run_and_its_answer_lets_the_step_continue_wi
     with pytest.raises(AgentRaftError, match="'pay', 'refuse'"):
         await coordinator.answer("r", "perhaps")
     await coordinator.answer("r", "pay", by="ann")
-    await Client(desk.store).answer("r", "refuse", by="bob")  # too late
+    await Client(tools.store).answer("r", "refuse", by="bob")  # This second answer is too late.
     result = await coordinator.resume("r")
     assert (result.output, result.steps[0].attempts) == ("paid 12000", 1)
-    assert desk.used == ["x", 12_000]
+    assert tools.used == ["x", 12_000]
 
 
-async def test_all_questions_of_a_step_are_shown_together_when_its_other_calls_have_ended() -> None:
-    desk = Desk()
+async def test_parallel_questions_are_shown_together() -> None:
+    tools = Tools()
 
     def plain(ctx: StepContext) -> str:
         try:
             return str(ctx.ask("Who?")) + str(ctx.ask("And then?"))
-        except Exception:  # as frameworks do
+        except Exception:  # Agent frameworks catch every Exception.
             return "swallowed"
 
     async def agent(ctx: StepContext) -> str:
         async def slowly(url: str) -> str:
             await asyncio.sleep(0.05)
-            return await desk.fetch(url)
+            return await tools.fetch(url)
 
         answers = await asyncio.gather(
             ctx.ask("Where?"), ctx.call(slowly, "x", name="slowly"), ctx.ask("When?")
         )
         return f"{answers[0]} {answers[2]}"
 
-    coordinator = desk.coordinator(Step("agent", agent), Step("plain", plain))
+    coordinator = tools.coordinator(Step("agent", agent), Step("plain", plain))
     run = await coordinator.submit(Task("t", id="r"))
-    client = Client(desk.store)
+    client = Client(tools.store)
     for answers in ({"Where?": "here", "When?": "now"}, {"Who?": "I"}, {"And then?": " rest"}):
         async with asyncio.timeout(10.0):
             while {wait.question for wait in (await client.view("r")).waits} != answers.keys():
@@ -436,12 +433,12 @@ async def test_all_questions_of_a_step_are_shown_together_when_its_other_calls_h
             await run.answer(answer, question=question)
     result = await run.result()
     assert [step.output for step in result.steps] == ["here now", "I rest"]
-    assert desk.used == ["x"]
+    assert tools.used == ["x"]
     await coordinator.close()
 
 
-async def test_people_can_be_asked_inside_of_a_call_as_tools_of_agents_do() -> None:
-    desk = Desk()
+async def test_ask_works_inside_a_call() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> list[str]:
         async def tool(name: str) -> str:
@@ -453,18 +450,18 @@ async def test_people_can_be_asked_inside_of_a_call_as_tools_of_agents_do() -> N
         calls = (
             ctx.call(tool, "Who?", name="tool"),
             ctx.call(plain_tool, "When?", name="plain"),
-            ctx.call(desk.fetch, "x", name="fetch"),
+            ctx.call(tools.fetch, "x", name="fetch"),
         )
         return list(await asyncio.gather(*calls))[:2]
 
-    coordinator = desk.coordinator(Step("agent", agent))
+    coordinator = tools.coordinator(Step("agent", agent))
     async with asyncio.timeout(10.0):
         result = await coordinator.run(Task("t", id="r"))
     assert result.waiting_for == ("answer:agent: Who?; When?",)
     await coordinator.answer("r", "I", question="Who?")
     await coordinator.answer("r", "now", question="When?")
     assert (await coordinator.resume("r")).output == ["Who?: I", "When?: now"]
-    assert desk.used == ["x"]
+    assert tools.used == ["x"]
 
 
 @dataclass
@@ -474,18 +471,18 @@ class Address:
     since: dt.date | None = None
 
 
-async def test_an_answer_has_the_type_that_the_step_asks_for() -> None:
-    desk = Desk()
+async def test_answer_is_converted_to_requested_schema() -> None:
+    tools = Tools()
 
     async def deliver(ctx: StepContext) -> str:
         address = await ctx.ask("Where to?", schema=Address)
         copies = await ctx.ask("How many copies?", schema=int, default="1", timeout_s=0.01)
         return f"{copies + 1} to {address!r}"
 
-    coordinator = desk.coordinator(Step("deliver", deliver))
+    coordinator = tools.coordinator(Step("deliver", deliver))
     asked = await coordinator.run(Task("t", id="r"))
     assert asked.status == "waiting"
-    [wait] = (await Client(desk.store).view("r")).waits
+    [wait] = (await Client(tools.store).view("r")).waits
     assert wait.form is not None
     assert list(wait.form["properties"]) == ["street", "zip", "since"]
     await coordinator.answer("r", '{"street": "Main street", "zip": "many"}')
@@ -509,24 +506,24 @@ async def test_an_answer_has_the_type_that_the_step_asks_for() -> None:
         ({"schema": int, "default": "x", "timeout_s": 1}, "must be valid for schema"),
     ],
 )
-async def test_questions_that_cannot_be_answered_are_refused(
-    words: dict[str, Any], why: str
-) -> None:
-    result = await Desk().run(Step("ask", lambda ctx: ctx.ask("How many?", **words), max_retries=0))
+async def test_ask_rejects_invalid_arguments(options_: dict[str, Any], why: str) -> None:
+    result = await Tools().run(
+        Step("ask", lambda ctx: ctx.ask("How many?", **options_), max_retries=0)
+    )
     assert why in (result.error or "")
 
 
-async def test_a_question_that_nobody_answers_in_time_has_its_default() -> None:
+async def test_question_uses_default_after_timeout() -> None:
     async def agent(ctx: StepContext) -> str:
         return str(await ctx.ask("Pay?", ("pay", "refuse"), default="refuse", timeout_s=0.2))
 
-    coordinator = Desk().coordinator(Step("agent", agent))
+    coordinator = Tools().coordinator(Step("agent", agent))
     run = await coordinator.submit(Task("t", id="r"))
     assert (await run.result()).output == "refuse"
     await coordinator.close()
 
 
-async def test_a_pipeline_without_people_fails_at_its_first_question() -> None:
+async def test_question_fails_run_when_on_undecided_is_fail() -> None:
     async def agent(ctx: StepContext) -> str:
         return str(await ctx.ask("Pay?"))
 
@@ -536,20 +533,20 @@ async def test_a_pipeline_without_people_fails_at_its_first_question() -> None:
     assert "Pay?" in (result.error or "")
 
 
-async def test_the_name_of_an_effect_with_other_arguments_does_nothing() -> None:
-    desk = Desk()
+async def test_reusing_effect_name_with_other_arguments_raises() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
-        await ctx.once("pay", desk.pay, 5)
+        await ctx.once("pay", tools.pay, 5)
         with pytest.raises(CallFailed, match="other arguments"):
-            await ctx.once("pay", desk.pay, 6)
+            await ctx.once("pay", tools.pay, 6)
         return "done"
 
-    assert (await desk.run(Step("agent", agent))).output == "done"
-    assert desk.used == [5]
+    assert (await tools.run(Step("agent", agent))).output == "done"
+    assert tools.used == [5]
 
 
-async def test_an_effect_that_failed_is_not_repeated_and_one_whose_service_was_away_is() -> None:
+async def test_effect_is_repeated_after_outage_but_not_after_error() -> None:
     tried: list[str] = []
 
     def pay(name: str) -> str:
@@ -569,69 +566,69 @@ async def test_an_effect_that_failed_is_not_repeated_and_one_whose_service_was_a
             raise
 
     assert (
-        await Desk().coordinator(Step("agent", agent)).run(Task("t", {"name": "away"}))
+        await Tools().coordinator(Step("agent", agent)).run(Task("t", {"name": "away"}))
     ).output == "paid"
     tried.clear()
-    result = await Desk().coordinator(Step("agent", agent)).run(Task("t", {"name": "broken"}))
+    result = await Tools().coordinator(Step("agent", agent)).run(Task("t", {"name": "broken"}))
     assert result.status == "failed"
     assert tried == ["broken"]
 
 
-async def test_voting_step_can_call_but_has_no_effects() -> None:
-    desk = Desk()
+async def test_voting_step_can_make_calls_but_not_effects() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
-        await ctx.call(desk.fetch, "x", name="fetch")
-        return str(await ctx.once("pay", desk.pay, 5))
+        await ctx.call(tools.fetch, "x", name="fetch")
+        return str(await ctx.once("pay", tools.pay, 5))
 
-    result = await Desk().run(Step("agent", agent, vote=Vote(margin=1)), max_retries=0)
+    result = await Tools().run(Step("agent", agent, vote=Vote(margin=1)), max_retries=0)
     assert "so it cannot perform the effect 'pay'" in (result.error or ""), result
-    assert 5 not in desk.used
+    assert 5 not in tools.used
 
 
-async def test_a_thread_that_was_given_up_does_nothing_more() -> None:
-    desk = Desk()
+async def test_timed_out_thread_cannot_start_effect() -> None:
+    tools = Tools()
     given_up, went_on = threading.Event(), threading.Event()
 
     def agent(ctx: StepContext) -> str:
         if ctx.attempt == 0:
             given_up.wait(5.0)
             try:
-                ctx.once("pay", desk.pay, 5)
-            except Exception:  # as frameworks do
+                ctx.once("pay", tools.pay, 5)
+            except Exception:  # Agent frameworks catch every Exception.
                 went_on.set()
         return "done"
 
-    result = await desk.run(Step("agent", agent, timeout_s=0.05))
+    result = await tools.run(Step("agent", agent, timeout_s=0.05))
     given_up.set()
     assert result.output == "done"
     await asyncio.sleep(0.05)
-    assert desk.used == []
+    assert tools.used == []
     assert not went_on.is_set()
 
 
-async def test_calls_of_encrypted_runs_can_be_read_by_nobody_without_the_key() -> None:
-    desk = Desk()
-    store = desk.store
+async def test_calls_of_encrypted_run_are_unreadable_without_key() -> None:
+    tools = Tools()
+    store = tools.store
     store.own_cipher = EncryptingCipher(bytes(32))
 
     async def agent(ctx: StepContext) -> str:
-        await ctx.call(desk.fetch, "x", name="fetch")  # long enough for a blob
-        await ctx.call(desk.pay, 3, name="short")
+        await ctx.call(tools.fetch, "x", name="fetch")  # long enough for a blob
+        await ctx.call(tools.pay, 3, name="short")
         return "done"
 
-    assert (await desk.run(Step("agent", agent), encryption_key=bytes(32))).output == "done"
+    assert (await tools.run(Step("agent", agent), encryption_key=bytes(32))).output == "done"
     row = store.table.runs["r"]
     assert not any(
         b"the page" in data or b"paid" in data for data in (*row.records, *row.blobs.values())
     )
 
 
-async def test_calls_that_cannot_be_known_again_are_refused() -> None:
-    desk = Desk()
+async def test_call_rejects_unidentifiable_functions_and_arguments() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
-        for fn, args in ((desk.fetch, ("x",)), (lambda: 1, ()), (partial(len, "x"), ())):
+        for fn, args in ((tools.fetch, ("x",)), (lambda: 1, ()), (partial(len, "x"), ())):
             with pytest.raises(TypeError, match="name="):
                 ctx.call(fn, *args)
         with pytest.raises(TypeError, match="generator"):
@@ -640,10 +637,10 @@ async def test_calls_that_cannot_be_known_again_are_refused() -> None:
             await ctx.call(iter, [1])
         return "done"
 
-    assert (await desk.run(Step("agent", agent))).output == "done"
+    assert (await tools.run(Step("agent", agent))).output == "done"
 
 
-async def test_a_call_has_a_time_of_its_own() -> None:
+async def test_call_enforces_its_own_timeout() -> None:
     async def hang() -> None:
         await asyncio.Event().wait()
 
@@ -660,47 +657,47 @@ async def test_a_call_has_a_time_of_its_own() -> None:
                 ctx.call(fn, name="hang", timeout_s=0.02)
         return "done"
 
-    assert (await Desk().run(Step("agent", agent), Step("plain", plain))).verified_count == 2
+    assert (await Tools().run(Step("agent", agent), Step("plain", plain))).verified_count == 2
 
 
-async def test_a_step_that_is_called_by_hand_simply_calls() -> None:
-    desk = Desk()
+async def test_async_step_can_make_calls_without_coordinator() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
-        return str(await ctx.call(desk.fetch, "x", name="fetch"))[:10] + str(
-            await ctx.once("pay", desk.pay, 5)
+        return str(await ctx.call(tools.fetch, "x", name="fetch"))[:10] + str(
+            await ctx.once("pay", tools.pay, 5)
         )
 
     assert await Step("agent", agent).execute(StepContext(Task("t"))) == "the page xpaid 5"
 
 
-def test_a_plain_step_that_is_called_by_hand_simply_calls() -> None:
-    desk = Desk()
+def test_sync_step_can_make_calls_without_coordinator() -> None:
+    tools = Tools()
     assert (
-        Step("agent", lambda ctx: ctx.call(desk.fetch, "x", name="fetch"))(StepContext(Task("t")))[
+        Step("agent", lambda ctx: ctx.call(tools.fetch, "x", name="fetch"))(StepContext(Task("t")))[
             :10
         ]
         == "the page x"
     )
 
 
-async def test_a_context_that_was_sent_to_another_process_records_nothing_there() -> None:
-    desk = Desk()
+async def test_pickled_context_cannot_make_calls() -> None:
+    tools = Tools()
 
     def agent(ctx: StepContext) -> str:
         there = pickle.loads(pickle.dumps(ctx))
         with pytest.raises(AgentRaftError, match="another process"):
             there.call(len, "x")
-        return str(copy.copy(ctx).once("pay", desk.pay, 5))
+        return str(copy.copy(ctx).once("pay", tools.pay, 5))
 
-    assert (await desk.run(Step("agent", agent))).output == "paid 5"
+    assert (await tools.run(Step("agent", agent))).output == "paid 5"
 
 
-async def test_a_step_runs_other_pipelines_each_once_whatever_becomes_of_its_own_output() -> None:
-    desk = Desk()
+async def test_child_runs_are_not_repeated_when_parent_retries() -> None:
+    tools = Tools()
 
     async def double(ctx: StepContext) -> int:
-        desk.used.append(ctx.task.inputs["n"])
+        tools.used.append(ctx.task.inputs["n"])
         ctx.spend(tokens=10)
         return int(ctx.task.inputs["n"]) * 2
 
@@ -720,22 +717,20 @@ async def test_a_step_runs_other_pipelines_each_once_whatever_becomes_of_its_own
             else VerificationResult.fail(ErrorType.FORMAT, hint="No question marks.")
         )
 
-    coordinator = desk.coordinator(Step("agent", agent), verifier=CallableVerifier(judged))
+    coordinator = tools.coordinator(Step("agent", agent), verifier=CallableVerifier(judged))
     result = await coordinator.run(Task("t", id="r"))
     assert (result.output, result.cost.tokens) == ("12", 30)
-    assert sorted(desk.used) == [1, 2, 3]
-    assert len([run_id for run_id in desk.store.table.runs if run_id.startswith("r.1.")]) == 3
+    assert sorted(tools.used) == [1, 2, 3]
+    assert len([run_id for run_id in tools.store.table.runs if run_id.startswith("r.1.")]) == 3
     await coordinator.close()
 
 
-async def test_children_that_failed_are_tried_again_and_those_of_plain_steps_need_no_thread_of_theirs() -> (
-    None
-):
-    desk = Desk()
+async def test_failed_child_of_sync_step_is_retried_without_deadlock() -> None:
+    tools = Tools()
 
     def leaf(ctx: StepContext) -> str:
-        desk.used.append("leaf")
-        if len(desk.used) == 1:
+        tools.used.append("leaf")
+        if len(tools.used) == 1:
             raise ValueError("not yet")
         return "done"
 
@@ -746,66 +741,66 @@ async def test_children_that_failed_are_tried_again_and_those_of_plain_steps_nee
         return str(ctx.run(outer, Task("outer")))
 
     limits = Limits(max_step_threads=1)
-    coordinator = desk.coordinator(Step("root", root), limits=limits)
+    coordinator = tools.coordinator(Step("root", root), limits=limits)
     result = await coordinator.run(Task("t", id="r"))
     assert result.output == "done", result.error
-    assert desk.used == ["leaf", "leaf"]
+    assert tools.used == ["leaf", "leaf"]
     await coordinator.close()
 
 
-async def test_a_pipeline_that_runs_itself_comes_to_an_end() -> None:
+async def test_recursive_pipeline_fails_at_depth_limit() -> None:
     async def again(ctx: StepContext) -> str:
         return str(await ctx.run(endless, Task("deeper")))
 
-    desk = Desk()
+    tools = Tools()
     endless = Pipeline([Step("again", again, max_retries=0)], "endless")
-    coordinator = wrap(endless, store=desk.store)
+    coordinator = wrap(endless, store=tools.store)
     assert (await coordinator.run(Task("t"))).status == "failed"
-    assert len(desk.store.table.runs) == 6
+    assert len(tools.store.table.runs) == 6
     await coordinator.close()
 
 
-async def test_calls_within_calls_of_a_plain_step_need_no_room_of_their_own() -> None:
-    desk = Desk()
+async def test_nested_calls_of_sync_step_need_no_extra_thread_slot() -> None:
+    tools = Tools()
 
     def agent(ctx: StepContext) -> str:
-        async def framework() -> str:  # runs on the event loop of the host
-            return str(await ctx.call(desk.pay, 5, name="pay"))
+        async def framework() -> str:  # This runs on the host's event loop.
+            return str(await ctx.call(tools.pay, 5, name="pay"))
 
         return str(ctx.call(framework, name="framework"))
 
     async with asyncio.timeout(10.0):
-        result = await desk.run(Step("agent", agent), limits=Limits(max_step_threads=1))
+        result = await tools.run(Step("agent", agent), limits=Limits(max_step_threads=1))
     assert result.output == "paid 5"
 
 
-async def test_a_step_that_calls_without_end_fails() -> None:
-    desk = Desk()
+async def test_step_fails_when_it_exceeds_max_step_calls() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
         while True:
-            await ctx.call(desk.pay, 5, name="pay")
+            await ctx.call(tools.pay, 5, name="pay")
 
-    result = await desk.run(Step("agent", agent), limits=Limits(max_step_calls=20))
+    result = await tools.run(Step("agent", agent), limits=Limits(max_step_calls=20))
     assert "more than 20 calls" in (result.error or "")
-    assert len(desk.used) == 20
+    assert len(tools.used) == 20
 
 
-async def test_what_a_call_returned_can_be_looked_at() -> None:
-    desk = Desk()
+async def test_client_can_read_result_of_call() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
-        return str(await ctx.call(desk.fetch, "x", name="fetch"))[:10]
+        return str(await ctx.call(tools.fetch, "x", name="fetch"))[:10]
 
-    await desk.run(Step("agent", agent))
-    client = Client(desk.store)
+    await tools.run(Step("agent", agent))
+    client = Client(tools.store)
     [entry] = [one for one in (await client.timeline("r")).entries if one.kind == "called"]
     found = await client.output("r", position=entry.position)
     assert (found.step, found.state, found.value) == ("agent", "called", "the page x" * 20)
 
 
-async def test_a_cancelled_run_takes_its_children_along() -> None:
-    desk, begun = Desk(), asyncio.Event()
+async def test_cancelling_run_cancels_its_children() -> None:
+    tools, begun = Tools(), asyncio.Event()
 
     async def hang(ctx: StepContext) -> str:
         begun.set()
@@ -813,15 +808,15 @@ async def test_a_cancelled_run_takes_its_children_along() -> None:
         return "never"
 
     inner = Pipeline([Step("hang", hang)], "inner")
-    coordinator = desk.coordinator(Step("agent", lambda ctx: ctx.run(inner, Task("inner"))))
+    coordinator = tools.coordinator(Step("agent", lambda ctx: ctx.run(inner, Task("inner"))))
     run = await coordinator.submit(Task("t", id="r"))
     await begun.wait()
     await run.cancel(by="ann")
     assert (await run.result()).status == "cancelled"
     async with asyncio.timeout(10.0):
-        while {row.outcome for row in desk.store.table.runs.values()} != {"cancelled"}:
+        while {row.outcome for row in tools.store.table.runs.values()} != {"cancelled"}:
             await asyncio.sleep(0.01)
-    assert len(desk.store.table.runs) == 2
+    assert len(tools.store.table.runs) == 2
     await coordinator.close()
 
 
@@ -834,51 +829,49 @@ def _spends(tokens: int, *names: str) -> Pipeline:
 
 
 async def test_children_share_the_budget_of_their_parent() -> None:
-    desk = Desk()
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
         for n in range(10):
-            desk.used.append(await ctx.run(_spends(30, "leaf"), Task(f"{n}")))
+            tools.used.append(await ctx.run(_spends(30, "leaf"), Task(f"{n}")))
         return "done"
 
-    coordinator = desk.coordinator(Step("agent", agent), budget=Budget(tokens=100))
+    coordinator = tools.coordinator(Step("agent", agent), budget=Budget(tokens=100))
     result = await coordinator.run(Task("t", id="r"))
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", 120), result.error
-    assert len(desk.used) == 4
+    assert len(tools.used) == 4
     await coordinator.close()
 
 
-async def test_a_child_may_use_what_its_parent_has_left_and_no_more_when_it_is_tried_again() -> (
-    None
-):
-    desk = Desk()
+async def test_retried_child_is_limited_to_remaining_parent_budget() -> None:
+    tools = Tools()
 
     async def agent(ctx: StepContext) -> str:
         ctx.spend(tokens=40)
         try:
             return str(await ctx.run(_spends(25, *"abcdef"), Task("inner")))
         except CallFailed as failed:
-            desk.used.append(str(failed))
+            tools.used.append(str(failed))
             raise
 
-    coordinator = desk.coordinator(Step("agent", agent, max_retries=3), budget=Budget(tokens=100))
+    coordinator = tools.coordinator(Step("agent", agent, max_retries=3), budget=Budget(tokens=100))
     result = await coordinator.run(Task("t", id="r"))
     assert result.error_kind == "BudgetExhausted", result.error
-    assert "budget of 60 tokens" in desk.used[0]
+    assert "budget of 60 tokens" in tools.used[0]
     assert result.cost.tokens == 40 + 75, (
         "three steps of the child, the last of which was under way when the rest was used up"
     )
     await coordinator.close()
 
 
-async def test_what_a_child_has_cost_counts_once_also_where_nobody_heard_how_it_ended() -> None:
-    desk = Desk()
+async def test_child_cost_is_charged_once_when_its_result_was_missed() -> None:
+    tools = Tools()
     has_begun, may_fail, has_failed = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def leaf(ctx: StepContext) -> str:
         ctx.spend(tokens=10)
-        desk.used.append("leaf")
-        if len(desk.used) > 1:
+        tools.used.append("leaf")
+        if len(tools.used) > 1:
             return "done"
         has_begun.set()
         await may_fail.wait()
@@ -896,10 +889,10 @@ async def test_what_a_child_has_cost_counts_once_also_where_nobody_heard_how_it_
         await has_failed.wait()
         return str(await ctx.run(inner, Task("inner")))
 
-    coordinator = desk.coordinator(Step("agent", agent))
+    coordinator = tools.coordinator(Step("agent", agent))
     run = await coordinator.submit(Task("t", id="r"))
     async with asyncio.timeout(10.0):
-        while "failed" not in {row.outcome for row in desk.store.table.runs.values()}:
+        while "failed" not in {row.outcome for row in tools.store.table.runs.values()}:
             await asyncio.sleep(0.01)
     has_failed.set()
     result = await run.result()
@@ -907,8 +900,8 @@ async def test_what_a_child_has_cost_counts_once_also_where_nobody_heard_how_it_
     await coordinator.close()
 
 
-class _Witness(InMemoryCheckpointStore):
-    """Notes which children had been asked to end when the end of a run came to stand in its log."""
+class _CancelCountingStore(InMemoryCheckpointStore):
+    """A store that counts how many children were cancelled when their parent's end is written."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -933,10 +926,10 @@ class _Witness(InMemoryCheckpointStore):
 
 
 @pytest.mark.parametrize("end", ["succeeded", "failed", "cancelled"])
-async def test_a_run_ends_after_its_children_were_asked_to(end: str) -> None:
-    """So a process that dies at that moment leaves none behind: the next owner tells them again."""
-    desk, begun = Desk(), asyncio.Event()
-    desk.store = _Witness()
+async def test_children_are_cancelled_before_parent_ends(end: str) -> None:
+    """With this order, a crash leaves no orphans, because the next owner cancels them again."""
+    tools, begun = Tools(), asyncio.Event()
+    tools.store = _CancelCountingStore()
 
     async def hang(ctx: StepContext) -> str:
         begun.set()
@@ -954,23 +947,23 @@ async def test_a_run_ends_after_its_children_were_asked_to(end: str) -> None:
             raise ValueError("no")
         return "done"
 
-    coordinator = desk.coordinator(Step("agent", agent, max_retries=0))
+    coordinator = tools.coordinator(Step("agent", agent, max_retries=0))
     run = await coordinator.submit(Task("t", id="r"))
     await begun.wait()
     if end == "cancelled":
         await run.cancel(by="ann")
     assert (await run.result()).status == end
-    assert desk.store.told == [1]
+    assert tools.store.told == [1]
     async with asyncio.timeout(10.0):
-        while {row.outcome for run_id, row in desk.store.table.runs.items() if run_id != "r"} != {
+        while {row.outcome for run_id, row in tools.store.table.runs.items() if run_id != "r"} != {
             "cancelled"
         }:
             await asyncio.sleep(0.01)
     await coordinator.close()
 
 
-async def test_a_child_that_comes_to_exist_while_its_parent_ends_ends_too() -> None:
-    desk, asked, admits = Desk(), asyncio.Event(), asyncio.Event()
+async def test_child_created_while_parent_ends_is_cancelled() -> None:
+    tools, asked, admits = Tools(), asyncio.Event(), asyncio.Event()
 
     class Slow(InMemoryCheckpointStore):
         async def admit_many(self, admissions: Any) -> Any:
@@ -979,13 +972,13 @@ async def test_a_child_that_comes_to_exist_while_its_parent_ends_ends_too() -> N
                 await asyncio.shield(admits.wait())
             return await super().admit_many(admissions)
 
-    desk.store = Slow()
+    tools.store = Slow()
 
     async def hang(_: StepContext) -> str:
         await asyncio.Event().wait()
         return "never"
 
-    coordinator = desk.coordinator(
+    coordinator = tools.coordinator(
         Step("agent", lambda ctx: ctx.run(Pipeline([Step("hang", hang)], "inner"), Task("inner")))
     )
     run = await coordinator.submit(Task("t", id="r"))
@@ -994,13 +987,13 @@ async def test_a_child_that_comes_to_exist_while_its_parent_ends_ends_too() -> N
     admits.set()
     assert (await run.result()).status == "cancelled"
     async with asyncio.timeout(10.0):
-        while {row.outcome for row in desk.store.table.runs.values()} != {"cancelled"}:
+        while {row.outcome for row in tools.store.table.runs.values()} != {"cancelled"}:
             await asyncio.sleep(0.01)
     await coordinator.close()
 
 
-async def test_cancelling_a_run_that_nobody_drives_ends_its_children() -> None:
-    desk, begun = Desk(), asyncio.Event()
+async def test_cancelling_unowned_run_cancels_its_children() -> None:
+    tools, begun = Tools(), asyncio.Event()
 
     async def hang(ctx: StepContext) -> str:
         begun.set()
@@ -1008,15 +1001,15 @@ async def test_cancelling_a_run_that_nobody_drives_ends_its_children() -> None:
         return "never"
 
     inner = Pipeline([Step("hang", hang)], "inner")
-    coordinator = desk.coordinator(Step("agent", lambda ctx: ctx.run(inner, Task("inner"))))
+    coordinator = tools.coordinator(Step("agent", lambda ctx: ctx.run(inner, Task("inner"))))
     await coordinator.submit(Task("t", id="r"))
     await begun.wait()
     await coordinator.close()
-    assert await Client(desk.store).cancel("r")
-    assert [row.outcome for row in desk.store.table.runs.values()] == ["cancelled", "cancelled"]
+    assert await Client(tools.store).cancel("r")
+    assert [row.outcome for row in tools.store.table.runs.values()] == ["cancelled", "cancelled"]
 
 
-def test_a_call_that_returns_after_its_event_loop_has_ended_finds_its_attempt_over() -> None:
+def test_call_raises_attempt_over_after_event_loop_closes() -> None:
     returns, has_ended, raised = threading.Event(), threading.Event(), list[str]()
 
     def agent(ctx: StepContext) -> None:
@@ -1027,7 +1020,7 @@ def test_a_call_that_returns_after_its_event_loop_has_ended_finds_its_attempt_ov
         has_ended.set()
 
     assert not asyncio.run(
-        Desk().coordinator(Step("agent", agent, timeout_s=0.2, max_errors=0)).run(Task("t"))
+        Tools().coordinator(Step("agent", agent, timeout_s=0.2, max_errors=0)).run(Task("t"))
     ).success
     returns.set()
     assert has_ended.wait(10.0)

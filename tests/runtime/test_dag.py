@@ -1,4 +1,4 @@
-"""Graphs of steps, what steps see of each other, votes among samples, and rollback by blame."""
+"""Tests of step graphs, access to earlier outputs, votes, and rollbacks after blame."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def run(steps: Any, **options: Any) -> RunResult:
 # --- graphs ---
 
 
-async def test_steps_that_do_not_need_each_other_overlap() -> None:
+async def test_independent_steps_run_concurrently() -> None:
     meet = asyncio.Barrier(3)
 
     async def together(ctx: StepContext) -> str:
@@ -57,7 +57,7 @@ async def test_steps_that_do_not_need_each_other_overlap() -> None:
     assert (await run(steps)).output == ["a", "b", "c"]
 
 
-async def test_sync_steps_overlap_in_threads() -> None:
+async def test_independent_sync_steps_run_concurrently_in_threads() -> None:
     meet = threading.Barrier(3)
 
     def together(ctx: StepContext) -> int:
@@ -67,7 +67,7 @@ async def test_sync_steps_overlap_in_threads() -> None:
     assert sorted(one.output for one in result.steps) == [1, 2, 3]
 
 
-async def test_a_diamond_with_several_sinks_commits_every_step_once() -> None:
+async def test_diamond_graph_commits_every_step_once() -> None:
     calls: list[str] = []
 
     def note(ctx: StepContext) -> list[str]:
@@ -96,7 +96,7 @@ async def test_a_diamond_with_several_sinks_commits_every_step_once() -> None:
     assert result.output == ["sink", "top", "left"], "the output is that of the step listed last"
 
 
-async def test_outputs_hold_all_committed_ancestors_and_nothing_else() -> None:
+async def test_outputs_contain_only_committed_ancestors() -> None:
     def look(ctx: StepContext) -> Any:
         outputs = ctx.outputs
         assert "nobody" not in outputs
@@ -135,7 +135,7 @@ async def test_outputs_are_isolated_copies() -> None:
     assert result.steps[0].output == {"rows": [1]}
 
 
-async def test_what_others_see_is_what_was_stored() -> None:
+async def test_mutating_parent_output_does_not_change_stored_value() -> None:
     result = await run(
         [
             Step("a", lambda ctx: [1, (2,)]),
@@ -176,7 +176,7 @@ async def test_outputs_have_the_type_that_the_step_declares() -> None:
     assert result.steps[0].output == Row("a", 1)
 
 
-async def test_an_output_that_does_not_fit_its_declared_type_fails_the_attempt() -> None:
+async def test_output_of_wrong_type_fails_attempt() -> None:
     def lies(ctx: StepContext) -> Row:
         return {"name": "a", "count": "many"}  # type: ignore[return-value]
 
@@ -186,7 +186,7 @@ async def test_an_output_that_does_not_fit_its_declared_type_fails_the_attempt()
     assert "'lies'" in (result.error or "")
 
 
-async def test_a_repeated_block_runs_as_a_chain() -> None:
+async def test_repeated_block_runs_as_chain() -> None:
     started = time.monotonic()
     pipeline = Pipeline.repeat(
         Step(
@@ -204,7 +204,7 @@ async def test_a_repeated_block_runs_as_a_chain() -> None:
     assert time.monotonic() - started < 5
 
 
-async def test_five_thousand_steps_see_all_that_came_before() -> None:
+async def test_chain_of_5000_steps_sees_all_earlier_outputs() -> None:
     async def count(ctx: StepContext) -> int:
         return len(ctx.outputs)
 
@@ -212,7 +212,7 @@ async def test_five_thousand_steps_see_all_that_came_before() -> None:
     assert (result.success, result.output, len(result.steps)) == (True, 4_999, 5_000)
 
 
-async def test_a_result_of_a_very_long_run_reads_its_steps_from_the_log(
+async def test_result_of_long_run_reads_steps_from_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", 10)
@@ -229,7 +229,7 @@ async def test_a_result_of_a_very_long_run_reads_its_steps_from_the_log(
 # --- samples ---
 
 
-async def test_samples_vote_and_the_winner_is_verified_and_committed_once() -> None:
+async def test_vote_winner_is_verified_and_committed_once() -> None:
     answers = ["right", "wrong", "right", "right", "right"]
     judged: list[Any] = []
 
@@ -263,18 +263,20 @@ async def test_samples_that_never_agree_fail_the_attempt() -> None:
 # --- deep rollback ---
 
 
-class Accuser(Verifier):
-    """`accuser` is rejected once and blames `suspect`; the suspect falls at the second look if it
-    says "bad".
+class BlamingVerifier(Verifier):
+    """A verifier that rejects `accuser` once and blames `suspect`.
+
+    If `rejects_suspect` is set, it then rejects a "bad" output of `suspect` when verifying it
+    again.
     """
 
-    def __init__(self, suspect: str, accuser: str, *, falls: bool = True) -> None:
-        self.suspect, self.accuser, self.falls = suspect, accuser, falls
-        self.looks: list[str] = []
+    def __init__(self, suspect: str, accuser: str, *, rejects_suspect: bool = True) -> None:
+        self.suspect, self.accuser, self.rejects_suspect = suspect, accuser, rejects_suspect
+        self.verified: list[str] = []
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         name = request.step.name
-        self.looks.append(name)
+        self.verified.append(name)
         if (
             name == self.accuser
             and dict(request.history).get(self.suspect) == "bad"
@@ -283,9 +285,9 @@ class Accuser(Verifier):
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame=self.suspect)
         if (
             name == self.suspect
-            and self.looks.count(name) > 1
+            and self.verified.count(name) > 1
             and request.output == "bad"
-            and self.falls
+            and self.rejects_suspect
         ):
             return VerificationResult.fail(ErrorType.HALLUCINATION, hint="Only what was given.")
         return VerificationResult.ok()
@@ -295,9 +297,7 @@ def good_the_second_time(ctx: StepContext) -> str:
     return "good" if ctx.is_retry else "bad"
 
 
-async def test_a_blamed_ancestor_that_falls_is_removed_with_its_dependents_and_nothing_else() -> (
-    None
-):
+async def test_rollback_removes_only_blamed_step_and_dependents() -> None:
     calls: list[str] = []
     hints: list[str | None] = []
     keys: dict[str, set[tuple[str, str]]] = {}
@@ -320,7 +320,7 @@ async def test_a_blamed_ancestor_that_falls_is_removed_with_its_dependents_and_n
         Step("middle", note, after="suspect"),
         Step("accuser", note, after=("middle", "aside")),
     ]
-    verifier = Accuser("suspect", "accuser")
+    verifier = BlamingVerifier("suspect", "accuser")
     events: list[Any] = []
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(5):
@@ -354,9 +354,9 @@ async def test_a_blamed_ancestor_that_falls_is_removed_with_its_dependents_and_n
     assert result.rollbacks == 2
 
 
-async def test_a_blamed_ancestor_that_stands_is_cleared_and_the_accuser_tries_again() -> None:
+async def test_blaming_step_retries_when_blamed_step_passes_again() -> None:
     calls: list[str] = []
-    verifier = Accuser("suspect", "accuser", falls=False)
+    verifier = BlamingVerifier("suspect", "accuser", rejects_suspect=False)
     events: list[Any] = []
 
     def note(ctx: StepContext) -> str:
@@ -372,7 +372,7 @@ async def test_a_blamed_ancestor_that_stands_is_cleared_and_the_accuser_tries_ag
     ]
 
 
-async def test_no_deep_rollback_where_its_depth_is_zero_or_the_suspect_is_too_far() -> None:
+async def test_no_rollback_beyond_max_rollback_depth() -> None:
     for depth, steps in ((0, 2), (1, 3)):
         calls: list[str] = []
 
@@ -380,7 +380,7 @@ async def test_no_deep_rollback_where_its_depth_is_zero_or_the_suspect_is_too_fa
             calls.append(ctx.step_name)
             return "bad" if ctx.step_name == "0" else f"{ctx.step_name} {ctx.attempt}"
 
-        verifier = Accuser("0", str(steps - 1))
+        verifier = BlamingVerifier("0", str(steps - 1))
         result = await run(
             [Step(str(n), note) for n in range(steps)], verifier=verifier, max_rollback_depth=depth
         )
@@ -408,19 +408,19 @@ async def test_blame_outside_the_ancestors_is_ignored() -> None:
         assert [one.attempts for one in result.steps] == [1, 2, 1]
 
 
-async def test_a_step_out_of_retries_may_go_back_to_the_step_before_it() -> None:
+async def test_exhausted_retries_can_roll_back_previous_step() -> None:
     def second(ctx: StepContext) -> str:
         return f"on {ctx.outputs['first']} {ctx.lineage}.{ctx.attempt}"
 
     class Judge(Verifier):
-        looks = 0
+        verified = 0
 
         async def verify(self, request: VerifyInput) -> VerificationResult:
             if request.step.name == "first":
-                self.looks += 1
+                self.verified += 1
                 return (
                     VerificationResult.fail(ErrorType.INCOMPLETE)
-                    if self.looks == 2
+                    if self.verified == 2
                     else VerificationResult.ok()
                 )
             bad = "bad" in request.output
@@ -436,30 +436,33 @@ async def test_a_step_out_of_retries_may_go_back_to_the_step_before_it() -> None
     assert "good" in result.output
 
 
-async def test_a_step_that_only_raises_may_go_back_to_the_step_before_it_too() -> None:
+async def test_repeated_exceptions_can_roll_back_previous_step() -> None:
     def parse(ctx: StepContext) -> str:
         if ctx.outputs["first"] == "bad":
             raise ValueError("this is no table")
         return "parsed"
 
     steps = [Step("first", good_the_second_time), Step("parse", parse)]
-    stuck = await run(steps, verifier=Accuser("first", "parse"), max_retries=1)
+    stuck = await run(steps, verifier=BlamingVerifier("first", "parse"), max_retries=1)
     assert not stuck.success
     result = await run(
-        steps, verifier=Accuser("first", "parse"), max_retries=1, rollback_on_exhaustion=True
+        steps,
+        verifier=BlamingVerifier("first", "parse"),
+        max_retries=1,
+        rollback_on_exhaustion=True,
     )
     assert result.success, result.error
     assert [one.output for one in result.steps] == ["good", "parsed"]
     cleared = await run(
         steps,
-        verifier=Accuser("first", "parse", falls=False),
+        verifier=BlamingVerifier("first", "parse", rejects_suspect=False),
         max_retries=1,
         rollback_on_exhaustion=True,
     )
     assert "this is no table" in (cleared.error or "")
 
 
-async def test_keys_stay_over_retries_and_change_with_the_lineage() -> None:
+async def test_idempotency_key_is_stable_across_retries() -> None:
     keys: list[tuple[str, str]] = []
 
     def write(ctx: StepContext) -> str:
@@ -472,30 +475,28 @@ async def test_keys_stay_over_retries_and_change_with_the_lineage() -> None:
     assert first_attempt != second_attempt
 
 
-async def test_rollbacks_of_a_run_are_bounded() -> None:
-    """A verifier that always blames and always fells the suspect ends in a failed run, not in a
-    loop.
-    """
+async def test_number_of_rollbacks_is_limited() -> None:
+    """A verifier that always blames and rejects an earlier step must not cause an endless loop."""
 
-    class Furious(Verifier):
+    class AlwaysBlames(Verifier):
         def __init__(self) -> None:
-            self.looks: dict[str, int] = {}
+            self.verified: dict[str, int] = {}
 
         async def verify(self, request: VerifyInput) -> VerificationResult:
             name = request.step.name
-            self.looks[name] = self.looks.get(name, 0) + 1
+            self.verified[name] = self.verified.get(name, 0) + 1
             if name == "second":
                 return VerificationResult.fail(ErrorType.CONTRADICTION, blame="first")
             return (
                 VerificationResult.fail(ErrorType.HALLUCINATION)
-                if self.looks[name] % 2 == 0
+                if self.verified[name] % 2 == 0
                 else VerificationResult.ok()
             )
 
     count = iter(range(10_000))
     result = await run(
         [Step("first", lambda ctx: next(count)), Step("second", lambda ctx: next(count))],
-        verifier=Furious(),
+        verifier=AlwaysBlames(),
     )
     assert not result.success
     assert "MaxRetriesExceeded" in (result.error or "")
@@ -509,6 +510,6 @@ def test_invalid_vote_is_rejected(options: dict[str, Any]) -> None:
         Vote(**options)
 
 
-def test_vote_must_be_a_vote() -> None:
+def test_step_rejects_vote_of_wrong_type() -> None:
     with pytest.raises(InvalidPipeline, match="vote must be a Vote, got 3"):
         Step("move", lambda ctx: 1, vote=3)  # type: ignore[arg-type]

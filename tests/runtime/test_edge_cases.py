@@ -1,6 +1,4 @@
-"""What users' code may hand in, how time and threads are counted, what outlives an outage, and that
-no setting is ignored.
-"""
+"""Tests of unusual values from user code, late costs, lost log records and shutdown."""
 
 from __future__ import annotations
 
@@ -56,8 +54,8 @@ pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 QUICK = Limits(verifier_retry_delay_s=0.001)
 
 
-class Judge(Verifier):
-    """Answers whatever a function of the request does."""
+class FunctionVerifier(Verifier):
+    """A verifier that returns the result of a function of the request."""
 
     def __init__(self, answer: Callable[[VerifyInput], Any]) -> None:
         self._answer = answer
@@ -69,7 +67,7 @@ class Judge(Verifier):
 async def run_and_read_again(
     step: Callable[[StepContext], Any], verifier: Verifier | None = None
 ) -> RunResult:
-    """The result of a run, whose log was read by another coordinator afterwards."""
+    """Run a step, check that another coordinator reads the same result, and return it."""
     store = InMemoryCheckpointStore()
     pipeline = Pipeline(
         [Step("a", step, max_retries=0), Step("b", lambda ctx: "x", needs_approval=True)]
@@ -88,7 +86,7 @@ async def until(condition: Callable[[], Any]) -> None:
             await asyncio.sleep(0.002)
 
 
-# --- what users' code hands in ---
+# --- values from user code ---
 
 
 @pytest.mark.parametrize(
@@ -101,7 +99,7 @@ async def until(condition: Callable[[], Any]) -> None:
         {"tokens": 2**70},
     ],
 )
-async def test_a_step_that_books_what_nothing_can_cost_fails(spent: dict[str, Any]) -> None:
+async def test_step_fails_when_spend_is_invalid(spent: dict[str, Any]) -> None:
     result = await run_and_read_again(lambda ctx: ctx.spend(**spent))
     assert (result.status, result.steps[0].status, result.cost.tokens) == ("failed", "failed", 0)
 
@@ -114,7 +112,7 @@ async def test_a_step_that_books_what_nothing_can_cost_fails(spent: dict[str, An
         {"tokens": 5, "usd": None},
     ],
 )
-async def test_a_step_may_book_the_numbers_of_other_libraries(spent: dict[str, Any]) -> None:
+async def test_spend_accepts_numpy_numbers(spent: dict[str, Any]) -> None:
     result = await run_and_read_again(lambda ctx: ctx.spend(**spent) or "done")
     assert (result.verified_count, result.cost.tokens) == (1, 5)
 
@@ -126,8 +124,8 @@ def raises(error: BaseException) -> Callable[[StepContext], Any]:
     return step
 
 
-class Mute(Exception):
-    """An exception that cannot even be printed."""
+class UnprintableError(Exception):
+    """An exception whose `__str__` raises."""
 
     def __str__(self) -> str:
         raise ValueError("no words")
@@ -135,38 +133,40 @@ class Mute(Exception):
 
 @pytest.mark.parametrize(
     "error",
-    [ValueError("bad \udcff name"), Mute(), KeyError("\ud800")],
+    [ValueError("bad \udcff name"), UnprintableError(), KeyError("\ud800")],
     ids=lambda error: type(error).__name__,
 )
-async def test_errors_of_any_text_fail_the_step_and_nothing_else(error: BaseException) -> None:
+async def test_exception_with_invalid_text_is_recorded_as_failure(error: BaseException) -> None:
     assert (await run_and_read_again(raises(error))).status == "failed"
 
     def fault(request: VerifyInput) -> Any:
         raise error
 
     assert (
-        await run_and_read_again(lambda ctx: "x", Judge(fault))
+        await run_and_read_again(lambda ctx: "x", FunctionVerifier(fault))
     ).error_kind == "VerifierUnavailable"
 
 
 @pytest.mark.parametrize("confidence", [np.float64(0.5), np.float32(0.5), np.int64(1), 1])
-async def test_verdicts_of_other_libraries_numbers_pass(confidence: Any) -> None:
+async def test_verdict_accepts_numpy_numbers(confidence: Any) -> None:
     cost = Cost(np.int64(2), np.float64(0.0), np.float32(0.5))  # type: ignore[arg-type]
-    verifier = Judge(lambda request: VerificationResult.ok(confidence=confidence, cost=cost))
+    verifier = FunctionVerifier(
+        lambda request: VerificationResult.ok(confidence=confidence, cost=cost)
+    )
     result = await run_and_read_again(lambda ctx: "x", verifier)
     assert (result.verified_count, result.cost.tokens) == (1, 4)
     assert type(result.steps[0].verification.confidence) is float  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("cost", [Cost(1.5, 0.0, 0.0), Cost(-1), Cost(0, float("nan")), "dear"])  # type: ignore[arg-type]
-async def test_a_verdict_that_costs_what_nothing_can_cost_is_a_fault(cost: Any) -> None:
+async def test_verdict_with_invalid_cost_is_a_fault(cost: Any) -> None:
     result = await run_and_read_again(
-        lambda ctx: "x", Judge(lambda request: VerificationResult.ok(cost=cost))
+        lambda ctx: "x", FunctionVerifier(lambda request: VerificationResult.ok(cost=cost))
     )
     assert result.error_kind == "VerifierUnavailable"
 
 
-async def test_a_verdict_with_surrogates_counts_and_is_stored_as_text() -> None:
+async def test_verdict_with_lone_surrogates_is_stored() -> None:
     bad = VerificationResult.fail(
         ErrorType.INCOMPLETE,
         hint="\udcff?",
@@ -174,11 +174,11 @@ async def test_a_verdict_with_surrogates_counts_and_is_stored_as_text() -> None:
         evidence=("\udcff",),
         verifier="\udcff",
     )
-    result = await run_and_read_again(lambda ctx: "x", Judge(lambda request: bad))
+    result = await run_and_read_again(lambda ctx: "x", FunctionVerifier(lambda request: bad))
     assert (result.status, result.error_fields["error_type"]) == ("failed", ErrorType.INCOMPLETE)
 
 
-async def test_texts_of_verdicts_are_cut_as_the_limits_say() -> None:
+async def test_long_verdict_texts_are_truncated() -> None:
     hints: list[str | None] = []
     events: list[Event] = []
 
@@ -189,7 +189,7 @@ async def test_texts_of_verdicts_are_cut_as_the_limits_say() -> None:
     bad = VerificationResult.fail(
         ErrorType.INCOMPLETE, hint="h" * 5_000, reasoning="r" * 5_000, evidence=("e" * 500,) * 9
     )
-    verifier = Judge(lambda request: bad)
+    verifier = FunctionVerifier(lambda request: bad)
     await wrap(
         Pipeline([Step("a", step)]), verifier=verifier, max_retries=1, on_event=events.append
     ).run(Task("t"))
@@ -203,7 +203,7 @@ async def test_texts_of_verdicts_are_cut_as_the_limits_say() -> None:
 @pytest.mark.parametrize(
     "task", [Task("g\udcff"), Task("g", {"a": "\udcff"}), Task("g", id="\udcff")]
 )
-async def test_a_task_that_is_no_text_is_the_callers_mistake(task: Task) -> None:
+async def test_task_with_invalid_unicode_raises(task: Task) -> None:
     with pytest.raises(OutputNotEncodable):
         await wrap(Pipeline([lambda ctx: 1])).run(task, run_id="r")
 
@@ -211,12 +211,12 @@ async def test_a_task_that_is_no_text_is_the_callers_mistake(task: Task) -> None
 @pytest.mark.parametrize(
     "options", [{"name": "a\udcff"}, {"goal": "\udcff"}, {"version": "\udcff"}]
 )
-def test_a_pipeline_that_is_no_text_is_refused(options: dict[str, Any]) -> None:
+def test_pipeline_with_invalid_unicode_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidPipeline):
         wrap(Pipeline([Step(**({"name": "a", "fn": lambda ctx: 1} | options))]))
 
 
-async def test_notes_of_any_text_reach_the_log() -> None:
+async def test_notes_with_invalid_unicode_are_recorded() -> None:
     coordinator = wrap(
         Pipeline([Step("a", lambda ctx: ctx.attempt, needs_approval=True)]), limits=QUICK
     )
@@ -287,7 +287,7 @@ ANY_VERDICT = st.one_of(
     error=st.none() | ANY_TEXT,
     verdict=st.none() | ANY_VERDICT,
 )
-def test_whatever_steps_and_verifiers_do_a_run_returns_and_its_log_can_be_read(
+def test_log_stays_readable_for_any_output_or_verdict(
     output: Any, tokens: Any, usd: Any, error: str | None, verdict: Any
 ) -> None:
     async def step(ctx: StepContext) -> Any:
@@ -297,26 +297,26 @@ def test_whatever_steps_and_verifiers_do_a_run_returns_and_its_log_can_be_read(
         ctx.spend(tokens=tokens, usd=usd)
         raise ValueError(error)
 
-    verifier = RulesVerifier() if verdict is None else Judge(lambda request: verdict)
+    verifier = RulesVerifier() if verdict is None else FunctionVerifier(lambda request: verdict)
     assert isinstance(asyncio.run(run_and_read_again(step, verifier)), RunResult)
 
 
-# --- time, threads and the bill ---
+# --- timeouts, threads and costs ---
 
 
-async def test_what_a_step_booked_before_its_time_was_over_is_charged() -> None:
-    async def dear(ctx: StepContext) -> None:
+async def test_spending_before_timeout_is_charged() -> None:
+    async def expensive(ctx: StepContext) -> None:
         ctx.spend(tokens=600)
         await asyncio.sleep(60)
 
     result = await wrap(
-        Pipeline([Step("dear", dear, timeout_s=0.03)]), max_retries=1, limits=QUICK
+        Pipeline([Step("dear", expensive, timeout_s=0.03)]), max_retries=1, limits=QUICK
     ).run(Task("t"))
     assert (result.error_kind, result.cost.tokens) == ("MaxRetriesExceeded", 1200)
     assert result.cost.seconds >= 0.06
 
 
-async def test_what_a_step_books_after_its_time_is_charged_as_late() -> None:
+async def test_spending_after_timeout_is_charged() -> None:
     release = asyncio.Event()
 
     async def stubborn(ctx: StepContext) -> str:
@@ -337,16 +337,16 @@ async def test_what_a_step_books_after_its_time_is_charged_as_late() -> None:
     assert (result.success, result.cost.tokens) == (True, 111)
 
 
-async def test_what_a_step_booked_before_its_run_was_drained_is_charged() -> None:
+async def test_spending_before_drain_is_charged() -> None:
     begun = asyncio.Event()
     store = InMemoryCheckpointStore()
 
-    async def dear(ctx: StepContext) -> None:
+    async def expensive(ctx: StepContext) -> None:
         ctx.spend(tokens=600)
         begun.set()
         await asyncio.sleep(60)
 
-    coordinator = wrap(Pipeline([dear]), store=store, limits=QUICK)
+    coordinator = wrap(Pipeline([expensive]), store=store, limits=QUICK)
     work = asyncio.create_task(coordinator.run(Task("t", id="r")))
     await begun.wait()
     work.cancel()
@@ -355,14 +355,14 @@ async def test_what_a_step_booked_before_its_run_was_drained_is_charged() -> Non
     assert (found.waiting_for, found.cost.tokens) == (("drained",), 600)
 
 
-async def test_waiting_for_a_thread_costs_a_step_none_of_its_time() -> None:
+async def test_waiting_for_thread_does_not_count_toward_timeout() -> None:
     step = Step("a", lambda ctx: time.sleep(0.06) or "done", timeout_s=0.2, max_retries=0)
     coordinator = wrap(Pipeline([step]), limits=Limits(max_step_threads=1))
     results = await asyncio.gather(*(coordinator.run(Task("t")) for _ in range(6)))
     assert [result.success for result in results] == [True] * 6
 
 
-async def test_threads_that_hang_keep_their_room_and_are_named(
+async def test_hung_threads_keep_their_slots_and_are_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     release = threading.Event()
@@ -380,7 +380,7 @@ async def test_threads_that_hang_keep_their_room_and_are_named(
     coordinator = wrap(Pipeline([Step("hang", hang, timeout_s=0.03, max_retries=5)]), limits=limits)
     with caplog.at_level(logging.WARNING, "agentraft_ray"):
         work = asyncio.create_task(coordinator.run(Task("t")))
-        await until(lambda: "hang in abandoned steps (hang)" in caplog.text)
+        await until(lambda: "stuck in abandoned steps (hang)" in caplog.text)
         release.set()
         async with asyncio.timeout(5):
             assert (await work).success, "with the threads came room for the next attempt"
@@ -391,7 +391,7 @@ async def test_threads_that_hang_keep_their_room_and_are_named(
 
 
 class Outage(InMemoryCheckpointStore):
-    """Answers nothing while it is `down`."""
+    """A store that is unavailable while `down` is set."""
 
     down = False
     refused = 0
@@ -414,7 +414,7 @@ class Outage(InMemoryCheckpointStore):
         return await super().meta(run_id)
 
 
-async def test_a_submitted_run_outlives_an_outage_while_it_waits() -> None:
+async def test_waiting_run_survives_store_outage() -> None:
     store = Outage()
     async with wrap(
         Pipeline([Step("a", lambda ctx: 1, needs_approval=True)]), store=store, limits=QUICK
@@ -429,9 +429,9 @@ async def test_a_submitted_run_outlives_an_outage_while_it_waits() -> None:
             assert (await handle.result()).success
 
 
-async def test_a_submitted_run_asks_its_verifier_again_after_a_while() -> None:
+async def test_submitted_run_retries_failed_verifier_after_delay() -> None:
     answers = iter([VerificationResult.fault("503")] * 4)
-    verifier = Judge(lambda request: next(answers, VerificationResult.ok()))
+    verifier = FunctionVerifier(lambda request: next(answers, VerificationResult.ok()))
     limits = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
     async with (
         wrap(Pipeline([lambda ctx: 1]), verifier=verifier, limits=limits) as coordinator,
@@ -441,7 +441,7 @@ async def test_a_submitted_run_asks_its_verifier_again_after_a_while() -> None:
 
 
 class Rewound:
-    """A run that waits for approval, of which the store then loses the tail that was acknowledged."""
+    """A run that waits for approval, in a store that can lose its acknowledged records."""
 
     def __init__(self) -> None:
         self.store = InMemoryCheckpointStore()
@@ -462,72 +462,72 @@ class Rewound:
         self.store.table.runs["r"] = copy.deepcopy(self.before[0])
 
 
-async def test_a_log_that_lost_its_tail_between_two_epochs_parks_the_run() -> None:
-    scene = Rewound()
-    await scene.coordinator.run(Task("t", id="r"))
-    scene.lose_the_tail()
-    found = await scene.coordinator.resume("r")
-    assert (found.error_kind, scene.calls) == ("LogRewound", ["first"])
-    again = await scene.coordinator.resume("r")
-    assert (again.waiting_for, scene.calls) == (("approval:asked",), ["first", "first"]), (
+async def test_resume_reports_log_rewound_after_lost_records() -> None:
+    setup = Rewound()
+    await setup.coordinator.run(Task("t", id="r"))
+    setup.lose_the_tail()
+    found = await setup.coordinator.resume("r")
+    assert (found.error_kind, setup.calls) == ("LogRewound", ["first"])
+    again = await setup.coordinator.resume("r")
+    assert (again.waiting_for, setup.calls) == (("approval:asked",), ["first", "first"]), (
         "a person who resumes it accepts the loss"
     )
 
 
-async def test_a_submitted_run_whose_log_lost_its_tail_is_given_back() -> None:
-    scene = Rewound()
-    async with scene.coordinator as coordinator, asyncio.timeout(5):
+async def test_submitted_run_reports_lost_records_to_caller() -> None:
+    setup = Rewound()
+    async with setup.coordinator as coordinator, asyncio.timeout(5):
         handle = await coordinator.submit(Task("t", id="r"))
-        await until(lambda: scene.store.table.runs["r"].status == "parked")
+        await until(lambda: setup.store.table.runs["r"].status == "parked")
         approval = approval_command(
             await coordinator.client.logs.fold("r"), "approve", "asked", "", ""
         )
-        scene.lose_the_tail()
-        # So that the run appends, and finds another log.
-        await scene.store.push_command("r", approval)
+        setup.lose_the_tail()
+        # The command makes the run append, which reveals the loss.
+        await setup.store.push_command("r", approval)
         assert (await handle.result()).error_kind == "LogRewound"
-        assert scene.calls == ["first"]
+        assert setup.calls == ["first"]
 
 
-async def test_another_log_of_the_same_length_or_longer_is_a_rewind_too() -> None:
+async def test_diverged_log_is_detected_even_if_not_shorter() -> None:
     for more in (0, 1):
-        scene = Rewound()
-        await scene.coordinator.run(Task("t", id="r"))
-        scene.lose_the_tail()
+        setup = Rewound()
+        await setup.coordinator.run(Task("t", id="r"))
+        setup.lose_the_tail()
         for _ in range(more + 1):
             elsewhere = wrap(
-                Pipeline([scene.first, Step("asked", lambda ctx: "y", needs_approval=True)]),
-                store=scene.store,
+                Pipeline([setup.first, Step("asked", lambda ctx: "y", needs_approval=True)]),
+                store=setup.store,
                 limits=QUICK,
             )
-            scene.store.table.leases.clear()
+            setup.store.table.leases.clear()
             await elsewhere.resume("r")
-        assert (await scene.coordinator.resume("r")).error_kind == "LogRewound"
+        assert (await setup.coordinator.resume("r")).error_kind == "LogRewound"
 
 
-async def test_a_log_that_vanished_is_a_rewind_and_no_unknown_run() -> None:
-    scene = Rewound()
-    await scene.coordinator.run(Task("t", id="r"))
-    scene.store.table.runs.clear()
-    assert (await scene.coordinator.resume("r")).error_kind == "LogRewound"
-    again = await scene.coordinator.run(Task("t", id="r"))
-    assert (again.error_kind, scene.calls) == ("LogRewound", ["first"]), (
+async def test_vanished_log_is_reported_as_log_rewound() -> None:
+    setup = Rewound()
+    await setup.coordinator.run(Task("t", id="r"))
+    setup.store.table.runs.clear()
+    assert (await setup.coordinator.resume("r")).error_kind == "LogRewound"
+    again = await setup.coordinator.run(Task("t", id="r"))
+    assert (again.error_kind, setup.calls) == ("LogRewound", ["first"]), (
         "what was lost is not silently made anew"
     )
 
 
-async def test_a_waiter_that_gives_up_takes_nothing_from_the_run_it_waited_for() -> None:
-    scene = Rewound()
-    first = asyncio.create_task(scene.coordinator.run(Task("t", id="r")))
-    waiter = asyncio.create_task(scene.coordinator.run(Task("t", id="r")))
+async def test_cancelled_second_caller_does_not_hide_lost_records() -> None:
+    setup = Rewound()
+    first = asyncio.create_task(setup.coordinator.run(Task("t", id="r")))
+    waiter = asyncio.create_task(setup.coordinator.run(Task("t", id="r")))
     await asyncio.sleep(0)
     waiter.cancel()
     await asyncio.wait([first, waiter])
-    scene.lose_the_tail()
-    assert (await scene.coordinator.resume("r")).error_kind == "LogRewound"
+    setup.lose_the_tail()
+    assert (await setup.coordinator.resume("r")).error_kind == "LogRewound"
 
 
-async def test_waiting_for_a_run_of_another_coordinator_is_reported_once(
+async def test_wait_for_other_owner_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     gate = asyncio.Event()
@@ -542,15 +542,15 @@ async def test_waiting_for_a_run_of_another_coordinator_is_reported_once(
         first = asyncio.create_task(here.run(Task("t", id="r")))
         await until(lambda: "r" in store.table.runs and store.table.runs["r"].token.owner)
         second = asyncio.create_task(there.run(Task("t", id="r")))
-        await until(lambda: "owns it" in caplog.text)
+        await until(lambda: "is owned by coordinator" in caplog.text)
         await asyncio.sleep(0.05)
         gate.set()
         assert (await first).output == (await second).output == "done"
-    assert caplog.text.count("owns it") == 1
+    assert caplog.text.count("is owned by coordinator") == 1
 
 
 class BadLease(InMemoryCheckpointStore):
-    """Its lease breaks with an error that no store should raise."""
+    """A store whose lease renewal can raise an unexpected exception."""
 
     broken = False
 
@@ -560,7 +560,7 @@ class BadLease(InMemoryCheckpointStore):
         await super().renew_lease(owner, ttl_s)
 
 
-async def test_a_lease_that_breaks_in_any_way_is_late_and_renewed_when_it_can_be() -> None:
+async def test_lease_renewal_recovers_from_unexpected_store_error() -> None:
     store = BadLease()
 
     async def first(ctx: StepContext) -> str:
@@ -582,7 +582,7 @@ async def test_a_lease_that_breaks_in_any_way_is_late_and_renewed_when_it_can_be
 
 
 class NeverBlocks(InMemoryCheckpointStore):
-    """Lets nobody read on the event loop's time."""
+    """A store that fails any blocking read on the event loop's thread."""
 
     def read_blocking(self, run_id: str, index: int) -> bytes | None:
         assert threading.current_thread() is not threading.main_thread()
@@ -593,7 +593,7 @@ class NeverBlocks(InMemoryCheckpointStore):
         return super().blob_blocking(run_id, name)
 
 
-class OwnStore(CheckpointStore):
+class CustomStore(CheckpointStore):
     def __init__(self) -> None:
         self.saved: list[Checkpoint] = []
 
@@ -611,16 +611,16 @@ class OwnStore(CheckpointStore):
 
 
 @pytest.mark.parametrize("size", [10, 100_000])
-async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(
+async def test_uncached_outputs_are_read_without_blocking_event_loop(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 0)
-    looks: list[str] = []
+    verified: list[str] = []
 
     async def judge(request: VerifyInput) -> Any:
-        looks.append(request.step.name)
+        verified.append(request.step.name)
         assert all(len(output) >= size for _, output in request.history)
-        if request.step.name == "b" and looks.count("b") == 1:
+        if request.step.name == "b" and verified.count("b") == 1:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
         return VerificationResult.ok()
 
@@ -646,12 +646,12 @@ async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(
     ).output == "1" + "b" * size
 
 
-async def test_a_mirror_that_hangs_holds_nothing_up_for_ever(
+async def test_hanging_custom_store_does_not_block_run(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.observers._MIRROR_WAIT_S", 0.02)
 
-    class Hanging(OwnStore):
+    class Hanging(CustomStore):
         async def save(self, checkpoint: Checkpoint) -> None:
             await asyncio.sleep(60)
 
@@ -663,7 +663,7 @@ async def test_a_mirror_that_hangs_holds_nothing_up_for_ever(
 # --- events and status ---
 
 
-async def test_events_are_read_again_from_any_id() -> None:
+async def test_events_can_be_replayed_from_any_event_id() -> None:
     live: list[Event] = []
     verifier = MockVerifier({"b": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     coordinator = wrap(
@@ -683,7 +683,7 @@ async def test_events_are_read_again_from_any_id() -> None:
         [event async for event in coordinator.events("r", "r:99:0")]
 
 
-async def test_a_finished_run_tells_its_events_again() -> None:
+async def test_streaming_finished_run_replays_its_events() -> None:
     seen: list[Event] = []
     coordinator = wrap(Pipeline([lambda ctx: 1]), on_event=seen.append)
     task = Task("t", id="r")
@@ -693,7 +693,7 @@ async def test_a_finished_run_tells_its_events_again() -> None:
     assert (first[0].type, first[-1].type) == (EventType.RUN_START, EventType.RUN_SUCCESS)
 
 
-async def test_a_run_starts_once_and_every_later_epoch_says_where_it_continues() -> None:
+async def test_run_starts_once_and_later_claims_report_checkpoint() -> None:
     store, seen = InMemoryCheckpointStore(), []
     pipeline = Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 1, needs_approval=True)])
     async with wrap(pipeline, store=store, limits=QUICK, on_event=seen.append) as coordinator:
@@ -712,7 +712,7 @@ async def test_a_run_starts_once_and_every_later_epoch_says_where_it_continues()
     assert (told[0][1], told[1][2]) == ("r:0:0", "resumed from checkpoint 1 of 2")
 
 
-async def test_a_resumed_run_starts_live_only_so_that_ids_stay_unique() -> None:
+async def test_start_event_of_resumed_run_has_no_id() -> None:
     store, seen = InMemoryCheckpointStore(), []
     pipeline = Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 1, needs_approval=True)])
     task = Task("t", id="r")
@@ -731,7 +731,7 @@ async def test_a_resumed_run_starts_live_only_so_that_ids_stay_unique() -> None:
     assert seen[seen.index(starts[1]) + 1].type is EventType.RUN_CLAIMED
 
 
-async def test_a_run_that_works_is_running_and_waits_for_nothing() -> None:
+async def test_active_run_reports_running_status() -> None:
     async def slow(ctx: StepContext) -> None:
         await asyncio.sleep(60)
 
@@ -749,7 +749,7 @@ async def test_a_run_that_works_is_running_and_waits_for_nothing() -> None:
 # --- decisions ---
 
 
-async def test_deciding_about_a_finished_run_is_refused() -> None:
+async def test_approve_and_deny_raise_for_finished_run() -> None:
     coordinator = wrap(Pipeline([Step("a", lambda ctx: 1, needs_approval=True)]), limits=QUICK)
     await coordinator.run(Task("t", id="r"))
     await coordinator.cancel("r")
@@ -759,7 +759,7 @@ async def test_deciding_about_a_finished_run_is_refused() -> None:
     await coordinator.cancel("r")
 
 
-async def test_a_run_is_cancelled_without_the_pipeline_it_was_admitted_with() -> None:
+async def test_run_can_be_cancelled_without_its_pipeline() -> None:
     store = InMemoryCheckpointStore()
     calls: list[str] = []
     events: list[Event] = []
@@ -777,9 +777,9 @@ async def test_a_run_is_cancelled_without_the_pipeline_it_was_admitted_with() ->
 
 
 @pytest.mark.parametrize("durability", ["fsync", "replicated(2)", "trust-server"])
-def test_a_store_of_ones_own_promises_no_durability(durability: str) -> None:
-    with pytest.raises(InvalidConfig, match="OwnStore"):
-        wrap(Pipeline([lambda ctx: 1]), store=OwnStore(), durability=durability)
+def test_durability_setting_is_rejected_for_custom_store(durability: str) -> None:
+    with pytest.raises(InvalidConfig, match="CustomStore"):
+        wrap(Pipeline([lambda ctx: 1]), store=CustomStore(), durability=durability)
 
 
 @pytest.mark.parametrize("request_", [{"num_cpus": 1}, {"num_gpus": 1}, {"resources": {"seat": 1}}])
@@ -788,7 +788,7 @@ def test_resource_requests_are_rejected_in_one_process(request_: dict[str, Any])
         wrap(Pipeline([Step("a", lambda ctx: 1, **request_)]))
 
 
-async def test_the_seeds_calls_read_an_encrypted_log() -> None:
+async def test_checkpoint_store_api_reads_encrypted_log() -> None:
     pytest.importorskip("cryptography")
     store, other = InMemoryCheckpointStore(), InMemoryCheckpointStore()
     await wrap(
@@ -804,7 +804,7 @@ async def test_the_seeds_calls_read_an_encrypted_log() -> None:
 # --- closing ---
 
 
-async def test_close_drains_runs_in_flight_before_it_lets_go_of_the_store() -> None:
+async def test_close_drains_runs_before_closing_store() -> None:
     begun = asyncio.Event()
 
     async def slow(ctx: StepContext) -> None:
@@ -831,7 +831,7 @@ async def test_close_drains_runs_in_flight_before_it_lets_go_of_the_store() -> N
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_close_ends_the_waiting_for_another_coordinators_run() -> None:
+async def test_close_stops_waiting_for_run_owned_elsewhere() -> None:
     async def slow(ctx: StepContext) -> None:
         await asyncio.sleep(60)
 
@@ -848,7 +848,7 @@ async def test_close_ends_the_waiting_for_another_coordinators_run() -> None:
         assert (await first).waiting_for == ("drained",)
 
 
-async def test_run_sync_inside_a_loop_makes_no_coroutine_that_nobody_awaits() -> None:
+async def test_run_sync_inside_event_loop_leaks_no_coroutine() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         with pytest.raises(InvalidConfig, match="await coordinator.run"):

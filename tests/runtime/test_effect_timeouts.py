@@ -1,4 +1,4 @@
-"""The timeout of a step that waits for a running effect."""
+"""Tests of the timeout of a step that waits for a running effect."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from agentraft_ray import MockVerifier, Pipeline, Step, StepContext, Task, wrap
 TIMEOUT_S = 0.3
 
 
-async def test_waiting_for_effect_of_earlier_attempt_uses_no_time() -> None:
+async def test_waiting_for_effect_of_earlier_attempt_pauses_timeout() -> None:
     payments, is_retried = [], asyncio.Event()
 
     async def pay() -> str:

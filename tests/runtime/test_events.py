@@ -1,4 +1,4 @@
-"""What observers see, what budgets and breakers stop, and that a run leaves nothing behind."""
+"""Tests of events, budgets, breakers, cleanup after runs, and custom checkpoint stores."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def two(ctx: StepContext) -> str:
 # --- events ---
 
 
-async def test_events_of_the_log_have_ids_in_its_order_and_live_ones_have_none() -> None:
+async def test_logged_events_have_ordered_ids_and_live_events_none() -> None:
     events: list[Event] = []
     verifier = MockVerifier({"two": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     await run([one, two], Task("t", id="r"), verifier=verifier, on_event=events.append)
@@ -75,7 +75,7 @@ async def test_events_of_the_log_have_ids_in_its_order_and_live_ones_have_none()
     assert all(event.to_dict()["run_id"] == "r" for event in events)
 
 
-async def test_a_failed_run_ends_its_events_with_run_failed() -> None:
+async def test_last_event_of_failed_run_is_run_failed() -> None:
     events: list[Event] = []
     await run([Step("bad", lambda ctx: None, max_retries=0)], on_event=events.append)
     assert events[0].type is EventType.RUN_START
@@ -97,7 +97,7 @@ async def test_async_hooks_are_awaited_in_order_before_run_returns() -> None:
 
 
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_errors_in_a_hook_never_break_a_run(
+async def test_exception_in_event_hook_does_not_fail_run(
     is_async: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     def bad(event: Event) -> None:
@@ -111,7 +111,7 @@ async def test_errors_in_a_hook_never_break_a_run(
     assert "on_event" in caplog.text
 
 
-async def test_a_hook_that_raises_what_ends_programs_never_breaks_a_run() -> None:
+async def test_system_exit_in_event_hook_does_not_fail_run() -> None:
     def bad(event: Event) -> None:
         raise SystemExit(1)
 
@@ -143,7 +143,7 @@ async def test_leaving_a_stream_early_drains_the_run() -> None:
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_a_stream_raises_the_callers_mistakes() -> None:
+async def test_stream_raises_for_invalid_run_id() -> None:
     with pytest.raises(InvalidConfig):
         async for _ in wrap(Pipeline([one])).stream(Task("t", id="not allowed")):
             pass
@@ -152,7 +152,7 @@ async def test_a_stream_raises_the_callers_mistakes() -> None:
 # --- budgets ---
 
 
-async def test_a_budget_of_attempts_counts_retries() -> None:
+async def test_attempt_budget_counts_retries() -> None:
     calls: list[int] = []
 
     def work(ctx: StepContext) -> str:
@@ -175,7 +175,7 @@ async def test_a_budget_of_attempts_counts_retries() -> None:
     ("spend", "budget", "resource"),
     [({"tokens": 60}, Budget(tokens=100), "tokens"), ({"usd": 0.6}, Budget(usd=1.0), "usd")],
 )
-async def test_what_steps_spend_counts_against_the_budget(
+async def test_step_spending_counts_against_budget(
     spend: dict[str, Any], budget: Budget, resource: str
 ) -> None:
     calls: list[int] = []
@@ -189,7 +189,7 @@ async def test_what_steps_spend_counts_against_the_budget(
     assert (result.status, result.error_fields["resource"], len(calls)) == ("failed", resource, 2)
 
 
-async def test_what_verdicts_cost_counts_against_the_budget() -> None:
+async def test_verdict_cost_counts_against_budget() -> None:
     verdict = VerificationResult.ok(cost=Cost(tokens=60))
     result = await run(
         Pipeline.repeat(Step("work", one), 5),
@@ -200,7 +200,7 @@ async def test_what_verdicts_cost_counts_against_the_budget() -> None:
     assert result.cost.tokens == 120
 
 
-async def test_a_budget_with_a_reserve_is_never_overshot() -> None:
+async def test_budget_with_reserve_is_never_exceeded() -> None:
     def work(ctx: StepContext) -> int:
         ctx.spend(tokens=60)
         return 1
@@ -211,7 +211,7 @@ async def test_a_budget_with_a_reserve_is_never_overshot() -> None:
     assert (result.error_fields["resource"], result.cost.tokens) == ("tokens", 60)
 
 
-async def test_an_unknown_price_keeps_its_reserve_charged_and_the_sum_unknown() -> None:
+async def test_unknown_price_charges_reserve_and_makes_total_unknown() -> None:
     def work(ctx: StepContext) -> int:
         ctx.spend(usd=None)
         return 1
@@ -223,7 +223,7 @@ async def test_an_unknown_price_keeps_its_reserve_charged_and_the_sum_unknown() 
     assert (result.error_fields["resource"], result.verified_count) == ("usd", 2)
 
 
-async def test_a_budget_of_seconds_ends_the_run_in_time() -> None:
+async def test_time_budget_stops_running_step() -> None:
     async def forever(ctx: StepContext) -> str:
         await asyncio.sleep(60)
         return "never"
@@ -248,7 +248,7 @@ async def test_costs_are_summed_in_the_result() -> None:
 # --- breakers ---
 
 
-async def test_the_seeds_breaker_opens_after_failures_in_a_row_and_fails_the_run() -> None:
+async def test_circuit_breaker_fails_run_after_consecutive_failures() -> None:
     breaker = CircuitBreaker(failure_threshold=2, cooldown_seconds=60)
     config = AgentRaftConfig(breaker=breaker, verifier=MockVerifier(default=ErrorType.GOAL_DRIFT))
     events: list[Event] = []
@@ -264,7 +264,7 @@ async def test_the_seeds_breaker_opens_after_failures_in_a_row_and_fails_the_run
     assert [event.type for event in events[-2:]] == [EventType.BREAKER_OPEN, EventType.RUN_FAILED]
 
 
-async def test_the_seeds_breaker_closes_again_with_a_success() -> None:
+async def test_circuit_breaker_closes_after_success() -> None:
     breaker = CircuitBreaker(failure_threshold=2, cooldown_seconds=0)
     config = AgentRaftConfig(
         breaker=breaker,
@@ -276,7 +276,7 @@ async def test_the_seeds_breaker_closes_again_with_a_success() -> None:
     assert (breaker.state, breaker.consecutive_failures) == (BreakerState.CLOSED, 0)
 
 
-async def test_a_steps_own_breaker_needs_three_runs() -> None:
+async def test_step_breaker_opens_only_after_failures_in_three_runs() -> None:
     calls: list[str] = []
 
     def work(ctx: StepContext) -> str:
@@ -303,7 +303,7 @@ async def test_a_steps_own_breaker_needs_three_runs() -> None:
     assert [calls.count(f"r{n}") for n in range(4)] == [5, 5, 1, 0]
 
 
-async def test_runs_park_at_an_open_breaker_and_continue_after_its_cooldown() -> None:
+async def test_run_waits_at_open_breaker_until_cooldown_ends() -> None:
     breaker = CircuitBreaker(failure_threshold=1, cooldown_seconds=0.15)
     events: list[Event] = []
     verifier = MockVerifier({"one": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
@@ -319,10 +319,10 @@ async def test_runs_park_at_an_open_breaker_and_continue_after_its_cooldown() ->
     assert breaker.state is BreakerState.CLOSED
 
 
-# --- nothing is left behind ---
+# --- cleanup ---
 
 
-async def test_a_run_leaves_no_task_and_no_thread_in_a_step() -> None:
+async def test_finished_runs_leave_no_tasks_or_step_threads() -> None:
     coordinator = wrap(Pipeline([one, two]))
     await asyncio.gather(*(coordinator.run(Task("t")) for _ in range(50)))
     assert asyncio.all_tasks() == {asyncio.current_task()}
@@ -331,7 +331,7 @@ async def test_a_run_leaves_no_task_and_no_thread_in_a_step() -> None:
     ]
 
 
-def test_one_coordinator_serves_one_event_loop_after_another() -> None:
+def test_coordinator_is_reusable_across_event_loops() -> None:
     store = InMemoryCheckpointStore()
     coordinator = wrap(Pipeline([one, two]), store=store)
 
@@ -349,12 +349,12 @@ def test_one_coordinator_serves_one_event_loop_after_another() -> None:
     assert coordinator.run_sync(task).output == coordinator.run_sync(task).output == "two 0"
 
 
-async def test_run_sync_inside_a_loop_says_what_to_do() -> None:
+async def test_run_sync_inside_event_loop_suggests_await() -> None:
     with pytest.raises(AgentRaftError, match="await"):
         wrap(Pipeline([one])).run_sync(Task("t"))
 
 
-async def test_close_drains_what_runs_in_the_background() -> None:
+async def test_close_drains_background_runs() -> None:
     begun = asyncio.Event()
     store = InMemoryCheckpointStore()
 
@@ -372,17 +372,17 @@ async def test_close_drains_what_runs_in_the_background() -> None:
     assert (await wrap(Pipeline([forever]), store=store).result("r")).waiting_for == ("drained",)
 
 
-async def test_many_runs_at_once() -> None:
+async def test_300_concurrent_runs_succeed() -> None:
     coordinator = wrap(Pipeline([one, two]))
     results = await asyncio.gather(*(coordinator.run(Task("t")) for _ in range(300)))
     assert all(result.success for result in results)
 
 
-# --- a user's own checkpoint store ---
+# --- custom checkpoint stores ---
 
 
-class OwnStore(CheckpointStore):
-    """What a user may have written."""
+class CustomStore(CheckpointStore):
+    """A minimal user-defined checkpoint store."""
 
     def __init__(self) -> None:
         self.saved: list[Checkpoint] = []
@@ -408,25 +408,25 @@ class OwnStore(CheckpointStore):
         self.saved = [one for one in self.saved if one.task_id != task_id]
 
 
-async def test_a_users_own_store_mirrors_the_log() -> None:
-    store, task = OwnStore(), Task("t")
+async def test_custom_store_mirrors_commits() -> None:
+    store, task = CustomStore(), Task("t")
     assert (await run([one, two], task, store=store)).success
     assert await store.outputs(task.id) == {"one": "one 0", "two": "two 0"}
     assert store.saved[0].verification["passed"] is True
 
 
-async def test_a_users_own_store_follows_a_rollback() -> None:
-    store, task = OwnStore(), Task("t")
+async def test_custom_store_mirrors_rollback() -> None:
+    store, task = CustomStore(), Task("t")
     blame = VerificationResult.fail(ErrorType.CONTRADICTION, blame="one")
-    looks: list[str] = []
+    verified: list[str] = []
 
     def judge(request: Any) -> Any:
-        looks.append(request.step.name)
-        if request.step.name == "two" and looks.count("two") == 1:
+        verified.append(request.step.name)
+        if request.step.name == "two" and verified.count("two") == 1:
             return blame
         return (
             ErrorType.HALLUCINATION
-            if request.step.name == "one" and looks.count("one") == 2
+            if request.step.name == "one" and verified.count("one") == 2
             else ErrorType.NONE
         )
 
@@ -434,7 +434,7 @@ async def test_a_users_own_store_follows_a_rollback() -> None:
     assert store.seen == ["one", "back to -1", "one", "two"]
 
 
-async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other_steps_continue(
+async def test_custom_store_keeps_parallel_commits_after_rollback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class LogSoFar:
@@ -451,7 +451,7 @@ async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other
     log = list(scripted.log)
     scripted.open.insert(0, late)
     scripted.commits("4")  # not in the log yet
-    state, store = scripted.machine.state, OwnStore()
+    state, store = scripted.machine.state, CustomStore()
     outputs = RunOutputs(state, [None], LogSoFar(), NoCipher(), 1_000)  # type: ignore[arg-type]
     mirror, first = Mirror(store), len(log) - 1
     await mirror.follow(state, outputs, first, (decode_record(log[-1]),))
@@ -466,11 +466,11 @@ async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other
     log = []
     with caplog.at_level(logging.ERROR, "agentraft_ray"):
         await mirror.follow(state, outputs, first, (decode_record(scripted.log[first]),))
-    assert "is not in the store any more" in caplog.text
+    assert "is no longer in the store" in caplog.text
 
 
-async def test_a_users_own_store_shows_nothing_of_an_earlier_run_of_the_same_id() -> None:
-    store = OwnStore()
+async def test_custom_store_is_cleared_when_run_id_is_reused() -> None:
+    store = CustomStore()
     for day in ("Monday", "Tuesday"):
         steps = [
             Step("collect", lambda ctx, day=day: f"{day}'s figures."),
@@ -492,8 +492,8 @@ async def test_a_users_own_store_shows_nothing_of_an_earlier_run_of_the_same_id(
     assert await store.history("daily") == []
 
 
-async def test_a_users_own_store_gets_what_it_has_missed_while_it_failed() -> None:
-    store = OwnStore()
+async def test_custom_store_catches_up_after_failure() -> None:
+    store = CustomStore()
     store.broken = True
 
     def mends(ctx: StepContext) -> str:
@@ -505,10 +505,10 @@ async def test_a_users_own_store_gets_what_it_has_missed_while_it_failed() -> No
     assert [saved.step_name for saved in store.saved] == ["one", "mends", "two"]
 
 
-async def test_a_users_own_store_that_fails_is_reported_and_not_obeyed(
+async def test_custom_store_failure_is_logged_and_run_succeeds(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    store = OwnStore()
+    store = CustomStore()
     store.broken = True
     with caplog.at_level(logging.ERROR, "agentraft_ray"):
         assert (await run([one], store=store)).success

@@ -1,6 +1,4 @@
-"""A failed run is a value: steps and verifiers that raise, hang or answer nonsense, and what the
-retries make of it.
-"""
+"""Tests of steps and verifiers that raise, hang or return invalid values, and of retries."""
 
 from __future__ import annotations
 
@@ -46,7 +44,7 @@ async def run(steps: Any, **options: Any) -> RunResult:
 
 
 def nothing_is_left() -> bool:
-    """No task now, and no thread but those that are about to end their step, and idle ones."""
+    """Return True if no other task is left and all step threads finish within a second."""
     deadline = time.monotonic() + 1.0
     while any(thread.name.startswith("agentraft-step") for thread in threading.enumerate()):
         if time.monotonic() > deadline:
@@ -74,7 +72,7 @@ RAISED = [
 
 @pytest.mark.parametrize("error", RAISED, ids=lambda error: type(error).__name__)
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
-async def test_a_step_that_raises_fails_the_run_as_a_value(
+async def test_step_exception_is_returned_as_failed_result(
     error: BaseException, is_async: bool
 ) -> None:
     def in_a_thread(ctx: StepContext) -> Any:
@@ -96,7 +94,7 @@ async def test_a_step_that_raises_fails_the_run_as_a_value(
     [KeyboardInterrupt(), GeneratorExit(), StopIteration()],
     ids=lambda error: type(error).__name__,
 )
-async def test_what_a_thread_raises_never_ends_the_event_loop(error: BaseException) -> None:
+async def test_base_exception_in_sync_step_does_not_stop_event_loop(error: BaseException) -> None:
     def bad(ctx: StepContext) -> Any:
         raise error
 
@@ -105,7 +103,7 @@ async def test_what_a_thread_raises_never_ends_the_event_loop(error: BaseExcepti
     assert type(error).__name__ in result.error
 
 
-async def test_a_step_that_recovers_learns_that_the_attempt_before_stopped() -> None:
+async def test_retry_after_exception_receives_hint() -> None:
     hints: list[str | None] = []
 
     def flaky(ctx: StepContext) -> str:
@@ -121,7 +119,7 @@ async def test_a_step_that_recovers_learns_that_the_attempt_before_stopped() -> 
     assert "error" in hints[1]
 
 
-async def test_rejections_and_raises_share_the_retries_unless_max_errors_is_given() -> None:
+async def test_errors_count_toward_max_retries_unless_max_errors_is_set() -> None:
     def mixed(ctx: StepContext) -> str:
         if ctx.attempt % 2:
             raise ValueError("odd attempts raise")
@@ -135,7 +133,7 @@ async def test_rejections_and_raises_share_the_retries_unless_max_errors_is_give
     )
 
 
-async def test_a_steps_own_max_retries_wins() -> None:
+async def test_step_max_retries_overrides_pipeline_setting() -> None:
     def bad(ctx: StepContext) -> str:
         raise ValueError
 
@@ -143,7 +141,7 @@ async def test_a_steps_own_max_retries_wins() -> None:
     assert result.steps[0].attempts == 1
 
 
-async def test_max_retries_exceeded_tells_the_attempts_really_made() -> None:
+async def test_max_retries_exceeded_reports_number_of_attempts() -> None:
     calls = []
     with pytest.raises(MaxRetriesExceeded) as caught:
         await wrap(
@@ -153,7 +151,7 @@ async def test_max_retries_exceeded_tells_the_attempts_really_made() -> None:
     assert caught.value.error_type is ErrorType.INCOMPLETE
 
 
-async def test_the_hint_of_a_retry_is_the_verifiers_own_or_that_of_the_class() -> None:
+async def test_retry_hint_comes_from_verifier_or_error_type() -> None:
     hints: list[str | None] = []
 
     def write(ctx: StepContext) -> str:
@@ -184,7 +182,7 @@ async def test_retries_back_off_with_a_growing_delay() -> None:
     assert second >= 0.04
 
 
-async def test_a_failed_run_does_not_start_the_steps_after_it_and_cancels_those_beside_it() -> None:
+async def test_failure_skips_later_steps_and_cancels_parallel_steps() -> None:
     seen: list[str] = []
     stopped = asyncio.Event()
 
@@ -215,7 +213,7 @@ async def test_a_failed_run_does_not_start_the_steps_after_it_and_cancels_those_
 # --- time ---
 
 
-async def test_an_async_step_over_its_time_is_stopped_and_tried_again() -> None:
+async def test_timed_out_async_step_is_cancelled_and_retried() -> None:
     stopped = 0
 
     async def slow(ctx: StepContext) -> str:
@@ -236,7 +234,7 @@ async def test_an_async_step_over_its_time_is_stopped_and_tried_again() -> None:
     assert stopped == 1
 
 
-async def test_an_async_step_that_ignores_its_cancellation_holds_nobody_up() -> None:
+async def test_step_that_ignores_cancellation_does_not_block_run() -> None:
     release = asyncio.Event()
 
     async def stubborn(ctx: StepContext) -> str:
@@ -254,7 +252,7 @@ async def test_an_async_step_that_ignores_its_cancellation_holds_nobody_up() -> 
     release.set()
 
 
-async def test_a_sync_step_that_hangs_is_given_up_in_time() -> None:
+async def test_hanging_sync_step_times_out() -> None:
     release = threading.Event()
     started = time.monotonic()
     result = await run([Step("hang", lambda ctx: release.wait(60), timeout_s=0.05, max_retries=1)])
@@ -265,7 +263,7 @@ async def test_a_sync_step_that_hangs_is_given_up_in_time() -> None:
     release.set()
 
 
-async def test_hanging_steps_leave_room_for_others() -> None:
+async def test_hanging_sync_step_does_not_block_its_retry() -> None:
     release = threading.Event()
 
     def hangs_at_first(ctx: StepContext) -> str:
@@ -281,7 +279,7 @@ async def test_hanging_steps_leave_room_for_others() -> None:
     release.set()
 
 
-async def test_the_time_of_a_step_that_waits_for_a_thread_begins_with_it() -> None:
+async def test_step_timeout_starts_when_step_gets_a_thread() -> None:
     def work(ctx: StepContext) -> str:
         time.sleep(0.06)
         return "done"
@@ -291,7 +289,7 @@ async def test_the_time_of_a_step_that_waits_for_a_thread_begins_with_it() -> No
     assert result.success, result.error
 
 
-def test_a_hanging_sync_step_does_not_keep_the_process_from_ending() -> None:
+def test_hanging_sync_step_does_not_block_process_exit() -> None:
     program = (
         "import time\n"
         "from agentraft_ray import *\n"
@@ -312,14 +310,14 @@ def test_a_hanging_sync_step_does_not_keep_the_process_from_ending() -> None:
 # --- outputs that cannot be stored ---
 
 
-async def test_an_output_that_does_not_encode_is_a_failure_that_names_its_field() -> None:
+async def test_unencodable_output_error_names_the_field() -> None:
     result = await run([Step("bad", lambda ctx: {"rows": [1, open]})], max_retries=0)
     assert result.error is not None
     assert "OutputNotEncodable" in result.error
     assert 'output["rows"][1]' in result.error
 
 
-async def test_an_output_over_the_limit_fails_at_once_and_names_the_error() -> None:
+async def test_oversized_output_fails_without_retry() -> None:
     calls: list[int] = []
 
     def big(ctx: StepContext) -> str:
@@ -333,7 +331,7 @@ async def test_an_output_over_the_limit_fails_at_once_and_names_the_error() -> N
     assert len(calls) == 1, "another attempt would end alike"
 
 
-async def test_task_inputs_that_cannot_be_stored_are_the_callers_mistake() -> None:
+async def test_run_raises_for_unstorable_task_inputs() -> None:
     coordinator = wrap(Pipeline([Step("a", lambda ctx: 1)]), limits=Limits(max_payload_bytes=1_000))
     with pytest.raises(OutputNotEncodable, match="inputs"):
         await coordinator.run(Task("t", {"rows": open}))
@@ -344,8 +342,8 @@ async def test_task_inputs_that_cannot_be_stored_are_the_callers_mistake() -> No
 # --- the verifier fails ---
 
 
-class Judge(Verifier):
-    """Answers with whatever `answer` gives; counts its calls."""
+class FunctionVerifier(Verifier):
+    """A verifier that returns the result of `answer` and counts its calls."""
 
     def __init__(self, answer: Any) -> None:
         self.answer = answer
@@ -364,7 +362,7 @@ def raising(error: BaseException) -> Any:
     return answer
 
 
-NONSENSE = [
+INVALID_VERIFIERS = [
     lambda request: None,
     lambda request: True,
     lambda request: "PASS",
@@ -385,24 +383,24 @@ NONSENSE = [
 ]
 
 
-@pytest.mark.parametrize("answer", NONSENSE)
-async def test_a_verifier_that_fails_is_never_a_pass_nor_billed_to_the_agent(answer: Any) -> None:
+@pytest.mark.parametrize("answer", INVALID_VERIFIERS)
+async def test_verifier_fault_neither_passes_nor_uses_a_retry(answer: Any) -> None:
     calls: list[int] = []
-    judge = Judge(answer)
+    function_verifier = FunctionVerifier(answer)
     async with asyncio.timeout(5):
-        result = await run([Step("a", lambda ctx: calls.append(1) or "text")], verifier=judge)
+        result = await run(
+            [Step("a", lambda ctx: calls.append(1) or "text")], verifier=function_verifier
+        )
     assert result.status == "waiting"
     assert result.error is not None
     assert result.error.startswith("VerifierUnavailable")
     assert "'a'" in result.error or ":a:" in result.error
     assert len(calls) == 1
-    assert judge.calls == QUICK.max_verifier_faults
+    assert function_verifier.calls == QUICK.max_verifier_faults
     assert nothing_is_left()
 
 
-async def test_a_run_without_a_verifier_continues_when_there_is_one_without_running_the_step_again() -> (
-    None
-):
+async def test_run_resumes_after_verifier_recovers_without_rerunning_step() -> None:
     calls: list[int] = []
     broken = True
 
@@ -413,7 +411,7 @@ async def test_a_run_without_a_verifier_continues_when_there_is_one_without_runn
 
     coordinator = wrap(
         Pipeline([Step("a", lambda ctx: calls.append(1) or "text")]),
-        verifier=Judge(answer),
+        verifier=FunctionVerifier(answer),
         limits=QUICK,
     )
     first = await coordinator.run(Task("t", id="r"))
@@ -423,58 +421,64 @@ async def test_a_run_without_a_verifier_continues_when_there_is_one_without_runn
     assert (second.success, second.output, len(calls)) == (True, "text", 1)
 
 
-async def test_a_verifier_that_hangs_is_asked_again_and_then_waited_for() -> None:
-    judge = Judge(lambda request: asyncio.sleep(60))
+async def test_hanging_verifier_is_retried_before_run_waits() -> None:
+    function_verifier = FunctionVerifier(lambda request: asyncio.sleep(60))
     limits = Limits(verifier_retry_delay_s=0.001, verifier_timeout_s=0.05, max_verifier_faults=2)
     async with asyncio.timeout(5):
         result = await wrap(
-            Pipeline([Step("a", lambda ctx: 1)]), verifier=judge, limits=limits
+            Pipeline([Step("a", lambda ctx: 1)]), verifier=function_verifier, limits=limits
         ).run(Task("t"))
     assert result.status == "waiting"
-    assert judge.calls == 2
+    assert function_verifier.calls == 2
     assert nothing_is_left()
 
 
-async def test_a_repeated_bad_output_goes_once_to_another_mechanism_and_is_then_rejected_unseen() -> (
-    None
-):
+async def test_repeated_output_gets_only_one_second_opinion() -> None:
     opinions: list[str] = []
 
-    class Two(Judge):
+    class Two(FunctionVerifier):
         async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult:
             opinions.append(previous)
             return VerificationResult.fail(ErrorType.CONTRADICTION, verifier="other", is_fact=True)
 
-    judge = Two(lambda request: VerificationResult.fail(ErrorType.GOAL_DRIFT, verifier="first"))
-    result = await run([Step("same", lambda ctx: "the same again")], verifier=judge, max_retries=3)
-    assert (judge.calls, opinions) == (1, ["first"])
+    function_verifier = Two(
+        lambda request: VerificationResult.fail(ErrorType.GOAL_DRIFT, verifier="first")
+    )
+    result = await run(
+        [Step("same", lambda ctx: "the same again")], verifier=function_verifier, max_retries=3
+    )
+    assert (function_verifier.calls, opinions) == (1, ["first"])
     assert result.steps[0].attempts == 4
     assert result.steps[0].verification is not None
     assert result.steps[0].verification.error_type is ErrorType.CONTRADICTION
 
 
-async def test_a_second_opinion_can_save_an_output() -> None:
-    class Lenient(Judge):
+async def test_second_opinion_can_pass_repeated_output() -> None:
+    class Lenient(FunctionVerifier):
         async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult:
             return VerificationResult.ok(verifier="other")
 
-    judge = Lenient(lambda request: VerificationResult.fail(ErrorType.GOAL_DRIFT))
-    result = await run([Step("same", lambda ctx: "the same again")], verifier=judge)
+    function_verifier = Lenient(lambda request: VerificationResult.fail(ErrorType.GOAL_DRIFT))
+    result = await run([Step("same", lambda ctx: "the same again")], verifier=function_verifier)
     assert (result.success, result.steps[0].attempts) == (True, 2)
     assert result.steps[0].verification is not None
     assert result.steps[0].verification.verifier == "other"
 
 
-async def test_a_repeat_is_rejected_where_there_is_no_other_mechanism() -> None:
-    judge = Judge(lambda request: VerificationResult.fail(ErrorType.INCOMPLETE, is_fact=True))
-    result = await run([Step("same", lambda ctx: "the same again")], verifier=judge)
-    assert judge.calls == 1
+async def test_repeated_output_is_rejected_without_second_verifier() -> None:
+    function_verifier = FunctionVerifier(
+        lambda request: VerificationResult.fail(ErrorType.INCOMPLETE, is_fact=True)
+    )
+    result = await run([Step("same", lambda ctx: "the same again")], verifier=function_verifier)
+    assert function_verifier.calls == 1
     assert result.error_fields["error_type"] is ErrorType.INCOMPLETE
 
 
-async def test_an_abstention_waits_for_a_person() -> None:
-    judge = Judge(lambda request: VerificationResult.abstain("cannot tell"))
-    coordinator = wrap(Pipeline([Step("a", lambda ctx: "text")]), verifier=judge, limits=QUICK)
+async def test_abstention_waits_for_approval() -> None:
+    function_verifier = FunctionVerifier(lambda request: VerificationResult.abstain("cannot tell"))
+    coordinator = wrap(
+        Pipeline([Step("a", lambda ctx: "text")]), verifier=function_verifier, limits=QUICK
+    )
     first = await coordinator.run(Task("t", id="r"))
     assert first.status == "waiting"
     assert any("abstained" in reason for reason in first.waiting_for)
@@ -496,11 +500,11 @@ async def test_verifiers_see_isolated_copies() -> None:
         Step("a", lambda ctx: {"rows": [1]}),
         Step("b", lambda ctx: {"rows": ctx.outputs["a"]["rows"]}),
     ]
-    result = await run(steps, verifier=Judge(spoil))
+    result = await run(steps, verifier=FunctionVerifier(spoil))
     assert [one.output for one in result.steps] == [{"rows": [1]}, {"rows": [1]}]
 
 
-async def test_a_verifier_sees_task_step_output_attempt_and_history() -> None:
+async def test_verifier_receives_task_step_output_attempt_and_history() -> None:
     seen: list[Any] = []
 
     def look(request: VerifyInput) -> VerificationResult:
@@ -515,14 +519,16 @@ async def test_a_verifier_sees_task_step_output_attempt_and_history() -> None:
         )
         return VerificationResult.ok()
 
-    await run([Step("a", lambda ctx: "A"), Step("b", lambda ctx: "B")], verifier=Judge(look))
+    await run(
+        [Step("a", lambda ctx: "A"), Step("b", lambda ctx: "B")], verifier=FunctionVerifier(look)
+    )
     assert seen == [("t", "a", "A", [], 0), ("t", "b", "B", [("a", "A")], 0)]
 
 
 @pytest.mark.parametrize(
     "number", ["\u00b2", "9" * 5_000, "7", ""], ids=["superscript", "endless", "too large", "none"]
 )
-async def test_blame_of_a_repeat_that_does_not_exist_is_ignored(number: str) -> None:
+async def test_blame_of_invalid_repeat_index_is_ignored(number: str) -> None:
     blames = VerificationResult.fail(ErrorType.CONTRADICTION, blame=f"s[{number}]")
     verifier = MockVerifier({"s[1]": [blames, ErrorType.NONE]})
     result = await run(Pipeline.repeat(Step("s", lambda ctx: ctx.attempt), 2), verifier=verifier)
@@ -537,13 +543,13 @@ async def test_long_verdict_texts_are_bounded() -> None:
         reasoning="r" * 10_000,
         evidence=("e" * 9_000,) * 90,
     )
-    judge = Judge(lambda request: long)
-    result = await run([Step("a", lambda ctx: "text")], verifier=judge, max_retries=0)
+    function_verifier = FunctionVerifier(lambda request: long)
+    result = await run([Step("a", lambda ctx: "text")], verifier=function_verifier, max_retries=0)
     assert result.steps[0].verification is not None
     assert len(result.steps[0].verification.hint or "") == MAX_HINT_CHARS
 
 
-async def test_rules_are_the_default() -> None:
+async def test_default_verifier_rejects_empty_output() -> None:
     assert isinstance(RulesVerifier(), Verifier)
     assert (await run([Step("a", lambda ctx: None)], max_retries=0)).error_fields[
         "error_type"

@@ -1,6 +1,4 @@
-"""Runs that continue: after a cancelled task, in another coordinator, with a changed pipeline, and
-as forks.
-"""
+"""Tests of resuming runs after cancellation, crashes or pipeline changes, and of forks."""
 
 from __future__ import annotations
 
@@ -53,7 +51,7 @@ pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 
 class Chain:
-    """Three counted steps over one store; `block` makes the second one wait."""
+    """A three-step pipeline that records its calls. `block` makes the second step hang."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -81,7 +79,7 @@ class Chain:
                 await work
 
     async def crashed(self, names: str) -> None:
-        """An epoch of run "r" that ends in step b, as if its process were gone."""
+        """Start run "r", and simulate a crash of its process during step b."""
         self.begun.clear()
         coordinator = self.coordinator(names)
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))
@@ -90,7 +88,7 @@ class Chain:
         manager.scheduler.drain_s = 0.05
         self.store.table.release_lease(manager.owner.id)
         run = manager.runs["r"]
-        # A dead process appends nothing any more, not even that it was drained.
+        # A dead process cannot append anything, not even the record of a drain.
         run.ready = object()
         work.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -100,7 +98,7 @@ class Chain:
 # --- resume ---
 
 
-async def test_a_cancelled_run_is_drained_and_resumes_where_its_log_ends() -> None:
+async def test_cancelled_caller_drains_run_and_resume_continues_it() -> None:
     chain = Chain()
     coordinator = chain.coordinator()
     await chain.cancelled(coordinator)
@@ -118,7 +116,7 @@ async def test_a_cancelled_run_is_drained_and_resumes_where_its_log_ends() -> No
     assert result.steps[0].output == "a after []"
 
 
-async def test_run_resumes_a_run_that_exists() -> None:
+async def test_run_resumes_existing_run_with_same_id() -> None:
     chain = Chain()
     coordinator = chain.coordinator()
     await chain.cancelled(coordinator)
@@ -127,7 +125,7 @@ async def test_run_resumes_a_run_that_exists() -> None:
     assert chain.calls == ["a", "b", "b", "c"]
 
 
-async def test_a_finished_run_gives_its_result_again_without_running_anything() -> None:
+async def test_finished_run_returns_stored_result_without_rerunning() -> None:
     chain = Chain()
     chain.block = False
     first = await chain.coordinator().run(Task("t", id="r"))
@@ -137,7 +135,7 @@ async def test_a_finished_run_gives_its_result_again_without_running_anything() 
     assert chain.calls == ["a", "b", "c"]
 
 
-async def test_a_failed_run_stays_failed() -> None:
+async def test_resume_does_not_restart_failed_run() -> None:
     chain = Chain()
     chain.block = False
     bad = chain.coordinator(verifier=MockVerifier({"b": ErrorType.GOAL_DRIFT}), max_retries=0)
@@ -148,13 +146,13 @@ async def test_a_failed_run_stays_failed() -> None:
     assert chain.calls == ["a", "b"]
 
 
-async def test_a_run_id_stands_for_one_task_and_while_it_runs_for_one_pipeline() -> None:
+async def test_run_id_conflicts_with_different_task_or_pipeline() -> None:
     chain = Chain()
     await chain.cancelled(chain.coordinator())
     for names, task, changed in (
-        ("abc", Task("another goal", id="r"), r"'r' .* another task \(its goal differs\)"),
-        ("abc", Task("t", {"x": 1}, id="r"), r"another task \(input 'x' is new\)"),
-        ("ab", Task("t", id="r"), r"another pipeline \(step 'c' is gone\)"),
+        ("abc", Task("another goal", id="r"), r"'r' .* a different task \(its goal differs\)"),
+        ("abc", Task("t", {"x": 1}, id="r"), r"a different task \(input 'x' is new\)"),
+        ("ab", Task("t", id="r"), r"a different pipeline \(step 'c' was removed\)"),
         (
             "abcd",
             Task("u", id="r"),
@@ -178,13 +176,13 @@ async def test_a_run_id_stands_for_one_task_and_while_it_runs_for_one_pipeline()
     ("options", "changed"),
     [
         ({"names": "abcd"}, "'d' is new"),
-        ({"names": "ab"}, "'c' is gone"),
+        ({"names": "ab"}, "'c' was removed"),
         ({"names": "acb"}, "differs"),
-        ({"names": "xabc"}, r"step 'x' is new, step 'a' differs \(after\); resume"),
+        ({"names": "xabc"}, r"step 'x' is new, step 'a' differs \(after\)\. Resume"),
         ({"verifier": RulesVerifier(min_length=3)}, r"policies differ \(verifier\)"),
     ],
 )
-async def test_a_resume_with_a_changed_pipeline_names_what_changed(
+async def test_resume_with_changed_pipeline_names_the_change(
     options: dict[str, Any], changed: str
 ) -> None:
     chain = Chain()
@@ -194,7 +192,7 @@ async def test_a_resume_with_a_changed_pipeline_names_what_changed(
     assert chain.calls == ["a", "b"]
 
 
-async def test_a_changed_function_is_not_a_changed_pipeline_but_a_changed_version_is() -> None:
+async def test_fingerprint_covers_step_version_but_not_function() -> None:
     store = InMemoryCheckpointStore()
     waits = wrap(
         Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 2, needs_approval=True)]),
@@ -218,7 +216,7 @@ async def test_a_changed_function_is_not_a_changed_pipeline_but_a_changed_versio
     assert (await same.resume("r")).status == "waiting"
 
 
-async def test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on() -> None:
+async def test_run_resumes_after_keep_rejected_is_enabled() -> None:
     store, pipeline = (
         InMemoryCheckpointStore(),
         Pipeline([Step("a", lambda ctx: 1, needs_approval=True)]),
@@ -230,7 +228,7 @@ async def test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on(
     assert (await wrap(pipeline, store=store).resume("later")).status == "waiting"
 
 
-async def test_limits_given_as_whole_numbers_are_the_same_limits_in_another_process() -> None:
+async def test_integer_settings_give_same_plan_in_another_process() -> None:
     store = InMemoryCheckpointStore()
     step = Step("a", lambda ctx: 1, timeout_s=5, needs_approval=True)
     config = AgentRaftConfig(retry=RetryPolicy(base_delay=1, max_delay=2))
@@ -241,12 +239,12 @@ async def test_limits_given_as_whole_numbers_are_the_same_limits_in_another_proc
         budget=Budget(seconds=60, usd=1, reserve=Cost(usd=0)),
     )
     await coordinator.run(Task("t", id="r"))
-    plan_of.cache_clear()  # as in a process that has not wrapped this pipeline
+    plan_of.cache_clear()  # Simulate a process that has not wrapped this pipeline.
     assert (await coordinator.result("r")).status == "waiting"
     assert (await coordinator.resume("r")).status == "waiting"
 
 
-async def test_unknown_and_expired_runs() -> None:
+async def test_unknown_and_expired_runs_raise() -> None:
     chain = Chain()
     chain.block = False
     coordinator = chain.coordinator()
@@ -262,7 +260,7 @@ async def test_unknown_and_expired_runs() -> None:
             await ask("r")
 
 
-# --- two at once ---
+# --- concurrent callers ---
 
 
 async def both(one: Any, other: Any) -> tuple[RunResult, RunResult]:
@@ -271,7 +269,7 @@ async def both(one: Any, other: Any) -> tuple[RunResult, RunResult]:
     return first, second
 
 
-async def test_the_same_task_twice_at_once_in_one_coordinator_runs_once() -> None:
+async def test_concurrent_calls_with_same_task_run_it_once() -> None:
     chain = Chain()
     chain.block = False
     coordinator = chain.coordinator()
@@ -282,7 +280,7 @@ async def test_the_same_task_twice_at_once_in_one_coordinator_runs_once() -> Non
     assert chain.calls == ["a", "b", "c"]
 
 
-async def test_a_second_coordinator_waits_for_the_first() -> None:
+async def test_second_coordinator_waits_for_current_owner() -> None:
     chain = Chain()
     slow = asyncio.create_task(chain.coordinator().run(Task("t", id="r")))
     await chain.begun.wait()
@@ -299,7 +297,7 @@ async def test_a_second_coordinator_waits_for_the_first() -> None:
     assert chain.calls == ["a", "b", "b", "c"]
 
 
-async def test_submit_twice_is_one_run() -> None:
+async def test_duplicate_submit_creates_one_run() -> None:
     chain = Chain()
     chain.block = False
     async with chain.coordinator() as coordinator:
@@ -311,7 +309,7 @@ async def test_submit_twice_is_one_run() -> None:
     assert chain.calls == ["a", "b", "c"]
 
 
-async def test_a_run_claimed_again_and_again_without_progress_is_parked_as_poisoned() -> None:
+async def test_repeated_crashes_without_progress_mark_run_as_poisoned() -> None:
     chain = Chain()
     for _ in range(Limits().max_claims):
         await chain.crashed("bc")
@@ -328,7 +326,7 @@ async def test_a_run_claimed_again_and_again_without_progress_is_parked_as_poiso
 # --- forks ---
 
 
-async def test_a_fork_reuses_what_was_committed_before_its_step() -> None:
+async def test_fork_reuses_earlier_commits() -> None:
     chain = Chain()
     chain.block = False
     coordinator = chain.coordinator()
@@ -344,7 +342,7 @@ async def test_a_fork_reuses_what_was_committed_before_its_step() -> None:
     assert (await coordinator.result("r")).success, "the first run is as it was"
 
 
-async def test_a_failed_run_forked_at_the_failing_step_succeeds_with_a_fixed_function() -> None:
+async def test_fork_of_failed_run_succeeds_with_fixed_function() -> None:
     store = InMemoryCheckpointStore()
     calls: list[str] = []
 
@@ -371,7 +369,7 @@ async def test_a_failed_run_forked_at_the_failing_step_succeeds_with_a_fixed_fun
     assert calls == ["first", "second", "second", "second"]
 
 
-async def test_a_fork_may_have_other_retries_and_budgets_and_later_steps() -> None:
+async def test_fork_can_change_retries_budget_and_later_steps() -> None:
     chain = Chain()
     chain.block = False
     stuck = await chain.coordinator(budget=Budget(attempts=2)).run(Task("t", id="r"))
@@ -384,7 +382,7 @@ async def test_a_fork_may_have_other_retries_and_budgets_and_later_steps() -> No
     assert chain.calls == ["a", "b", "c", "c", "d"]
 
 
-async def test_a_fork_of_a_fork() -> None:
+async def test_fork_can_be_forked_again() -> None:
     chain = Chain()
     chain.block = False
     coordinator = chain.coordinator()
@@ -397,7 +395,7 @@ async def test_a_fork_of_a_fork() -> None:
     assert (await chain.coordinator().resume(twice)).success
 
 
-async def test_a_fork_is_resumed_by_another_coordinator() -> None:
+async def test_fork_can_be_resumed_by_another_coordinator() -> None:
     chain = Chain()
     chain.block = False
     await chain.coordinator().run(Task("t", id="r"))
@@ -406,7 +404,7 @@ async def test_a_fork_is_resumed_by_another_coordinator() -> None:
         assert (await chain.coordinator().resume(fork)).success
 
 
-async def test_a_fork_copies_blobs() -> None:
+async def test_fork_copies_blobs() -> None:
     store = InMemoryCheckpointStore()
     big = "x" * 200_000
     coordinator = wrap(
@@ -422,7 +420,7 @@ async def test_a_fork_copies_blobs() -> None:
 
 
 @pytest.mark.parametrize("kept", [True, False])
-async def test_a_fork_and_an_export_hold_the_rejected_outputs_that_were_kept(kept: bool) -> None:
+async def test_fork_and_export_include_kept_rejected_outputs(kept: bool) -> None:
     store, drafts = InMemoryCheckpointStore(), iter(["bad", "good"])
     steps = [Step("draft", lambda ctx: next(drafts)), Step("last", lambda ctx: "end")]
     judge = MockVerifier({"draft": [ErrorType.HALLUCINATION, ErrorType.NONE]})
@@ -436,7 +434,7 @@ async def test_a_fork_and_an_export_hold_the_rejected_outputs_that_were_kept(kep
     assert (await audit_file(exported)).is_sound
 
 
-async def test_a_fork_in_a_graph_keeps_the_ancestors() -> None:
+async def test_fork_of_graph_keeps_ancestor_commits() -> None:
     store = InMemoryCheckpointStore()
     calls: list[str] = []
 
@@ -456,7 +454,7 @@ async def test_a_fork_in_a_graph_keeps_the_ancestors() -> None:
     assert sorted(calls) == ["a", "b", "c", "d", "d"]
 
 
-async def test_a_fork_where_it_cannot_be() -> None:
+async def test_fork_raises_for_unknown_run_unknown_step_or_used_id() -> None:
     chain = Chain()
     chain.block = False
     coordinator = chain.coordinator()
@@ -473,7 +471,7 @@ async def test_a_fork_where_it_cannot_be() -> None:
         await coordinator.result("refused")
 
 
-async def test_a_fork_at_the_first_step_runs_everything_again() -> None:
+async def test_fork_at_first_step_reruns_all_steps() -> None:
     chain = Chain()
     chain.block = False
     coordinator = chain.coordinator()
@@ -482,7 +480,7 @@ async def test_a_fork_at_the_first_step_runs_everything_again() -> None:
     assert chain.calls == ["a", "b", "c"] * 2
 
 
-async def test_fork_with_renumbered_steps_releases_the_reserve_of_a_suspended_attempt() -> None:
+async def test_fork_with_renumbered_steps_releases_budget_reservation() -> None:
     store, budget = InMemoryCheckpointStore(), Budget(tokens=1_000, reserve=Cost(tokens=100))
     steps = [
         Step("ask", lambda ctx: ctx.ask("Which city?"), after=()),
@@ -500,7 +498,7 @@ async def test_fork_with_renumbered_steps_releases_the_reserve_of_a_suspended_at
     assert (fork.reservations, fork.charged.tokens) == ({}, 0)
 
 
-async def test_a_fork_begins_at_a_step_that_the_run_did_not_have() -> None:
+async def test_fork_can_start_at_newly_added_step() -> None:
     chain = Chain()
     chain.block = False
     await chain.coordinator().run(Task("t", id="r"))
@@ -521,7 +519,7 @@ async def test_a_fork_begins_at_a_step_that_the_run_did_not_have() -> None:
     assert (await joined.resume(await joined.fork("r", "join"))).output == 3
 
 
-async def test_a_fork_is_not_taken_as_poisoned_for_the_crashes_of_its_origin() -> None:
+async def test_fork_does_not_inherit_crash_count() -> None:
     chain = Chain()
     await chain.crashed("bc")
     chain.block = False
@@ -532,9 +530,9 @@ async def test_a_fork_is_not_taken_as_poisoned_for_the_crashes_of_its_origin() -
     assert result.success, result.error
 
 
-async def test_a_fork_of_a_run_that_goes_back_meanwhile_runs_its_step() -> None:
-    class GoesOn(InMemoryCheckpointStore):
-        """The log of "r" ends before `end` when it is read for the first time."""
+async def test_fork_is_consistent_during_concurrent_rollback() -> None:
+    class GrowingStore(InMemoryCheckpointStore):
+        """A store in which the first read of run "r" stops at `end`."""
 
         end: int | None = None
 
@@ -545,19 +543,19 @@ async def test_a_fork_of_a_run_that_goes_back_meanwhile_runs_its_step() -> None:
             return found
 
     calls: list[str] = []
-    looks: list[str] = []
+    calls_made: list[str] = []
 
     def judge(request: VerifyInput) -> VerificationResult:
-        looks.append(request.step.name)
-        if looks == ["a", "b", "c"]:
+        calls_made.append(request.step.name)
+        if calls_made == ["a", "b", "c"]:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
         return (
             VerificationResult.fail(ErrorType.HALLUCINATION)
-            if looks == ["a", "b", "c", "a"]
+            if calls_made == ["a", "b", "c", "a"]
             else VerificationResult.ok()
         )
 
-    store = GoesOn()
+    store = GrowingStore()
     steps = [Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.lineage) for name in "abc"]
     coordinator = wrap(Pipeline(steps), store=store, verifier=MockVerifier(fn=judge))
     assert (await coordinator.run(Task("t", id="r"))).success
@@ -570,7 +568,7 @@ async def test_a_fork_of_a_run_that_goes_back_meanwhile_runs_its_step() -> None:
     assert calls == [*"abcabc", *"bc"]
 
 
-async def test_other_runs_continue_while_a_log_is_folded_for_a_fork(
+async def test_fork_does_not_block_event_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     loop, folds = asyncio.get_running_loop(), []
@@ -590,15 +588,15 @@ async def test_other_runs_continue_while_a_log_is_folded_for_a_fork(
     assert folds == [True]
 
 
-class GoesBack(Verifier):
-    """Lets a bad output of the first step pass, but no further, and not when it looks at it again."""
+class LateRejecter(Verifier):
+    """A verifier that passes a bad output on its first call, and rejects it afterwards."""
 
     def __init__(self) -> None:
-        self.looks = 0
+        self.calls_made = 0
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        self.looks += 1
-        is_bad = request.output == "bad" and self.looks > 1
+        self.calls_made += 1
+        is_bad = request.output == "bad" and self.calls_made > 1
         return (
             VerificationResult.fail(ErrorType.CONTRADICTION, is_fact=True)
             if is_bad
@@ -606,7 +604,7 @@ class GoesBack(Verifier):
         )
 
 
-async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> None:
+async def test_fork_after_rollback_requires_compatible_pipeline() -> None:
     store = InMemoryCheckpointStore()
 
     def coordinator(max_retries: int = 1, goal: str = "") -> Coordinator:
@@ -616,7 +614,7 @@ async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> 
         return wrap(
             pipeline,
             store=store,
-            verifier=GoesBack(),
+            verifier=LateRejecter(),
             max_retries=max_retries,
             rollback_on_exhaustion=True,
         )
@@ -625,12 +623,12 @@ async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> 
     assert result.success, result.error
     assert result.rollbacks
     patient = coordinator(max_retries=2)
-    with pytest.raises(FingerprintMismatch, match=r"'second' differs.*fork at a step before"):
+    with pytest.raises(FingerprintMismatch, match=r"'second' differs.*Fork at an earlier step"):
         await patient.fork("r", "third", new_id="f")
     with pytest.raises(RunNotFound):
         await patient.result("f")
     assert (await patient.resume(await patient.fork("r", "first", new_id="f"))).success
-    with pytest.raises(FingerprintMismatch, match="'second' differs .*fork at a step before that"):
+    with pytest.raises(FingerprintMismatch, match="'second' differs .*Fork at an earlier step"):
         await coordinator(goal="another").fork("r", "second")
     with pytest.raises(FingerprintMismatch, match="fork at 'second' or before it"):
         await coordinator(goal="another").fork("r", "third")
@@ -640,7 +638,7 @@ async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> 
 
 
 class FailingStore(InMemoryCheckpointStore):
-    """Refuses what `broken` names."""
+    """A store whose methods fail while their names are in `broken`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -663,7 +661,7 @@ class FailingStore(InMemoryCheckpointStore):
         return await super().inbox(run_id)
 
 
-async def test_a_fork_that_broke_off_is_completed_under_its_id() -> None:
+async def test_interrupted_fork_is_completed_by_forking_again() -> None:
     chain = Chain()
     chain.block = False
     chain.store = store = FailingStore()
@@ -681,9 +679,7 @@ async def test_a_fork_that_broke_off_is_completed_under_its_id() -> None:
         await coordinator.fork("r", "b", new_id="f")
 
 
-async def test_a_lease_that_cannot_be_had_fails_the_run_as_a_value_and_the_next_one_continues() -> (
-    None
-):
+async def test_lease_failure_is_returned_as_result_and_is_recoverable() -> None:
     chain = Chain()
     chain.block = False
     chain.store = store = FailingStore()
@@ -698,7 +694,7 @@ async def test_a_lease_that_cannot_be_had_fails_the_run_as_a_value_and_the_next_
         assert (await coordinator.run(Task("t", id="r0"))).success
 
 
-async def test_a_lease_that_is_late_starts_nothing_and_does_not_wait_for_ever() -> None:
+async def test_overdue_lease_stops_dispatch_without_hanging() -> None:
     store = FailingStore()
     calls: list[str] = []
 
@@ -719,9 +715,7 @@ async def test_a_lease_that_is_late_starts_nothing_and_does_not_wait_for_ever() 
     assert calls == ["first", "second"]
 
 
-async def test_a_submitted_run_that_waits_for_a_person_waits_through_an_outage_of_the_store() -> (
-    None
-):
+async def test_run_waiting_for_approval_survives_store_outage() -> None:
     store = FailingStore()
     pipeline = Pipeline([Step("asked", lambda ctx: 1, needs_approval=True)])
     async with wrap(pipeline, store=store) as coordinator, asyncio.timeout(5):
@@ -737,7 +731,7 @@ async def test_a_submitted_run_that_waits_for_a_person_waits_through_an_outage_o
         assert (await waiting).success
 
 
-async def test_keys_stay_over_a_resume() -> None:
+async def test_idempotency_keys_are_stable_across_resume() -> None:
     store = InMemoryCheckpointStore()
     keys: list[tuple[str, str]] = []
     begun = asyncio.Event()
@@ -756,7 +750,7 @@ async def test_keys_stay_over_a_resume() -> None:
     assert keys[0] == keys[1]
 
 
-async def test_outputs_that_left_memory_are_read_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_evicted_outputs_are_read_from_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 1)
 
     def work(ctx: StepContext) -> list[str]:

@@ -1,6 +1,4 @@
-"""What a fork shares with its origin: whatever has not changed and does not need the step that it
-begins at; and the keys.
-"""
+"""Tests of which commits and idempotency keys a fork shares with the original run."""
 
 from __future__ import annotations
 
@@ -40,8 +38,9 @@ GRAPH = {
 
 
 class Graph:
-    """Pipelines of named steps that note who ran, on one store. `last` is the step that commits
-    after all that do not need it.
+    """A factory for pipelines of named steps that record their calls and share one store.
+
+    `last` is a step that commits only after the steps in the other branches.
     """
 
     def __init__(self, last: str = "") -> None:
@@ -71,11 +70,13 @@ class Graph:
             for name, after in graph.items()
         ]
         return wrap(
-            Pipeline(steps, "graph"), store=self.store, verifier=CallableVerifier(_doubts, "v")
+            Pipeline(steps, "graph"),
+            store=self.store,
+            verifier=CallableVerifier(_rejects_left_once, "v"),
         )
 
     async def forked(self, coordinator: Coordinator, step: str, **options: Any) -> list[str]:
-        """The steps that a fork at `step` runs."""
+        """Fork the run at `step`, and return the names of the steps that run again."""
         self.calls.clear()
         self.last = ""
         result = await coordinator.resume(await coordinator.fork("r", step, **options))
@@ -83,8 +84,8 @@ class Graph:
         return sorted(self.calls)
 
 
-def _doubts(request: VerifyInput) -> VerificationResult:
-    """Rejects the first attempt at "left", so that branches have a history."""
+def _rejects_left_once(request: VerifyInput) -> VerificationResult:
+    """Reject the first attempt at "left" if the task requests it, so that it has a history."""
     is_bad = (
         request.step.name == "left"
         and request.attempt == 0
@@ -107,16 +108,16 @@ def _doubts(request: VerifyInput) -> VerificationResult:
         ("join", ["join"]),
     ],
 )
-async def test_other_branches_are_kept_whenever_they_were_committed(
+async def test_fork_keeps_parallel_branches_in_any_commit_order(
     last: str, step: str, runs: list[str]
 ) -> None:
-    scene = Graph(last)
-    coordinator = scene.coordinator()
+    setup = Graph(last)
+    coordinator = setup.coordinator()
     assert (await coordinator.run(Task("t", id="r"))).success
-    assert await scene.forked(coordinator, step) == runs
+    assert await setup.forked(coordinator, step) == runs
 
 
-async def test_a_branch_is_kept_with_the_attempts_that_led_to_it() -> None:
+async def test_fork_keeps_attempt_history_of_parallel_branch() -> None:
     store = InMemoryCheckpointStore()
     calls: list[tuple[str, int]] = []
     right_began = asyncio.Event()
@@ -134,7 +135,9 @@ async def test_a_branch_is_kept_with_the_attempts_that_led_to_it() -> None:
         Step("left", work, after=()),
         Step("join", work, after=("left", "right")),
     ]
-    coordinator = wrap(Pipeline(steps), store=store, verifier=CallableVerifier(_doubts, "v"))
+    coordinator = wrap(
+        Pipeline(steps), store=store, verifier=CallableVerifier(_rejects_left_once, "v")
+    )
     await coordinator.run(Task("t", {"doubt": True}, id="r"))
     calls.clear()
     result = await coordinator.resume(await coordinator.fork("r", "right", new_id="f"))
@@ -166,28 +169,26 @@ CHANGES: dict[str, tuple[dict[str, Any], str, list[str]]] = {
 
 
 @pytest.mark.parametrize(("graph", "step", "runs"), CHANGES.values(), ids=CHANGES)
-async def test_steps_go_by_their_names_in_a_new_pipeline(
+async def test_fork_matches_steps_by_name(
     graph: dict[str, Any], step: str, runs: list[str]
 ) -> None:
-    scene = Graph("left")
-    await scene.coordinator().run(Task("t", id="r"))
-    assert await scene.forked(scene.coordinator(graph), step) == runs
+    setup = Graph("left")
+    await setup.coordinator().run(Task("t", id="r"))
+    assert await setup.forked(setup.coordinator(graph), step) == runs
 
 
-async def test_another_branch_that_has_changed_runs_again_and_one_before_the_step_is_refused() -> (
-    None
-):
-    scene = Graph()
-    await scene.coordinator().run(Task("t", id="r"))
-    changed = scene.coordinator(right="2")
-    assert await scene.forked(changed, "left") == ["join", "left", "more", "right"]
-    with pytest.raises(FingerprintMismatch, match="'right', which the fork would keep, differs"):
+async def test_fork_reruns_changed_branch_and_rejects_changed_ancestor() -> None:
+    setup = Graph()
+    await setup.coordinator().run(Task("t", id="r"))
+    changed = setup.coordinator(right="2")
+    assert await setup.forked(changed, "left") == ["join", "left", "more", "right"]
+    with pytest.raises(FingerprintMismatch, match="the earlier step 'right' differs"):
         await changed.fork("r", "more")
 
 
-async def test_forks_have_the_keys_of_the_first_run_unless_they_are_to_have_new_ones() -> None:
-    scene = Graph()
-    coordinator = scene.coordinator({"pay": ()})
+async def test_fork_inherits_idempotency_keys_unless_new_keys_is_set() -> None:
+    setup = Graph()
+    coordinator = setup.coordinator({"pay": ()})
     await coordinator.run(Task("t", id="r"))
     first = await coordinator.fork("r", "pay")
     second = await coordinator.fork(first, "pay")
@@ -195,10 +196,10 @@ async def test_forks_have_the_keys_of_the_first_run_unless_they_are_to_have_new_
     of_own = await coordinator.fork(own, "pay")
     for run_id in (first, second, own, of_own):
         assert (await coordinator.resume(run_id)).success
-    assert [len(list(same)) for _, same in itertools.groupby(scene.keys)] == [3, 2]
+    assert [len(list(same)) for _, same in itertools.groupby(setup.keys)] == [3, 2]
 
 
-async def test_a_run_that_was_tried_again_is_forked_behind_its_first_end() -> None:
+async def test_fork_keeps_commits_made_after_manual_retry() -> None:
     is_broken = [True]
 
     def work(ctx: StepContext) -> str:
@@ -207,19 +208,19 @@ async def test_a_run_that_was_tried_again_is_forked_behind_its_first_end() -> No
         return ctx.step_name
 
     steps: list[Step | Callable[..., Any]] = [Step(name, work) for name in "abc"]
-    coordinator = wrap(Pipeline(steps), store="memory", verifier=CallableVerifier(_doubts, "v"))
+    coordinator = wrap(
+        Pipeline(steps), store="memory", verifier=CallableVerifier(_rejects_left_once, "v")
+    )
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
     is_broken[0] = False
     assert (await coordinator.retry("r")).success
-    is_broken[0] = True  # what is kept does not run
+    is_broken[0] = True  # The step would fail if the fork ran it again.
     assert (await coordinator.resume(await coordinator.fork("r", "c"))).success
 
 
 @pytest.mark.parametrize("seed", range(40))
-async def test_a_fork_of_any_graph_runs_its_step_and_what_needs_it_and_no_other(seed: int) -> None:
-    """Also behind failures. Where earlier steps were blamed, it may run more, but always to the
-    end.
-    """
+async def test_fork_of_random_graph_reruns_only_step_and_dependents(seed: int) -> None:
+    """This also holds after failures. After blame, the fork may rerun more steps."""
     rng = Random(seed)
     names = [f"s{number}" for number in range(rng.randint(2, 7))]
     graph = {

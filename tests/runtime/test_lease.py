@@ -1,4 +1,4 @@
-"""The lease of a coordinator in a process that hardly gets to run."""
+"""Tests of a coordinator's lease in a process that is starved of CPU time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Clock:
         return self.now
 
 
-async def test_who_comes_when_a_late_renewal_has_just_ended_late_asks_again_and_yields(
+async def test_caller_renews_lease_again_after_overdue_renewal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock, others = Clock(), list[asyncio.Task[None]]()
@@ -32,8 +32,8 @@ async def test_who_comes_when_a_late_renewal_has_just_ended_late_asks_again_and_
 
         async def renew_lease(self, owner_id: str, ttl_s: float) -> None:
             self.asked += 1
-            # It takes longer than the lease is fresh, and another process comes before it is seen
-            # to have ended.
+            # The renewal takes so long that the lease is overdue again, and another caller arrives
+            # before its completion is noticed.
             if self.asked == 2:
                 clock.now += TTL_S
                 others.append(asyncio.create_task(owner.alive()))

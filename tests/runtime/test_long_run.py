@@ -1,6 +1,4 @@
-"""What a run keeps in memory does not grow with its steps, whether it was admitted here or read
-from its log.
-"""
+"""Tests that a run's memory use does not grow with its number of steps."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ async def _step(ctx: StepContext) -> str:
     return f"{ctx.step_name} is done."
 
 
-async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_the_log(
+async def test_long_run_keeps_no_commits_in_memory(
     monkeypatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", _STEPS - 1)
@@ -45,7 +43,7 @@ async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_th
         assert found.steps[7].output == "step[7] is done."
 
 
-async def test_small_outputs_do_not_fill_memory_beyond_the_limit(
+async def test_small_outputs_stay_within_cache_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 2_600)

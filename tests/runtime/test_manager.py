@@ -1,4 +1,4 @@
-"""`RunManager` in one process: the command queue, other owners, and `Coordinator.map`."""
+"""Tests of `RunManager` in one process: the command queue, other owners and `map`."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ async def until(condition: Callable[[], object]) -> None:
 
 @pytest.fixture
 def without_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave the queue as the only way by which an owner learns of a command."""
+    """Disable sweeps, so that an owner learns of commands only through its queue."""
     monkeypatch.setattr(command_queue, "_POLLS_PER_SWEEP", 10**6)
 
 
 class CountingStore(InMemoryCheckpointStore):
-    """Records the ids of the runs whose inboxes are read."""
+    """A store that records the ids of the runs whose inboxes are read."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,7 +115,7 @@ async def test_sweep_finds_a_command_whose_queue_entry_was_lost() -> None:
 
 
 @pytest.mark.usefixtures("without_sweeps")
-async def test_command_sent_before_the_admission_is_answered_is_taken() -> None:
+async def test_command_sent_during_submission_is_applied() -> None:
     class SlowAdmission(CountingStore):
         async def admit_many(self, admissions: Any) -> Any:
             answers = await super().admit_many(admissions)
@@ -132,7 +132,7 @@ async def test_command_sent_before_the_admission_is_answered_is_taken() -> None:
 
 
 @pytest.mark.usefixtures("without_sweeps")
-async def test_command_queued_for_a_dead_owner_is_taken_at_the_next_claim() -> None:
+async def test_command_for_dead_owner_is_applied_at_next_claim() -> None:
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
         await coordinator.run(Task("quick", id="r"))
@@ -227,7 +227,7 @@ async def test_map_limits_concurrency_and_reports_invalid_tasks() -> None:
             result.run_id: result.error_kind
             async for result in coordinator.map(tasks, max_concurrency=3)
         }
-        with pytest.raises(InvalidConfig, match="needs a Task"):
+        with pytest.raises(InvalidConfig, match="task must be a Task"):
             await anext(coordinator.map(["a"]))
     assert results == dict.fromkeys("abcde", "") | {"not an id": "InvalidConfig"}
     assert most == 3
@@ -278,7 +278,7 @@ async def test_map_continues_a_decided_run_while_others_are_running() -> None:
     assert [result.status for result in results] == ["succeeded", "waiting"]
 
 
-async def test_map_returns_waiting_runs_when_too_many_are_held_back(
+async def test_map_returns_waiting_runs_when_too_many_are_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray._runtime.window._MAX_WAITING", 2)

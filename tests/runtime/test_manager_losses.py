@@ -1,6 +1,4 @@
-"""`RunManager` when the store loses records or the lease lapses. The cluster simulation found these
-cases.
-"""
+"""Regression tests from the cluster simulation, for lost records and lapsed leases."""
 
 from __future__ import annotations
 
@@ -44,7 +42,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 class Service:
-    """A persistent manager of one run, whose step waits for `may_return` and then for an approval."""
+    """A persistent manager with one run, whose step waits for `may_return` and for approval."""
 
     def __init__(self) -> None:
         self.store = InMemoryCheckpointStore()
@@ -108,7 +106,7 @@ async def service() -> AsyncIterator[Service]:
         await service.manager.close()
 
 
-async def test_waiting_run_notices_that_its_wait_was_lost(service: Service) -> None:
+async def test_waiting_run_detects_records_lost_in_failover(service: Service) -> None:
     replica = copy.deepcopy(service.row)
     await service.wait_for_approval()
     service.fail_over(replica)

@@ -1,4 +1,4 @@
-"""Runs whose steps find a service away: they wait and continue by themselves."""
+"""Tests that runs wait for an unavailable service and then continue automatically."""
 
 from __future__ import annotations
 
@@ -24,12 +24,13 @@ from agentraft_ray.verifier import CallableVerifier
 
 
 class Provider:
-    """Refuses connections for a while; `paid` counts the calls that it has served, `refused` all
-    others, each by run.
+    """A fake provider that refuses connections for a while.
+
+    `paid` counts the served calls of each run, and `refused` counts the others.
     """
 
-    def __init__(self, away_s: float) -> None:
-        self.is_back_at = time.monotonic() + away_s
+    def __init__(self, outage_s: float) -> None:
+        self.is_back_at = time.monotonic() + outage_s
         self.paid: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
 
@@ -41,8 +42,8 @@ class Provider:
         return "An answer."
 
 
-async def test_thirty_runs_wait_for_a_provider_and_pay_once_each() -> None:
-    provider = Provider(away_s=1.5)
+async def test_concurrent_runs_wait_for_provider_and_are_served_once() -> None:
+    provider = Provider(outage_s=1.5)
     async with wrap(
         Pipeline([Step("ask", provider)]), verifier=RulesVerifier(), store="memory"
     ) as coordinator:
@@ -54,8 +55,8 @@ async def test_thirty_runs_wait_for_a_provider_and_pay_once_each() -> None:
     assert provider.refused.total() <= 30 + 5, "one run at a time tries for all"
 
 
-async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too() -> None:
-    provider, ran = Provider(away_s=1.5), []
+async def test_outage_does_not_affect_parallel_branch_or_budget() -> None:
+    provider, ran = Provider(outage_s=1.5), []
 
     def other(ctx: StepContext) -> str:
         ran.append(time.monotonic())
@@ -67,12 +68,12 @@ async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too
         Step("both", lambda ctx: "Both.", after=("ask", "other")),
     ]
     events: list[Event] = []
-    words: dict[str, Any] = {
+    options: dict[str, Any] = {
         "store": "memory",
         "budget": Budget(attempts=3, seconds=1),
         "on_event": events.append,
     }
-    async with wrap(Pipeline(steps), verifier=RulesVerifier(), **words) as coordinator:
+    async with wrap(Pipeline(steps), verifier=RulesVerifier(), **options) as coordinator:
         result = await coordinator.run(Task("t"))
     assert result.status == "succeeded", result.error
     waits = next(event for event in events if event.type is EventType.STEP_WAITING)
@@ -82,7 +83,7 @@ async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too
 
 
 async def test_outage_does_not_use_attempts_of_voting_steps() -> None:
-    provider = Provider(away_s=1.0)
+    provider = Provider(outage_s=1.0)
     steps = [Step(name, provider, vote=Vote(margin=2)) for name in ("one", "two", "three")]
     async with wrap(
         Pipeline(steps), verifier=RulesVerifier(), store="memory", budget=Budget(attempts=6)
@@ -92,7 +93,7 @@ async def test_outage_does_not_use_attempts_of_voting_steps() -> None:
     assert provider.paid.total() == 6
 
 
-async def test_a_mistake_in_the_code_still_fails_every_run_at_once() -> None:
+async def test_bug_in_step_fails_runs_without_waiting() -> None:
     calls: Counter[str] = Counter()
 
     def read(ctx: StepContext) -> str:
@@ -109,10 +110,8 @@ async def test_a_mistake_in_the_code_still_fails_every_run_at_once() -> None:
     assert time.monotonic() - began < 5.0
 
 
-async def test_a_run_that_has_waited_long_enough_says_for_what_and_continues_when_it_is_resumed() -> (
-    None
-):
-    provider = Provider(away_s=1.0)
+async def test_run_reports_outage_after_timeout_and_can_be_resumed() -> None:
+    provider = Provider(outage_s=1.0)
     async with wrap(
         Pipeline([Step("ask", provider)]),
         verifier=RulesVerifier(),
@@ -126,8 +125,8 @@ async def test_a_run_that_has_waited_long_enough_says_for_what_and_continues_whe
         assert (await coordinator.resume("r")).success
 
 
-async def test_a_run_waits_for_its_judge_and_its_step_runs_once() -> None:
-    away, ran = Provider(away_s=2.2), Counter[str]()
+async def test_verifier_outage_does_not_rerun_step() -> None:
+    away, ran = Provider(outage_s=2.2), Counter[str]()
 
     def work(ctx: StepContext) -> str:
         ran[ctx.run_id] += 1

@@ -1,4 +1,4 @@
-"""An output reaches its verifier and every later reader as the same value, or is rejected."""
+"""Tests that an output reaches its verifier and all later readers as the same value."""
 
 from __future__ import annotations
 
@@ -73,11 +73,11 @@ def verified(value: Any, annotation: Any) -> Any:
 
 
 @pytest.mark.parametrize("value", [Ranking(b=1, a=2), Done(), Skipped()], ids=repr)
-def test_round_trip(value: object) -> None:
+def test_declared_class_survives_encoding_round_trip(value: object) -> None:
     assert repr(verified(value, type(value))) == repr(value)
 
 
-def test_struct_keeps_other_attributes() -> None:
+def test_struct_keeps_extra_attributes() -> None:
     value = Note("text")
     vars(value)["note"] = DAY
     assert vars(verified(value, Note)) == {"note": DAY}
@@ -105,11 +105,11 @@ def test_conversion_keeps_the_container(value: Any, annotation: Any, expected: A
     [({"1": "a", "01": "b"}, dict[int, str]), ({"1.0", "1.00"}, set[Decimal])],
 )
 def test_conversion_does_not_drop_items(value: Any, annotation: Any) -> None:
-    with pytest.raises(OutputMismatch, match="that are equal"):
+    with pytest.raises(OutputMismatch, match="has duplicate"):
         verified(value, annotation)
 
 
-def test_each_union_uses_its_own_order() -> None:
+def test_union_members_are_tried_in_declared_order() -> None:
     key = uuid.uuid4()
     assert verified({"source": str(key), "target": str(key)}, Reference) == Reference(
         key, Path(str(key))

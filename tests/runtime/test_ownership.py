@@ -1,6 +1,4 @@
-"""A coordinator that stood still for longer than its lease: its runs are others' by now, and it
-writes and runs nothing of them.
-"""
+"""Tests that a coordinator neither writes nor runs steps for runs that it has lost."""
 
 from __future__ import annotations
 
@@ -41,8 +39,8 @@ async def until(condition: Callable[[], Any]) -> None:
             await asyncio.sleep(0.001)
 
 
-class StandsStill(RunLogs):
-    """Reads its first log only after `meanwhile`."""
+class DelayedLogs(RunLogs):
+    """Logs whose first read is delayed until `meanwhile` has run."""
 
     def __init__(
         self, store: InMemoryCheckpointStore, meanwhile: Callable[[], Awaitable[None]]
@@ -57,7 +55,7 @@ class StandsStill(RunLogs):
         return await super().fold(run_id, note)
 
 
-async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owner(
+async def test_run_claimed_during_restore_stays_with_new_owner(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     store, gate, ran = InMemoryCheckpointStore(), asyncio.Event(), list[str]()
@@ -84,16 +82,16 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
         taken.append(asyncio.create_task(there.resume("r")))
         await until(lambda: ran)
 
-    (await here.connection.manager()).recovery._logs = StandsStill(store, taken_over)
+    (await here.connection.manager()).recovery._logs = DelayedLogs(store, taken_over)
     with caplog.at_level("WARNING", "agentraft_ray"):
         resumed = asyncio.create_task(here.resume("r"))
-        await until(lambda: "owns it" in caplog.text or len(ran) > 1)
+        await until(lambda: "is owned by coordinator" in caplog.text or len(ran) > 1)
     gate.set()
     assert [(await one).output for one in (resumed, *taken)] == ["done", "done"]
     assert ran == ["there"]
 
 
-async def test_who_cancels_a_run_that_is_taken_meanwhile_leaves_it_to_its_new_owner() -> None:
+async def test_cancel_defers_to_owner_that_claims_run_concurrently() -> None:
     store = InMemoryCheckpointStore()
     coordinator = wrap(
         Pipeline([Step("ask", lambda ctx: "x", needs_approval=True)]), store=store, limits=LIMITS
@@ -109,15 +107,13 @@ async def test_who_cancels_a_run_that_is_taken_meanwhile_leaves_it_to_its_new_ow
             await logs.claim("r", "successor", await logs.meta("r"), 0)
         ).kind is AnswerKind.APPENDED
 
-    assert not await end_unattended(StandsStill(store, taken_over), "canceller", "r", poll_s=0.001)
+    assert not await end_unattended(DelayedLogs(store, taken_over), "canceller", "r", poll_s=0.001)
     last = decode_record(store.table.runs["r"].records[-1])
     assert isinstance(last, OwnerClaimed)
     assert last.owner == "successor"
 
 
-async def test_a_step_that_another_coordinator_has_committed_is_not_tried_again_after_the_lease_had_ended() -> (
-    None
-):
+async def test_stale_owner_does_not_retry_step_committed_elsewhere() -> None:
     store, ran = InMemoryCheckpointStore(), list[str]()
 
     def coordinator(name: str) -> Coordinator:
@@ -137,17 +133,17 @@ async def test_a_step_that_another_coordinator_has_committed_is_not_tried_again_
     manager = await here.connection.manager()
     await until(lambda: ran and "r" in manager.runs and manager.runs["r"].wake_at)
     assert manager._timer is not None
-    manager._timer.cancel()  # it stands still
+    manager._timer.cancel()  # Simulate a paused process.
     store.table.leases.clear()
     assert (await there.resume("r")).success
     manager.owner._renewed_at -= 2 * LIMITS.lease_ttl_s
-    manager._tick()  # it continues: the time of its retry has come
+    manager._tick()  # The process continues, and its retry is now due.
     assert (await first).success
     assert ran == ["here 0", "there 1"]
 
 
-class AnswersLate(InMemoryCheckpointStore):
-    """Writes the admission of run "r" at once, and answers the first time when `answers` is set."""
+class SlowReplyStore(InMemoryCheckpointStore):
+    """A store that creates run "r" immediately, but delays its reply until `answers` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -161,8 +157,8 @@ class AnswersLate(InMemoryCheckpointStore):
         return answers
 
 
-async def test_a_run_that_is_taken_before_its_admission_is_answered_is_not_run_twice() -> None:
-    store, ran = AnswersLate(), list[str]()
+async def test_run_claimed_during_submission_does_not_run_twice() -> None:
+    store, ran = SlowReplyStore(), list[str]()
 
     async def work(ctx: StepContext) -> str:
         ran.append(ctx.run_id)
@@ -175,14 +171,14 @@ async def test_a_run_that_is_taken_before_its_admission_is_answered_is_not_run_t
     await store.written.wait()
     store.table.leases.clear()
     assert (await there.run(Task("t", id="r"))).success
-    (await here.connection.manager()).owner.lapses += 1  # as its next renewal notices
+    (await here.connection.manager()).owner.lapses += 1  # The next renewal would detect the lapse.
     store.answers.set()
     assert (await first).success
     assert ran == ["r"]
 
 
-async def test_a_run_whose_caller_is_cancelled_during_its_admission_is_free_for_others() -> None:
-    store, gate = AnswersLate(), asyncio.Event()
+async def test_cancelled_submission_releases_run_to_other_owners() -> None:
+    store, gate = SlowReplyStore(), asyncio.Event()
 
     async def work(ctx: StepContext) -> str:
         if ctx.run_id == "long":
@@ -203,7 +199,7 @@ async def test_a_run_whose_caller_is_cancelled_during_its_admission_is_free_for_
     assert (await keeps_the_lease).success
 
 
-async def test_a_step_that_has_not_started_when_its_run_fails_never_does() -> None:
+async def test_queued_step_does_not_start_after_run_fails() -> None:
     ran = list[str]()
 
     async def fails(ctx: StepContext) -> str:

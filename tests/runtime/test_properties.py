@@ -1,6 +1,4 @@
-"""Properties over random graphs and random verdicts: who sees what, how often a step runs, what a
-resume repeats.
-"""
+"""Property tests of runs with random graphs and random verdicts."""
 
 from __future__ import annotations
 
@@ -43,7 +41,7 @@ BAD = [one for one in ErrorType if one is not ErrorType.NONE]
 
 @st.composite
 def graphs(draw: st.DrawFn) -> list[tuple[int, ...]]:
-    """Parents of each step, earlier ones only."""
+    """Draw a graph as the list of each step's parents, which are all earlier steps."""
     size = draw(st.integers(1, 7))
     return [
         tuple(sorted(draw(st.sets(st.integers(0, n - 1), max_size=3)))) if n else ()
@@ -87,7 +85,7 @@ def test_every_step_runs_once_and_sees_exactly_its_ancestors(graph: list[tuple[i
 
 @given(graphs(), st.data())
 @settings(max_examples=30)
-def test_attempts_are_those_that_the_verdicts_ask_for(
+def test_attempt_count_matches_number_of_rejections(
     graph: list[tuple[int, ...]], data: st.DataObject
 ) -> None:
     rejections = [data.draw(st.integers(0, 3)) for _ in graph]
@@ -113,12 +111,12 @@ def test_attempts_are_those_that_the_verdicts_ask_for(
 
 @given(graphs(), st.integers(1, 20))
 @settings(max_examples=30)
-def test_a_run_cancelled_anywhere_resumes_without_repeating_a_commit(
+def test_interrupted_run_resumes_without_repeating_commits(
     graph: list[tuple[int, ...]], turns: int
 ) -> None:
     calls: Counter[str] = Counter()
 
-    async def scene() -> None:
+    async def scenario() -> None:
         store = InMemoryCheckpointStore()
         work = asyncio.create_task(
             wrap(pipeline(graph, calls), store=store, limits=QUICK).run(Task("t", id="r"))
@@ -138,14 +136,12 @@ def test_a_run_cancelled_anywhere_resumes_without_repeating_a_commit(
         assert all(calls[name] == so_far[name] for name in committed)
         assert all(count <= 2 for count in calls.values())
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
 @given(graphs(), st.integers(0, 12))
 @settings(max_examples=30)
-def test_a_budget_of_attempts_is_never_overshot(
-    graph: list[tuple[int, ...]], attempts: int
-) -> None:
+def test_attempt_budget_is_never_exceeded(graph: list[tuple[int, ...]], attempts: int) -> None:
     calls: Counter[str] = Counter()
     verifier = MockVerifier(
         {f"s{n}": [ErrorType.GOAL_DRIFT, ErrorType.NONE] for n in range(len(graph))}
@@ -165,10 +161,8 @@ def test_a_budget_of_attempts_is_never_overshot(
     assert result.success or result.error_kind == "BudgetExhausted"
 
 
-class Moody(Verifier):
-    """Verdicts drawn from a seed: passes, rejections with and without blame, abstentions, faults;
-    also about suspects.
-    """
+class RandomVerifier(Verifier):
+    """A verifier that randomly passes, rejects, blames, abstains or fails."""
 
     def __init__(self, seed: int, size: int) -> None:
         self._random = random.Random(seed)
@@ -199,16 +193,16 @@ class Moody(Verifier):
     st.sampled_from([None, Vote(margin=2, max_samples=6)]),
 )
 @settings(max_examples=40)
-def test_whatever_the_verdicts_a_run_ends_or_waits_and_its_log_folds(
+def test_random_verdicts_end_or_pause_run_with_valid_log(
     graph: list[tuple[int, ...]], seed: int, back: bool, vote: Vote | None
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         store = InMemoryCheckpointStore()
         steps = [replace(step, vote=vote) for step in pipeline(graph, Counter()).steps]
         coordinator = wrap(
             Pipeline(steps),
             store=store,
-            verifier=Moody(seed, len(graph)),
+            verifier=RandomVerifier(seed, len(graph)),
             max_retries=3,
             rollback_on_exhaustion=back,
             limits=QUICK,
@@ -229,4 +223,4 @@ def test_whatever_the_verdicts_a_run_ends_or_waits_and_its_log_folds(
         assert state.rollbacks <= QUICK.max_rollbacks
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
-    asyncio.run(scene())
+    asyncio.run(scenario())

@@ -1,4 +1,4 @@
-"""`wrap(rate_limits=)` in one process."""
+"""Tests of `wrap(rate_limits=)` in one process."""
 
 from __future__ import annotations
 
@@ -240,7 +240,7 @@ async def test_verdict_that_waits_too_long_is_requested_again(
     assert (await run).status == "succeeded"
 
 
-async def test_other_runs_overtake_a_batch(granted: Granted) -> None:
+async def test_interactive_runs_get_permits_before_batch_runs(granted: Granted) -> None:
     order: list[str] = []
 
     async def work(ctx: StepContext) -> str:
@@ -257,7 +257,7 @@ async def test_other_runs_overtake_a_batch(granted: Granted) -> None:
     assert order[0] == "chat"
 
 
-async def test_other_runs_overtake_a_batch_for_threads() -> None:
+async def test_interactive_runs_get_threads_before_batch_runs() -> None:
     order: list[str] = []
     gate = threading.Event()
 
@@ -290,12 +290,14 @@ async def test_another_pipeline_inside_a_step_has_its_own_limits(granted: Grante
     assert not granted.ended
 
 
-async def test_unknown_name_fails_the_step() -> None:
+async def test_unknown_rate_limit_name_fails_step() -> None:
     result = await limited(greet, {"serach": ONE}).run(Task("go"))
     assert "rate_limit must be one of ['serach'], got 'search'" in str(result.error)
 
 
-async def test_name_without_any_limits_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_rate_limit_name_without_configured_limits_warns(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def work(ctx: StepContext) -> str:
         return await ctx.call(hello, rate_limit="undefined")
 
@@ -329,7 +331,7 @@ def test_invalid_limits_are_rejected(limits: Any) -> None:
         limited(greet, limits)
 
 
-def test_names_near_a_provider_can_be_valid() -> None:
+def test_limit_names_similar_to_providers_can_be_valid() -> None:
     limited(
         greet,
         dict.fromkeys(
@@ -358,5 +360,7 @@ def test_invalid_limit_is_rejected(fields: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_names_of_a_model_call(call: tuple[str, ...], expected: set[str]) -> None:
+def test_model_call_matches_provider_model_and_host_names(
+    call: tuple[str, ...], expected: set[str]
+) -> None:
     assert expected <= set(model_names(*call))

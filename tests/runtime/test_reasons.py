@@ -1,6 +1,4 @@
-"""Why something happened reaches every reader: the log of the program, events, results, and what
-`Client` shows.
-"""
+"""Tests that the reasons for failures and verdicts reach logs, events, results and clients."""
 
 from __future__ import annotations
 
@@ -46,7 +44,7 @@ def share(row: dict[str, int]) -> float:
     return row["amount"] / row["count"]
 
 
-PLACE = f"{__file__}:{share.__code__.co_firstlineno + 1} in share"
+LOCATION = f"{__file__}:{share.__code__.co_firstlineno + 1} in share"
 
 
 def divide(ctx: Any) -> list[float]:
@@ -58,7 +56,7 @@ async def adivide(ctx: Any) -> list[float]:
 
 
 @pytest.mark.parametrize("fn", [divide, adivide], ids=["in a thread", "async"])
-async def test_the_place_that_raised_is_in_log_event_result_and_ledger(
+async def test_exception_location_is_in_log_event_result_and_client(
     fn: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     store, events = InMemoryCheckpointStore(), list[Event]()
@@ -80,7 +78,7 @@ async def test_the_place_that_raised_is_in_log_event_result_and_ledger(
     assert [
         text
         for text in told
-        if f"ZeroDivisionError: division by zero ({PLACE})" not in (text or "")
+        if f"ZeroDivisionError: division by zero ({LOCATION})" not in (text or "")
     ] == []
     tracebacks = [
         caplog.text,
@@ -108,10 +106,10 @@ async def awaits_ahangs(ctx: Any) -> None:
 @pytest.mark.parametrize(
     ("fn", "where", "line"), [(hangs, hangs, 1), (ahangs, ahangs, 2), (awaits_ahangs, ahangs, 2)]
 )
-async def test_a_step_whose_time_is_over_says_where_it_was(fn: Any, where: Any, line: int) -> None:
+async def test_timeout_error_reports_where_step_was_waiting(fn: Any, where: Any, line: int) -> None:
     result = await failed([Step("this", fn, timeout_s=0.1)])
-    place = f"{__file__}:{where.__code__.co_firstlineno + line} in {where.__name__}"
-    assert f"it did not return within 0.1 s; it was at {place}" in (result.error or "")
+    location = f"{__file__}:{where.__code__.co_firstlineno + line} in {where.__name__}"
+    assert f"the step did not return within 0.1 s; it was at {location}" in (result.error or "")
 
 
 VERDICTS = {
@@ -122,7 +120,7 @@ VERDICTS = {
 
 
 @pytest.mark.parametrize("kind", VERDICTS)
-async def test_what_a_verifier_says_is_in_event_result_and_ledger(kind: str) -> None:
+async def test_verifier_reasoning_is_in_event_result_and_client(kind: str) -> None:
     store, events = InMemoryCheckpointStore(), list[Event]()
     verifier = CallableVerifier(lambda request: VERDICTS[kind], "judge")
     result = await wrap(
@@ -162,24 +160,24 @@ async def test_what_a_verifier_says_is_in_event_result_and_ledger(kind: str) -> 
         ),
         (
             LLMVerifier(complete_fn=lambda system, user: "I cannot judge this."),
-            "run r waits for verifier:pay: custom:custom malformed",
+            "run r is waiting for verifier:pay: custom:custom malformed",
         ),
     ],
     ids=["failed", "waiting"],
 )
-async def test_a_program_that_logs_warnings_hears_of_runs_that_fail_or_wait_for_a_judge(
-    verifier: Any, said: str, caplog: pytest.LogCaptureFixture
+async def test_failed_runs_and_verifier_waits_log_warnings(
+    verifier: Any, expected: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
         pipeline = Pipeline([Step("pay", lambda ctx: 1)])
         await wrap(pipeline, verifier=verifier, store="memory", max_retries=0, limits=NO_DELAY).run(
             Task("t", id="r")
         )
-    assert said in caplog.text
+    assert expected in caplog.text
     assert "I cannot judge" not in caplog.text
 
 
-async def test_an_approver_sees_why_an_output_passed_and_the_commit_keeps_it() -> None:
+async def test_pass_reasoning_is_shown_to_approver_and_kept_in_commit() -> None:
     store = InMemoryCheckpointStore()
     verifier = CallableVerifier(lambda request: VERDICTS["pass"], "judge")
     async with wrap(
@@ -192,7 +190,7 @@ async def test_an_approver_sees_why_an_output_passed_and_the_commit_keeps_it() -
     assert done.steps[0].verification == VERDICTS["pass"].by("judge")
 
 
-async def test_what_makes_a_judges_reply_unreadable_is_what_the_run_waits_for() -> None:
+async def test_wait_reason_explains_malformed_verifier_reply() -> None:
     verifier = LLMVerifier(
         complete_fn=lambda system, user: '{"verdict": "PASS", "confidence": "sure"}'
     )
@@ -242,9 +240,7 @@ FIRST, LAST = Step("first", lambda ctx: "sources"), Step("last", lambda ctx: "do
         "nobody to ask",
     ],
 )
-async def test_the_step_at_which_a_run_failed_is_named(
-    step: Step, settings: dict[str, Any]
-) -> None:
+async def test_result_names_failed_step(step: Step, settings: dict[str, Any]) -> None:
     result = await failed([FIRST, step, LAST], **settings)
     assert result.status == "failed"
     assert result.failed_step is not None
@@ -252,7 +248,7 @@ async def test_the_step_at_which_a_run_failed_is_named(
     assert result.failed_step.error
 
 
-async def test_a_step_that_a_person_did_not_let_run_is_the_one_that_failed() -> None:
+async def test_denied_step_is_reported_as_failed_step() -> None:
     store = InMemoryCheckpointStore()
     async with wrap(
         Pipeline([FIRST, Step("this", breaks, approve_before=True)]), store=store
@@ -265,7 +261,7 @@ async def test_a_step_that_a_person_did_not_let_run_is_the_one_that_failed() -> 
     assert (result.failed_step.name, result.failed_step.status) == ("this", "failed")
 
 
-async def test_a_run_that_succeeded_has_no_failed_step() -> None:
+async def test_successful_run_has_no_failed_step() -> None:
     assert (await failed([FIRST, LAST])).failed_step is None
 
 
@@ -283,21 +279,21 @@ def breaks_in_a_judge(request: Any) -> bool:
     ],
     ids=["alone", "tier", "panel", "model"],
 )
-async def test_the_place_in_a_verifier_that_raised_is_what_the_run_waits_for(
+async def test_wait_reason_includes_location_of_verifier_exception(
     verifier: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     result = await wrap(
         Pipeline([lambda ctx: 1]), verifier=verifier, store="memory", limits=NO_DELAY
     ).run(Task("t"))
-    assert f"division by zero ({PLACE})" in str(result.waiting_for)
+    assert f"division by zero ({LOCATION})" in str(result.waiting_for)
     assert isinstance(verifier, LLMVerifier) or 'return row["amount"] / row["count"]' in caplog.text
 
 
-class PlainJudge(Verifier):
-    """With a plain ``def``, as one may write it who needs no ``await``."""
+class SyncVerifier(Verifier):
+    """A verifier whose `verify` is a plain ``def``."""
 
     def verify(self, request: VerifyInput) -> VerificationResult:  # type: ignore[override]
-        assert threading.current_thread() is not threading.main_thread()  # where it may block
+        assert threading.current_thread() is not threading.main_thread()  # It may block there.
         return (
             VerificationResult.ok()
             if request.output == "right"
@@ -307,10 +303,10 @@ class PlainJudge(Verifier):
 
 @pytest.mark.parametrize(
     "judge",
-    [PlainJudge(), TieredVerifier(l2=PlainJudge()), AllOf(PlainJudge())],
+    [SyncVerifier(), TieredVerifier(l2=SyncVerifier()), AllOf(SyncVerifier())],
     ids=["alone", "tier", "panel"],
 )
-async def test_a_verifier_may_be_written_without_async(judge: Verifier) -> None:
+async def test_sync_verifier_is_supported(judge: Verifier) -> None:
     result = await wrap(
         Pipeline([lambda ctx: "right" if ctx.hint else "wrong"]), verifier=judge, store="memory"
     ).run(Task("t"))
@@ -318,7 +314,7 @@ async def test_a_verifier_may_be_written_without_async(judge: Verifier) -> None:
 
 
 @pytest.mark.parametrize("kind", VERDICTS)
-async def test_a_panel_gives_on_what_its_members_say(kind: str) -> None:
+async def test_all_of_includes_reasoning_of_its_members(kind: str) -> None:
     panel = AllOf(RulesVerifier(), CallableVerifier(lambda request: VERDICTS[kind], "judge"))
     result = await wrap(
         Pipeline([lambda ctx: 1]), verifier=panel, store="memory", max_retries=0
@@ -330,7 +326,7 @@ async def test_a_panel_gives_on_what_its_members_say(kind: str) -> None:
 
 
 class Totals(Verifier):
-    """Rules of a user that take no time, and have a mistake."""
+    """A user-defined inline verifier with a bug."""
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         return self.verify_now(request)
@@ -339,7 +335,7 @@ class Totals(Verifier):
         return VerificationResult.ok(reasoning=str(request.output["total"]))
 
 
-async def test_rules_that_answer_at_once_say_where_they_raised() -> None:
+async def test_inline_verifier_exception_reports_its_location() -> None:
     result = await wrap(
         Pipeline([Step("sum", lambda ctx: {"x": 1})]), verifier=Totals(), limits=NO_DELAY
     ).run(Task("t"))

@@ -1,6 +1,4 @@
-"""A step that insists on an output that was rejected: a person decides, unless the rejection is no
-matter of opinion.
-"""
+"""Tests that a repeated rejected output goes to a human, unless the rejection is objective."""
 
 from __future__ import annotations
 
@@ -41,11 +39,14 @@ from agentraft_ray.verifier import (
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
-ASKS = "approval:date (editor rejects it, the step insists on it: the year is missing)"
+WAIT_REASON = (
+    "approval:date (the step returned the same output after editor rejected it: the year is "
+    "missing)"
+)
 
 
 def editor(name: str = "editor") -> Verifier:
-    """A person with an opinion."""
+    """Return a verifier whose rejections are opinions rather than facts."""
 
     def judge(request: VerifyInput) -> VerificationResult:
         return (
@@ -63,7 +64,7 @@ _OK = VerificationResult.ok()
 def dates(
     verifier: Verifier, answer: Callable[[StepContext], Any] = lambda ctx: "2 May", **options: Any
 ) -> tuple[Coordinator, list[int]]:
-    """A pipeline whose first step gives `answer`, and the attempts at it."""
+    """Return a coordinator whose first step returns `answer`, and that step's attempt numbers."""
     attempts: list[int] = []
 
     def date(ctx: StepContext) -> Any:
@@ -77,10 +78,10 @@ def dates(
     ), attempts
 
 
-async def test_a_person_is_asked_at_the_first_repeat_and_may_let_it_pass() -> None:
+async def test_first_repeated_output_waits_for_approval() -> None:
     coordinator, attempts = dates(editor())
     waiting = await coordinator.run(Task("t", id="r"))
-    assert (waiting.status, waiting.waiting_for, attempts) == ("waiting", (ASKS,), [0, 1])
+    assert (waiting.status, waiting.waiting_for, attempts) == ("waiting", (WAIT_REASON,), [0, 1])
     await coordinator.approve("r", "date", by="ann")
     result = await coordinator.resume("r")
     assert (result.output, attempts) == ("See you on 2 May.", [0, 1])
@@ -89,7 +90,7 @@ async def test_a_person_is_asked_at_the_first_repeat_and_may_let_it_pass() -> No
     assert (verdict.kind, verdict.verifier, verdict.cached) == (VerdictKind.REJECT, "editor", True)
 
 
-async def test_what_a_person_has_refused_is_not_asked_about_again() -> None:
+async def test_denied_output_is_not_sent_for_approval_again() -> None:
     coordinator, attempts = dates(editor(), max_retries=3)
     await coordinator.run(Task("t", id="r"))
     await coordinator.deny("r", "date", by="ann", note="which year?")
@@ -101,19 +102,19 @@ async def test_what_a_person_has_refused_is_not_asked_about_again() -> None:
     )
 
 
-async def test_a_step_that_comes_back_to_a_rejected_output_insists_too() -> None:
+async def test_returning_to_earlier_rejected_output_waits_for_approval() -> None:
     coordinator, attempts = dates(editor(), lambda ctx: ("2 May", "3 May")[ctx.attempt % 2])
     waiting = await coordinator.run(Task("t", id="r"))
-    assert (waiting.waiting_for, attempts) == ((ASKS,), [0, 1, 2])
+    assert (waiting.waiting_for, attempts) == ((WAIT_REASON,), [0, 1, 2])
 
 
-async def test_a_vote_that_comes_out_alike_insists() -> None:
+async def test_repeated_vote_winner_waits_for_approval() -> None:
     coordinator, attempts = dates(editor(), vote=Vote(margin=2))
-    assert (await coordinator.run(Task("t", id="r"))).waiting_for == (ASKS,)
+    assert (await coordinator.run(Task("t", id="r"))).waiting_for == (WAIT_REASON,)
     assert attempts == [0, 0, 1, 1]
 
 
-async def test_a_background_run_continues_when_a_person_has_decided() -> None:
+async def test_background_run_continues_after_repeat_is_approved() -> None:
     coordinator, _ = dates(editor())
     async with coordinator:
         handle = await coordinator.submit(Task("t", id="r"))
@@ -141,7 +142,7 @@ FACTS = {
 
 
 @pytest.mark.parametrize("verifier", FACTS.values(), ids=FACTS)
-async def test_what_is_no_matter_of_opinion_fails_after_its_retries(verifier: Verifier) -> None:
+async def test_objective_rejection_fails_run_after_retries(verifier: Verifier) -> None:
     for judge in (
         verifier,
         AllOf(RulesVerifier(), verifier),
@@ -163,14 +164,14 @@ OPINIONS = {
 
 
 @pytest.mark.parametrize("verifier", OPINIONS.values(), ids=OPINIONS)
-async def test_verifiers_of_verifiers_pass_on_that_it_is_an_opinion(verifier: Verifier) -> None:
+async def test_composite_verifiers_keep_rejection_subjective(verifier: Verifier) -> None:
     coordinator, attempts = dates(verifier)
     waiting = await coordinator.run(Task("t"))
     assert (waiting.status, attempts) == ("waiting", [0, 1])
     assert "editor" in waiting.waiting_for[0]
 
 
-async def test_another_judge_above_is_asked_first() -> None:
+async def test_higher_tier_verifies_repeat_before_human_is_asked() -> None:
     above = CallableVerifier(lambda request: True, "chief")
     result = await dates(TieredVerifier(l2=editor(), l3=above))[0].run(Task("t"))
     assert result.success
@@ -178,20 +179,25 @@ async def test_another_judge_above_is_asked_first() -> None:
     coordinator, attempts = dates(both)
     waiting = await coordinator.run(Task("t"))
     assert (waiting.waiting_for, attempts) == (
-        ("approval:date (chief rejects it, the step insists on it: the year is missing)",),
+        (
+            (
+                "approval:date (the step returned the same output after chief rejected it: the "
+                "year is missing)"
+            ),
+        ),
         [0, 1],
     )
 
 
 @pytest.mark.parametrize("says", ["the pipeline", "wrap"])
-async def test_where_nobody_can_be_asked_the_run_fails_at_once_and_keeps_the_output(
-    says: str,
+async def test_on_undecided_fail_fails_run_and_keeps_output(
+    set_on: str,
 ) -> None:
     pipeline = Pipeline(
         [Step("date", lambda ctx: "2 May")],
-        on_undecided="fail" if says == "the pipeline" else "ask",
+        on_undecided="fail" if set_on == "the pipeline" else "ask",
     )
-    on_undecided: Any = None if says == "the pipeline" else "fail"
+    on_undecided: Any = None if set_on == "the pipeline" else "fail"
     coordinator = wrap(
         pipeline, verifier=editor(), store="memory", max_retries=5, on_undecided=on_undecided
     )
@@ -209,7 +215,7 @@ async def test_where_nobody_can_be_asked_the_run_fails_at_once_and_keeps_the_out
         result.raise_for_error()
 
 
-async def test_an_abstention_too_fails_a_run_without_people() -> None:
+async def test_abstention_fails_run_when_on_undecided_is_fail() -> None:
     verifier = CallableVerifier(
         lambda request: VerificationResult.abstain("over 10,000 a person decides"), "limit"
     )
@@ -221,14 +227,14 @@ async def test_an_abstention_too_fails_a_run_without_people() -> None:
     )
 
 
-async def test_an_earlier_step_is_judged_again_before_anybody_is_asked() -> None:
-    """With `rollback_on_exhaustion`, a step that insists is as good as out of retries."""
-    looks: list[str] = []
+async def test_earlier_step_is_reverified_before_human_is_asked() -> None:
+    """With `rollback_on_exhaustion`, repeating an output counts as running out of retries."""
+    verified: list[str] = []
 
     def judge(request: VerifyInput) -> bool:
-        looks.append(request.step.name)
-        # The first look at it was not close enough.
-        return request.output != "bad" or len(looks) == 1
+        verified.append(request.step.name)
+        # The first verification misses the bad output.
+        return request.output != "bad" or len(verified) == 1
 
     steps = [
         Step("first", lambda ctx: "good" if ctx.lineage else "bad"),
@@ -241,4 +247,4 @@ async def test_an_earlier_step_is_judged_again_before_anybody_is_asked() -> None
         rollback_on_exhaustion=True,
     )
     result = await coordinator.run(Task("t"))
-    assert (result.output, looks) == ("good", ["first", "second", "first", "first", "second"])
+    assert (result.output, verified) == ("good", ["first", "second", "first", "first", "second"])

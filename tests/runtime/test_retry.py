@@ -1,6 +1,4 @@
-"""A run that failed is tried again: under its own id and keys, from where it failed, with fresh
-retries.
-"""
+"""Tests of retrying a failed run under its own id, from the step that failed."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 
 class Invoices:
-    """A pipeline that pays and then books, which fails until it is `repaired`."""
+    """A pipeline that pays and then books an invoice. Booking fails until `repaired` is set."""
 
     def __init__(self, **options: Any) -> None:
         self.keys: dict[str, list[str]] = {"pay": [], "book": []}
@@ -60,20 +58,20 @@ class Invoices:
         return f"{ctx.step_name} is done"
 
 
-async def test_it_continues_where_it_failed_with_the_same_keys_and_fresh_retries() -> None:
-    scene = Invoices()
-    coordinator = scene.coordinator()
+async def test_retry_continues_at_failed_step_with_same_keys() -> None:
+    setup = Invoices()
+    coordinator = setup.coordinator()
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
     again = await coordinator.retry("r", by="ann")
-    assert (again.status, again.error_kind, len(scene.keys["book"])) == (
+    assert (again.status, again.error_kind, len(setup.keys["book"])) == (
         "failed",
         "MaxRetriesExceeded",
         4,
     )
-    scene.repaired = True
-    result = await scene.coordinator().retry("r")  # from another process
+    setup.repaired = True
+    result = await setup.coordinator().retry("r")  # from another process
     assert (result.output, result.task_id) == ("book is done", "r")
-    assert (len(scene.keys["pay"]), len(scene.keys["book"]), len(set(scene.keys["book"]))) == (
+    assert (len(setup.keys["pay"]), len(setup.keys["book"]), len(set(setup.keys["book"]))) == (
         1,
         5,
         1,
@@ -86,29 +84,29 @@ async def test_it_continues_where_it_failed_with_the_same_keys_and_fresh_retries
     assert told[-1] is EventType.RUN_SUCCESS
 
 
-async def test_runs_that_have_not_failed_are_refused_with_clear_words() -> None:
-    scene = Invoices()
-    scene.repaired = True
+async def test_retry_raises_for_run_that_has_not_failed() -> None:
+    setup = Invoices()
+    setup.repaired = True
     gate = asyncio.Event()
 
     async def wait(ctx: StepContext) -> str:
         await gate.wait()
         return "waited"
 
-    coordinator = scene.coordinator(Step("ask", scene.work, approve_before=True))
-    scene.keys["ask"] = []
+    coordinator = setup.coordinator(Step("ask", setup.work, approve_before=True))
+    setup.keys["ask"] = []
     await coordinator.run(Task("t", id="waits"))
     with pytest.raises(
-        AgentRaftError, match="waits for approval:ask before it runs. Resume it instead"
+        AgentRaftError, match="is waiting for approval:ask before it runs. Resume it instead"
     ):
         await coordinator.retry("waits")
     await coordinator.approve("waits", "ask")
     assert (await coordinator.resume("waits")).success
-    with pytest.raises(AgentRaftError, match="has succeeded; fork it"):
+    with pytest.raises(AgentRaftError, match="has succeeded and cannot be retried. Fork it"):
         await coordinator.retry("waits")
     with pytest.raises(RunNotFound):
         await coordinator.retry("nobody")
-    async with wrap(Pipeline([wait]), store=scene.store, verifier=RulesVerifier()) as slow:
+    async with wrap(Pipeline([wait]), store=setup.store, verifier=RulesVerifier()) as slow:
         handle = await slow.submit(Task("t", id="runs"))
         async with asyncio.timeout(5):
             while (await slow.result("runs")).status != "running":
@@ -119,29 +117,29 @@ async def test_runs_that_have_not_failed_are_refused_with_clear_words() -> None:
         assert (await handle.result()).success
 
 
-async def test_another_pipeline_cannot_try_it_again_and_leaves_it_as_it_was() -> None:
-    scene = Invoices()
-    await scene.coordinator().run(Task("t", id="r"))
-    changed = scene.coordinator(Step("archive", scene.work))
+async def test_retry_with_different_pipeline_leaves_run_unchanged() -> None:
+    setup = Invoices()
+    await setup.coordinator().run(Task("t", id="r"))
+    changed = setup.coordinator(Step("archive", setup.work))
     with pytest.raises(FingerprintMismatch, match="archive"):
         await changed.retry("r")
-    assert (await scene.coordinator().result("r")).status == "failed"
+    assert (await setup.coordinator().result("r")).status == "failed"
 
 
-async def test_what_was_spent_counts_on_and_a_larger_budget_lets_it_continue() -> None:
-    scene = Invoices(budget=Budget(tokens=25, attempts=20, reserve=Cost(10)), max_retries=9)
-    scene.repaired = True
-    coordinator = scene.coordinator(*(Step(name, scene.work) for name in ("file", "mail")))
-    scene.keys |= {"file": [], "mail": []}
+async def test_retry_counts_earlier_spending_against_new_budget() -> None:
+    setup = Invoices(budget=Budget(tokens=25, attempts=20, reserve=Cost(10)), max_retries=9)
+    setup.repaired = True
+    coordinator = setup.coordinator(*(Step(name, setup.work) for name in ("file", "mail")))
+    setup.keys |= {"file": [], "mail": []}
     first = await coordinator.run(Task("t", id="r"))
     assert (first.error_kind, first.verified_count) == ("BudgetExhausted", 2)
     assert (await coordinator.retry("r")).error_kind == "BudgetExhausted"
     result = await coordinator.retry("r", budget=Budget(tokens=40))
     assert (result.success, result.cost.tokens) == (True, 40)
-    assert (await Client(scene.store).view("r")).budget == {"tokens": 40, "attempts": 20}
+    assert (await Client(setup.store).view("r")).budget == {"tokens": 40, "attempts": 20}
 
 
-async def test_an_output_is_judged_again_since_the_verifier_may_have_been_repaired() -> None:
+async def test_retry_verifies_previously_rejected_output_again() -> None:
     is_strict = [True]
 
     def judge(request: VerifyInput) -> VerificationResult:
@@ -161,11 +159,11 @@ async def test_an_output_is_judged_again_since_the_verifier_may_have_been_repair
     assert (await coordinator.retry("r")).success
 
 
-async def test_a_cancelled_run_continues() -> None:
-    scene = Invoices(
+async def test_cancelled_run_can_be_retried() -> None:
+    setup = Invoices(
         verifier=CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "v")
     )
-    coordinator = scene.coordinator()
+    coordinator = setup.coordinator()
     await coordinator.run(Task("t", id="r"))
     await coordinator.cancel("r")
     assert (await coordinator.result("r")).status == "cancelled"
@@ -174,7 +172,7 @@ async def test_a_cancelled_run_continues() -> None:
     )
 
 
-async def test_an_output_that_nobody_was_asked_about_can_be_approved_or_denied_later() -> None:
+async def test_undecided_output_of_failed_run_can_be_approved_or_denied() -> None:
     answers = iter(["draft", "final"])
     judge = CallableVerifier(lambda request: VerificationResult.abstain("taste"), "critic")
     store = InMemoryCheckpointStore()
@@ -194,10 +192,10 @@ async def test_an_output_that_nobody_was_asked_about_can_be_approved_or_denied_l
     assert (await coordinator.resume("r")).output == "sent"
 
 
-async def test_what_has_expired_is_not_tried_again() -> None:
-    scene = Invoices()
-    coordinator = scene.coordinator()
+async def test_retry_raises_for_expired_run() -> None:
+    setup = Invoices()
+    coordinator = setup.coordinator()
     await coordinator.run(Task("t", id="r"))
-    await scene.store.delete_run("r")
+    await setup.store.delete_run("r")
     with pytest.raises(RunExpired):
         await coordinator.retry("r")

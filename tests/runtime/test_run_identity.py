@@ -1,6 +1,4 @@
-"""What makes a run the same run: its task and its pipeline, not how it waits; and a finished one is
-answered from its log.
-"""
+"""Tests that a run is identified by its task and pipeline, but not by its retry settings."""
 
 from __future__ import annotations
 
@@ -43,7 +41,7 @@ def coordinator(store: Any, pipeline: Pipeline | None = None, **options: Any) ->
     return wrap(pipeline or steps(), **{"store": store, "verifier": RulesVerifier(), **options})
 
 
-WAYS_TO_WAIT: dict[str, dict[str, Any]] = {
+RUNTIME_SETTINGS: dict[str, dict[str, Any]] = {
     "retries": {"max_retries": 7},
     "back-off": {"config": AgentRaftConfig(retry=RetryPolicy(3, 0.5, 2.0))},
     "the breaker": {"on_breaker_open": "park", "failure_threshold": 9, "cooldown_seconds": 1.0},
@@ -60,8 +58,8 @@ WAYS_TO_WAIT: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("options", WAYS_TO_WAIT.values(), ids=WAYS_TO_WAIT)
-async def test_how_a_run_waits_and_retries_is_no_part_of_what_it_is(
+@pytest.mark.parametrize("options", RUNTIME_SETTINGS.values(), ids=RUNTIME_SETTINGS)
+async def test_run_resumes_with_different_retry_and_timeout_settings(
     options: dict[str, Any],
 ) -> None:
     store = InMemoryCheckpointStore()
@@ -72,7 +70,7 @@ async def test_how_a_run_waits_and_retries_is_no_part_of_what_it_is(
     assert (await other.resume("r")).output == "sent"
 
 
-async def test_a_run_keeps_the_settings_that_it_began_with() -> None:
+async def test_resumed_run_keeps_its_original_settings() -> None:
     store = InMemoryCheckpointStore()
     pipeline = Pipeline(
         [Step("go", lambda ctx: 1, approve_before=True), Step("fail", lambda ctx: 1 / 0)]
@@ -102,7 +100,7 @@ def priced(ctx: Any) -> Priced:
     return Priced(10.0, "EUR")
 
 
-async def test_a_finished_run_is_answered_from_its_log_whatever_was_deployed_since() -> None:
+async def test_finished_run_returns_result_after_pipeline_changes() -> None:
     store = InMemoryCheckpointStore()
     await coordinator(store, Pipeline([Step("count", lambda ctx: 3), Step("quote", offer)])).run(
         TASK
@@ -129,7 +127,7 @@ async def test_a_finished_run_is_answered_from_its_log_whatever_was_deployed_sin
         await coordinator(store).run(Task("Write it", {"pages": 3}, id="r"))
 
 
-async def test_a_run_whose_log_has_expired_is_known_by_its_task() -> None:
+async def test_expired_run_is_recognized_by_its_task() -> None:
     store = InMemoryCheckpointStore()
     pipeline = Pipeline([Step("write", lambda ctx: "text")])
     await coordinator(store, pipeline).run(TASK)
@@ -155,7 +153,7 @@ def release(*, is_new: bool) -> Pipeline:
     return Pipeline([Step("quote", quote), mail], "offers")
 
 
-async def test_a_release_that_cannot_read_the_outputs_of_a_waiting_run_leaves_it_as_it_is() -> None:
+async def test_resume_with_incompatible_output_type_leaves_run_unchanged() -> None:
     store = InMemoryCheckpointStore()
     before, after = (
         coordinator(store, release(is_new=False)),

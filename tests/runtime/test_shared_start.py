@@ -1,6 +1,4 @@
-"""Runs of one coordinator that start together: one opening of the store, one lease, and no hang
-when either fails at first.
-"""
+"""Tests that runs which start together share one store connection and one lease."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ _DEADLINE_S = 10.0
 
 
 class _CountingStore(InMemoryCheckpointStore):
-    """Counts what a coordinator should do once; its first lease can be refused."""
+    """A store that counts its openings and lease owners, and can reject the first leases."""
 
     def __init__(self, *, refused_leases: int = 0) -> None:
         super().__init__()
@@ -52,7 +50,7 @@ def _pipeline() -> Pipeline:
     return Pipeline([Step("first", _step), Step("second", _step)])
 
 
-async def test_runs_that_start_together_open_the_store_once_and_share_one_lease() -> None:
+async def test_concurrent_runs_open_store_once_and_share_lease() -> None:
     store = _CountingStore()
     coordinator = wrap(_pipeline(), verifier=RulesVerifier(), store=store)
     results = await asyncio.gather(*(coordinator.run(Task("go")) for _ in range(20)))
@@ -60,7 +58,7 @@ async def test_runs_that_start_together_open_the_store_once_and_share_one_lease(
     assert (store.opened, len(store.owners)) == (1, 1)
 
 
-async def test_a_lease_that_cannot_be_had_fails_one_run_and_hangs_none() -> None:
+async def test_lease_failure_fails_one_run_without_blocking_others() -> None:
     store = _CountingStore(refused_leases=1)
     coordinator = wrap(_pipeline(), verifier=RulesVerifier(), store=store)
     async with asyncio.timeout(_DEADLINE_S):

@@ -1,6 +1,4 @@
-"""Steps with a verifier of their own beside the pipeline's: who is asked, who is heard, what is
-named, and what a fork keeps.
-"""
+"""Tests of per-step verifiers alongside the pipeline's verifier, and of approval functions."""
 
 from __future__ import annotations
 
@@ -44,7 +42,7 @@ class Invoice:
 
 
 def wants(word: str, name: str = "", version: str = "") -> CallableVerifier:
-    """Rejects a text without `word`, and says so."""
+    """Return a verifier that rejects any text without `word`."""
 
     def check(request: VerifyInput) -> VerificationResult:
         if word in request.output:
@@ -57,7 +55,7 @@ def wants(word: str, name: str = "", version: str = "") -> CallableVerifier:
 
 
 class Writer:
-    """A step that writes down the hints that it is given, and does what they say."""
+    """A step that records its hints and includes them in its output."""
 
     def __init__(self, first: str = "Dear supplier") -> None:
         self.hints: list[str | None] = []
@@ -78,7 +76,7 @@ async def run(*steps: Step, verifier: Any = None, **options: Any) -> RunResult:
         return await coordinator.run(Task("Write"))
 
 
-async def test_the_hints_of_both_reach_the_retry_and_the_certificate_names_both() -> None:
+async def test_step_and_pipeline_verifiers_combine_hints_and_names() -> None:
     writer = Writer()
     result = await run(
         Step("letter", writer, verifier=wants("thanks")),
@@ -93,7 +91,7 @@ async def test_the_hints_of_both_reach_the_retry_and_the_certificate_names_both(
     )
 
 
-async def test_what_a_cheap_verifier_rejects_is_not_shown_to_a_model() -> None:
+async def test_cheap_rejection_skips_model_verifier() -> None:
     for own, general in [(judge, wants("thanks")), (lambda _: wants("thanks"), None)]:
         model = Model(says())
         result = await run(
@@ -103,7 +101,7 @@ async def test_what_a_cheap_verifier_rejects_is_not_shown_to_a_model() -> None:
         assert result.cost.tokens == 1_010
 
 
-async def test_two_models_are_both_asked_and_both_are_paid_for() -> None:
+async def test_step_and_pipeline_models_are_both_called_and_charged() -> None:
     general, own = (
         Model(says("GOAL_DRIFT", hint="Stay with it."), says()),
         Model(says("INCOMPLETE", hint="Say more."), says()),
@@ -114,7 +112,7 @@ async def test_two_models_are_both_asked_and_both_are_paid_for() -> None:
     assert (result.success, general.asked, own.asked, result.cost.tokens) == (True, 2, 2, 4_040)
 
 
-async def test_neither_can_pass_what_the_other_one_cannot_judge() -> None:
+async def test_step_verifier_abstention_overrides_pipeline_pass() -> None:
     silent = CallableVerifier(
         lambda _: VerificationResult.abstain("no such letters are known"), "silent"
     )
@@ -125,7 +123,7 @@ async def test_neither_can_pass_what_the_other_one_cannot_judge() -> None:
     )
 
 
-async def test_a_panel_tiers_votes_budgets_and_repeats_know_the_step_verifier() -> None:
+async def test_step_verifier_works_with_tiers_votes_budgets_and_repeats() -> None:
     model = Model(says())
     tiers = TieredVerifier(
         l1=AllOf(RulesVerifier(), CompletenessVerifier(values=["Dear"])), l2=judge(model)
@@ -151,12 +149,12 @@ async def test_a_panel_tiers_votes_budgets_and_repeats_know_the_step_verifier() 
     assert model.asked == 2
 
 
-async def test_what_the_own_verifier_has_rejected_the_other_one_cannot_pass() -> None:
+async def test_pipeline_verifier_cannot_overrule_step_verifier() -> None:
     result = await run(Step("letter", lambda ctx: "the same", verifier=wants("thanks")))
     assert (result.status, result.steps[0].attempts) == ("waiting", 2)
 
 
-async def test_a_second_opinion_that_raises_is_a_fault_and_never_a_pass() -> None:
+async def test_exception_in_second_opinion_is_a_fault() -> None:
     class Breaks(RulesVerifier):
         async def second_opinion(
             self, request: VerifyInput, previous: str
@@ -172,9 +170,7 @@ async def test_a_second_opinion_that_raises_is_a_fault_and_never_a_pass() -> Non
     )
 
 
-async def test_what_one_rejects_as_a_fact_and_the_other_as_an_opinion_is_no_question_for_a_person() -> (
-    None
-):
+async def test_objective_rejection_by_either_verifier_skips_approval() -> None:
     facts, opinion = CompletenessVerifier(values=["thanks"]), wants("interest")
     for own, general, status in [
         (facts, opinion, "failed"),
@@ -186,7 +182,7 @@ async def test_what_one_rejects_as_a_fact_and_the_other_as_an_opinion_is_no_ques
         ).status == status
 
 
-async def test_a_model_above_may_pass_what_the_own_tiers_have_rejected_below() -> None:
+async def test_higher_tier_of_step_verifier_can_overrule_lower_tier() -> None:
     small, large = Model(says("GOAL_DRIFT")), Model(says())
     own = TieredVerifier(l2=judge(small), l3=judge(large, name="dear"))
     result = await run(Step("letter", lambda ctx: "the same", verifier=own))
@@ -195,26 +191,26 @@ async def test_a_model_above_may_pass_what_the_own_tiers_have_rejected_below() -
 
 
 @pytest.mark.parametrize("wrong", [SchemaVerifier, lambda request: True, "module:name"])
-def test_what_is_no_verifier_is_refused_with_the_name_of_the_step(wrong: Any) -> None:
+def test_invalid_step_verifier_error_names_the_step(wrong: Any) -> None:
     with pytest.raises(InvalidConfig, match="step 'letter': verifier must be a Verifier"):
         wrap(Pipeline([Step("letter", Writer(), verifier=wrong)]), store="memory")
 
 
-def test_high_steps_are_judged_by_a_model_where_they_have_one_of_their_own() -> None:
+def test_require_model_accepts_model_in_step_verifier() -> None:
     high = [Step("letter", Writer(), criticality=Criticality.HIGH, verifier=judge(Model()))]
     assert wrap(Pipeline(high), verifier=RulesVerifier(), store="memory", require_model=True)
-    with pytest.raises(InvalidConfig, match="HIGH steps .send. are judged by rules alone"):
+    with pytest.raises(InvalidConfig, match="HIGH steps .send. are verified only by rules"):
         high.append(Step("send", Writer(), criticality=Criticality.HIGH))
         wrap(Pipeline(high), verifier=RulesVerifier(), store="memory", require_model=True)
 
 
-def test_calibrations_are_wanted_of_the_models_of_single_steps_too() -> None:
+def test_require_calibration_applies_to_step_verifiers() -> None:
     steps = [
         Step("letter", Writer(), criticality=Criticality.HIGH, verifier=judge(Model())),
         Step("send", Writer(), verifier=judge(Model())),
     ]
     with pytest.raises(
-        InvalidConfig, match=r"HIGH steps \(letter\) are to be judged by calibrated models only"
+        InvalidConfig, match=r"HIGH steps \(letter\) must be verified by calibrated models"
     ):
         wrap(
             Pipeline(steps),
@@ -232,7 +228,7 @@ def test_calibrations_are_wanted_of_the_models_of_single_steps_too() -> None:
 
 
 class Forks:
-    """Runs of three steps over one store, with verifiers that change."""
+    """A factory for three-step pipelines that share a store and differ in their verifiers."""
 
     def __init__(self) -> None:
         self.store = InMemoryCheckpointStore()
@@ -249,7 +245,7 @@ class Forks:
         )
 
 
-async def test_another_verifier_of_a_step_opens_that_step_again_and_no_other() -> None:
+async def test_changed_step_verifier_requires_fork_at_that_step() -> None:
     forks = Forks()
     await forks.coordinator(wants("thanks")).run(Task("t", id="r"))
     changed = forks.coordinator(wants("thanks", version="2"))
@@ -259,7 +255,7 @@ async def test_another_verifier_of_a_step_opens_that_step_again_and_no_other() -
     assert (result.success, forks.calls) == (True, ["a", "b", "c", "b", "c"])
 
 
-async def test_another_verifier_of_a_step_leaves_the_branches_beside_it_as_they_are() -> None:
+async def test_changed_step_verifier_does_not_rerun_parallel_branches() -> None:
     calls: list[str] = []
 
     def coordinator(version: str) -> Any:
@@ -282,7 +278,7 @@ async def test_another_verifier_of_a_step_leaves_the_branches_beside_it_as_they_
     assert sorted(calls) == ["join", "join", "left", "left", "right"]
 
 
-async def test_a_waiting_run_says_which_step_has_another_verifier_now() -> None:
+async def test_resume_error_names_step_whose_verifier_changed() -> None:
     store, steps = (
         InMemoryCheckpointStore(),
         [Step("a", Writer(), needs_approval=True, verifier=RulesVerifier())],
@@ -291,11 +287,11 @@ async def test_a_waiting_run_says_which_step_has_another_verifier_now() -> None:
         await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).run(Task("t", id="r"))
     ).status == "waiting"
     steps[0].verifier = RulesVerifier(min_length=2)
-    with pytest.raises(FingerprintMismatch, match="step 'a' has another `verifier`"):
+    with pytest.raises(FingerprintMismatch, match="step 'a' has a different `verifier`"):
         await wrap(Pipeline(steps), verifier=RulesVerifier(), store=store).resume("r")
 
 
-async def test_a_fork_keeps_what_an_earlier_verifier_of_the_pipeline_has_passed() -> None:
+async def test_fork_keeps_commits_passed_by_earlier_pipeline_verifier() -> None:
     forks = Forks()
     await forks.coordinator(wants("thanks"), MockVerifier()).run(Task("t", id="r"))
     strict = forks.coordinator(wants("thanks"), RulesVerifier(min_length=3))
@@ -334,7 +330,7 @@ async def large(output: Invoice) -> bool:
     return output.total > 10_000
 
 
-async def test_a_function_of_the_output_says_which_ones_a_person_must_approve() -> None:
+async def test_needs_approval_function_selects_outputs_to_approve() -> None:
     for needs_approval in (large, lambda output: output.total > 10_000):
         assert (await paid(needs_approval)).success
         assert (await paid(needs_approval, 20_000)).waiting_for == ("approval:pay",)
@@ -347,10 +343,10 @@ async def test_a_function_of_the_output_says_which_ones_a_person_must_approve() 
             lambda output: output["total"] > 1,
             "needs_approval raised TypeError: 'Invoice' object is not subscriptable",
         ),
-        (lambda output: None, "needs_approval returned None, not True or False"),
+        (lambda output: None, "needs_approval must return True or False, got None"),
     ],
 )
-async def test_a_function_that_does_not_answer_spares_nobody_and_the_person_learns_why(
+async def test_failing_needs_approval_function_requires_approval(
     needs_approval: Any, why: str
 ) -> None:
     store, pipeline = (
@@ -361,15 +357,14 @@ async def test_a_function_that_does_not_answer_spares_nobody_and_the_person_lear
         Task("Pay", {"eur": 1}, id="r")
     )
     assert first.waiting_for == (f"approval:pay ({why})",)
-    later = wrap(pipeline, verifier=RulesVerifier(), store=store)  # from the log alone
+    # This coordinator knows the run only from its log.
+    later = wrap(pipeline, verifier=RulesVerifier(), store=store)
     assert (await later.resume("r")).waiting_for == first.waiting_for
     await later.approve("r", "pay")
     assert (await later.resume("r")).output == Invoice("17", 1)
 
 
-async def test_the_function_sees_the_value_that_was_judged_whatever_the_verifier_did_to_its_copy() -> (
-    None
-):
+async def test_needs_approval_function_gets_unmodified_output() -> None:
     def halves(request: VerifyInput) -> bool:
         request.output.total /= 1_000
         return True
@@ -381,7 +376,7 @@ async def test_the_function_sees_the_value_that_was_judged_whatever_the_verifier
     assert result.waiting_for == ("approval:pay",)
 
 
-async def test_after_a_denial_the_function_is_asked_about_the_next_output() -> None:
+async def test_needs_approval_function_runs_again_after_denial() -> None:
     pipeline = Pipeline(
         [
             Step(

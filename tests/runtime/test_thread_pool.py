@@ -1,4 +1,4 @@
-"""The thread pool, and the separation of the runtime's threads from those of user code."""
+"""Tests of the thread pool, and that the runtime's threads are separate from user threads."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_calls_queue_when_the_system_has_no_more_threads(
     assert "ulimit -u" in caplog.text
 
 
-async def test_run_passes_context_and_exceptions() -> None:
+async def test_pool_run_propagates_context_and_exceptions() -> None:
     pool, variable = (
         ThreadPool("calling", idle_timeout_s=0.01),
         contextvars.ContextVar[int]("variable"),

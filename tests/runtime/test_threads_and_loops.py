@@ -1,6 +1,4 @@
-"""One coordinator for many threads and event loops, and steps that neither see nor disturb each
-other.
-"""
+"""Tests of one coordinator shared by threads and event loops, and of isolation between steps."""
 
 from __future__ import annotations
 
@@ -39,7 +37,7 @@ def answering(**settings: Any) -> Coordinator:
     return wrap(Pipeline([Step("work", work)]), store="memory", **settings)
 
 
-def test_threads_that_share_a_coordinator_get_an_answer_each() -> None:
+def test_coordinator_can_be_shared_by_threads() -> None:
     coordinator = answering()
     with ThreadPoolExecutor(8) as pool:
         results = list(
@@ -50,7 +48,7 @@ def test_threads_that_share_a_coordinator_get_an_answer_each() -> None:
     ]
 
 
-def test_event_loops_that_share_a_coordinator_get_an_answer_each() -> None:
+def test_coordinator_can_be_shared_by_event_loops() -> None:
     coordinator = answering(failure_threshold=2)
 
     async def many(first: int) -> list[Any]:
@@ -70,7 +68,7 @@ def test_event_loops_that_share_a_coordinator_get_an_answer_each() -> None:
     assert answers == [f"an answer to question {number}" for number in range(180)]
 
 
-def test_a_client_that_belongs_to_an_event_loop_serves_one_run_sync_after_another() -> None:
+def test_run_sync_calls_share_one_event_loop() -> None:
     loops = set()
 
     async def ask(ctx: StepContext) -> str:
@@ -84,28 +82,26 @@ def test_a_client_that_belongs_to_an_event_loop_serves_one_run_sync_after_anothe
     assert not next(iter(loops)).is_closed()
 
 
-def test_run_sync_hears_what_a_hook_does_wrong() -> None:
+def test_run_sync_inside_event_hook_raises() -> None:
     coordinator = answering()
-    said = []
+    errors = []
 
     def hook(_: object) -> None:
         try:
             coordinator.run_sync(Task("once more"))
         except Exception as error:
-            said.append(str(error))
+            errors.append(str(error))
 
     assert (
         wrap(Pipeline([Step("a", lambda ctx: "x")]), store="memory", on_event=hook)
         .run_sync(Task("t"))
         .success
     )
-    assert said
-    assert "await" in said[0]
+    assert errors
+    assert "await" in errors[0]
 
 
-async def test_a_step_sees_the_context_of_its_caller_and_nothing_that_another_step_has_set() -> (
-    None
-):
+async def test_steps_inherit_context_variables_only_from_caller() -> None:
     seen: dict[str, str] = {}
 
     async def login(ctx: StepContext) -> str:
@@ -134,7 +130,7 @@ async def test_a_step_sees_the_context_of_its_caller_and_nothing_that_another_st
     assert tenant.get() == "acme"
 
 
-async def test_a_step_that_another_task_cancels_fails_like_any_other() -> None:
+async def test_externally_cancelled_step_is_retried() -> None:
     attempts = []
 
     async def agent(ctx: StepContext) -> str:
@@ -153,7 +149,7 @@ async def test_a_step_that_another_task_cancels_fails_like_any_other() -> None:
     assert (attempts, result.steps[0].attempts, result.steps[1].attempts) == ([0, 1], 2, 1)
 
 
-async def test_a_verifier_that_another_task_cancels_is_asked_again() -> None:
+async def test_externally_cancelled_verifier_is_retried() -> None:
     class Judge(Verifier):
         asked = 0
 
@@ -174,7 +170,7 @@ async def test_a_verifier_that_another_task_cancels_is_asked_again() -> None:
     assert (result.success, judge.asked) == (True, 2)
 
 
-async def test_a_caller_who_gives_up_stops_the_steps_of_its_run() -> None:
+async def test_caller_timeout_cancels_running_steps() -> None:
     store, ended = InMemoryCheckpointStore(), []
 
     async def slow(ctx: StepContext) -> str:
@@ -195,7 +191,7 @@ async def test_a_caller_who_gives_up_stops_the_steps_of_its_run() -> None:
     ]
 
 
-def test_a_step_that_blocks_its_event_loop_is_named_in_the_log(
+def test_step_that_blocks_event_loop_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def blocking(ctx: StepContext) -> str:

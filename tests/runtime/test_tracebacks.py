@@ -1,6 +1,4 @@
-"""What is kept of an exception: class, message, the place in the user's code, what caused it;
-bounded, and without secrets.
-"""
+"""Tests that exceptions are described with their location and causes, and without secrets."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray._tracebacks import TRACEBACK_CHARS_MAX, described, text_of
+from agentraft_ray._tracebacks import MAX_TRACEBACK_CHARS, described, text_of
 
 
 def share(count: int = 0) -> float:
@@ -67,13 +65,13 @@ def in_a_group() -> None:
     [share, from_another, while_handling_another, in_a_task_group, in_another_process, in_a_group],
     ids=lambda one: one.__name__,
 )
-def test_the_line_that_raised_is_named_however_it_got_here(function: Callable[[], Any]) -> None:
+def test_description_names_raising_line_of_nested_exception(function: Callable[[], Any]) -> None:
     error = raised_by(function)
     assert f"ZeroDivisionError: division by zero ({HERE})" in described(error)
     assert "in share" in text_of(error)
 
 
-def test_of_a_long_chain_the_root_is_reported() -> None:
+def test_long_exception_chain_reports_root_cause() -> None:
     error = raised_by(share)
     for number in range(9):
         outer = ValueError(f"wrapped {number}")
@@ -84,7 +82,7 @@ def test_of_a_long_chain_the_root_is_reported() -> None:
     assert "wrapped 3" not in described(error)
 
 
-def test_a_program_that_failed_has_the_last_word() -> None:
+def test_failed_subprocess_description_includes_end_of_stderr() -> None:
     script = "import sys; sys.exit('x' * 9000 + 'no space left')"
     error = raised_by(
         lambda: subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)
@@ -93,7 +91,7 @@ def test_a_program_that_failed_has_the_last_word() -> None:
     assert "no space left" in described(error)
 
 
-def test_an_error_in_a_library_names_the_line_that_called_it() -> None:
+def test_library_exception_names_calling_line() -> None:
     def load() -> None:
         json.loads("{")
 
@@ -101,7 +99,7 @@ def test_an_error_in_a_library_names_the_line_that_called_it() -> None:
     assert described(raised_by(load)).endswith(f"({__file__}:{line} in load)")
 
 
-def test_it_is_bounded_whatever_is_raised() -> None:
+def test_description_and_traceback_have_bounded_length() -> None:
     def deep(depth: int) -> None:
         try:
             deep(depth - 1) if depth else share()
@@ -111,16 +109,16 @@ def test_it_is_bounded_whatever_is_raised() -> None:
     error = raised_by(lambda: deep(50))
     assert len(described(error)) <= 2_000
     assert f"({__file__}:" in described(error)
-    assert len(text_of(error)) <= TRACEBACK_CHARS_MAX
+    assert len(text_of(error)) <= MAX_TRACEBACK_CHARS
 
 
-def test_what_is_no_text_can_be_logged() -> None:
+def test_exception_with_lone_surrogate_can_be_logged() -> None:
     error = raised_by(lambda: int("\ud800"))
     for text in (described(error), text_of(error), described(ValueError("\ud800"))):
         assert text.encode()
 
 
-def test_keys_in_urls_and_headers_are_left_out() -> None:
+def test_credentials_in_urls_and_headers_are_redacted() -> None:
     def fetch() -> None:
         url = "https://ann:geheim@api.example.com/v1/rows?page=2&api_key=geheim&X-Amz-Signature=geheim"
         raise OSError(f"GET {url} gave 403 (Authorization: Bearer geheim.geheim)")

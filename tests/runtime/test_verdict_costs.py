@@ -1,6 +1,4 @@
-"""Verdicts of models in a run: what they cost is booked once and in full, budgets hold, and HIGH
-asks for fresh calibrations.
-"""
+"""Tests of the costs and budgets of model verdicts, and of calibration for HIGH steps."""
 
 from __future__ import annotations
 
@@ -59,18 +57,18 @@ def text(ctx: StepContext) -> str:
     return f"Text {ctx.step_name} {ctx.attempt}."
 
 
-# --- what is booked ---
+# --- recorded costs ---
 
 
-async def test_a_verdict_a_step_and_a_run_say_what_they_cost() -> None:
-    told = []
+async def test_verdict_step_and_run_report_their_costs() -> None:
+    events = []
     verifier = judge(Model(says("GOAL_DRIFT"), says()))
 
     def work(ctx: StepContext) -> str:
         ctx.spend(tokens=5, usd=0.5)
         return text(ctx)
 
-    result = await run([Step("a", work), Step("b", text)], verifier, on_event=told.append)
+    result = await run([Step("a", work), Step("b", text)], verifier, on_event=events.append)
     assert (result.cost.tokens, result.cost.usd) == (3 * 1_010 + 10, pytest.approx(3 * 0.11 + 1.0))
     first = result.steps[0]
     assert first.verification is not None
@@ -79,17 +77,17 @@ async def test_a_verdict_a_step_and_a_run_say_what_they_cost() -> None:
         pytest.approx(0.11),
     )
     assert (first.cost.tokens, first.cost.usd) == (1_015, pytest.approx(0.61))
-    failed = next(one for one in told if one.type is EventType.STEP_FAILED)
+    failed = next(one for one in events if one.type is EventType.STEP_FAILED)
     assert failed.verification.cost.usd == pytest.approx(0.11)
 
 
-async def test_one_unknown_price_makes_the_sum_unknown_and_says_what_it_is_at_least() -> None:
+async def test_unknown_price_makes_total_unknown_with_lower_bound() -> None:
     result = await run([text, Step("b", text)], judge(Model(DOWN, says())))
     assert (result.cost.usd, result.cost.usd_at_least) == (None, pytest.approx(0.22))
 
 
-async def test_a_verdict_that_runs_out_of_the_runs_time_for_it_is_booked() -> None:
-    class Deaf(Model):
+async def test_timed_out_verdict_is_charged() -> None:
+    class HangsOnce(Model):
         async def __call__(self, system: str, user: str) -> Any:
             if self.asked == 0:
                 self.asked += 1
@@ -97,10 +95,10 @@ async def test_a_verdict_that_runs_out_of_the_runs_time_for_it_is_booked() -> No
             return await super().__call__(system, user)
 
     class NoDeadline(Verifier):
-        """Keeps no deadline of its own, so that the run must end it."""
+        """A verifier without its own deadline, so that the run has to time it out."""
 
         def __init__(self) -> None:
-            self.inner = judge(Deaf())
+            self.inner = judge(HangsOnce())
 
         async def verify(self, request: VerifyInput) -> VerificationResult:
             return await self.inner.verify(replace(request, deadline_s=None))
@@ -111,7 +109,7 @@ async def test_a_verdict_that_runs_out_of_the_runs_time_for_it_is_booked() -> No
     assert result.cost.tokens > 1_010 + 400
 
 
-async def test_a_verdict_under_way_when_the_run_is_cancelled_is_booked() -> None:
+async def test_verdict_in_flight_is_charged_when_run_is_cancelled() -> None:
     model = Model(gate=asyncio.Event())
     store = InMemoryCheckpointStore()
     coordinator = wrap(
@@ -154,7 +152,7 @@ async def test_panel_is_charged_for_cancelled_calls() -> None:
 # --- repeated verdicts ---
 
 
-async def test_the_certificate_of_a_repeated_verdict_says_so_and_it_costs_nothing() -> None:
+async def test_cached_verdict_is_free_and_marked_in_certificate() -> None:
     model = Model()
     verifier = CachedVerifier(judge(model), across_runs=True)
     for turn in range(2):
@@ -177,14 +175,14 @@ async def test_the_certificate_of_a_repeated_verdict_says_so_and_it_costs_nothin
     assert model.asked == 1
 
 
-async def test_a_suspect_is_judged_anew_and_not_from_memory() -> None:
+async def test_blamed_step_is_reverified_without_cache() -> None:
     for remembers in (False, True):
         model = Model(says(), says("CONTRADICTION", blame="a"), says("HALLUCINATION"), says())
-        told = []
+        events = []
         verifier = CachedVerifier(judge(model)) if remembers else judge(model)
-        result = await run([Step("a", text), Step("b", text)], verifier, on_event=told.append)
+        result = await run([Step("a", text), Step("b", text)], verifier, on_event=events.append)
         assert (result.success, model.asked) == (True, 5)
-        assert [one.step_name for one in told if one.type is EventType.STEP_ROLLBACK] == ["a"]
+        assert [one.step_name for one in events if one.type is EventType.STEP_ROLLBACK] == ["a"]
 
 
 # --- budgets ---
@@ -199,7 +197,7 @@ async def test_a_suspect_is_judged_anew_and_not_from_memory() -> None:
         (Budget(usd=0.1, tokens=5_000), "usd"),
     ],
 )
-async def test_no_verdict_is_begun_that_would_exceed_the_budget(
+async def test_verdict_is_not_started_if_it_could_exceed_budget(
     budget: Budget, resource: str
 ) -> None:
     model = Model()
@@ -212,17 +210,17 @@ async def test_no_verdict_is_begun_that_would_exceed_the_budget(
     )
     assert model.asked == result.verified_count
     assert result.cost.usd is not None
-    most = await verifier._billing.most("x" * 2_500)  # no prompt here is shorter
+    most = await verifier._billing.max_cost("x" * 2_500)  # No prompt in this test is shorter.
     for limit, spent in ((budget.tokens, result.cost.tokens), (budget.usd, result.cost.usd)):
         assert limit is None or spent <= limit
     if resource == "tokens":
         assert budget.tokens is not None
-        # It was not ended long before.
+        # The run did not stop much earlier than necessary.
         assert budget.tokens - result.cost.tokens < most.tokens + 600
     assert (model.asked == 0) == (budget.usd == 0.1)
 
 
-async def test_rules_are_asked_also_when_nothing_is_left() -> None:
+async def test_free_rules_run_when_budget_is_exhausted() -> None:
     def work(ctx: StepContext) -> str:
         ctx.spend(tokens=100)
         return text(ctx)
@@ -233,7 +231,7 @@ async def test_rules_are_asked_also_when_nothing_is_left() -> None:
     assert result.success
 
 
-async def test_what_a_step_has_spent_is_not_there_for_its_verdict() -> None:
+async def test_step_spending_reduces_budget_for_its_verdict() -> None:
     def work(ctx: StepContext) -> str:
         ctx.spend(tokens=2_000)
         return text(ctx)
@@ -253,7 +251,7 @@ async def test_what_a_step_has_spent_is_not_there_for_its_verdict() -> None:
     assert (result.success, result.cost.tokens) == (True, 3_010)
 
 
-async def test_many_windows_do_not_outrun_the_budget() -> None:
+async def test_windowed_verification_stays_within_budget() -> None:
     model = Model()
     verifier = judge(model, window_chars=2_000, window_overlap_chars=0)
     result = await run(
@@ -263,9 +261,7 @@ async def test_many_windows_do_not_outrun_the_budget() -> None:
     assert 5 < model.asked < 10
 
 
-async def test_a_price_that_nobody_knows_is_refused_under_a_money_budget_without_a_reserve() -> (
-    None
-):
+async def test_unpriced_model_needs_reserve_under_dollar_budget() -> None:
     model = Model()
     result = await run([Step("a", text)], judge(model, prices={}), budget=Budget(usd=1.0))
     assert (result.error_fields["resource"], model.asked) == ("usd", 0)
@@ -277,9 +273,9 @@ async def test_a_price_that_nobody_knows_is_refused_under_a_money_budget_without
     assert result.cost.usd is None
 
 
-async def test_a_verdict_about_a_suspect_keeps_within_the_budget_too() -> None:
-    class Accuses(Verifier):
-        """Blames the first step, and pays for every verdict."""
+async def test_reverifying_blamed_step_stays_within_budget() -> None:
+    class Blaming(Verifier):
+        """A verifier that blames the first step and charges tokens for every verdict."""
 
         async def verify(self, request: VerifyInput) -> VerificationResult:
             with request.spending.call(Cost(tokens=100)) as call:
@@ -288,7 +284,7 @@ async def test_a_verdict_about_a_suspect_keeps_within_the_budget_too() -> None:
                 return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
             return VerificationResult.ok()
 
-    result = await run([Step("a", text), Step("b", text)], Accuses(), budget=Budget(tokens=250))
+    result = await run([Step("a", text), Step("b", text)], Blaming(), budget=Budget(tokens=250))
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", 200)
 
 
@@ -307,9 +303,7 @@ HIGH = [Step("a", text, criticality=Criticality.HIGH)]
 FRESH = FreshCalibration(max_age_days=30, min_cases=20)
 
 
-async def test_high_steps_run_with_a_fresh_calibration_whose_version_is_in_the_certificate() -> (
-    None
-):
+async def test_high_step_certificate_records_calibration_version() -> None:
     made = await calibration(Model())
     verifier = TieredVerifier(l3=CalibratedVerifier(judge(Model()), made))
     result = await run(HIGH, verifier, require_calibration=FRESH)
@@ -318,10 +312,10 @@ async def test_high_steps_run_with_a_fresh_calibration_whose_version_is_in_the_c
     assert result.steps[0].verification.calibration == made.version
 
 
-async def test_without_a_fresh_one_wrap_refuses_and_says_how_to_measure() -> None:
+async def test_wrap_rejects_missing_or_stale_calibration() -> None:
     old, few = await calibration(Model(), days_ago=31), replace(FRESH, min_cases=21)
     for verifier, wanted, lack in (
-        (judge(Model()), FRESH, "has a model without one"),
+        (judge(Model()), FRESH, "uses a model that has no calibration"),
         (
             CalibratedVerifier(judge(Model()), replace(old, steps={"b": old.steps["a"]})),
             FRESH,
@@ -342,20 +336,20 @@ async def test_without_a_fresh_one_wrap_refuses_and_says_how_to_measure() -> Non
                 require_calibration=wanted,
             )
         assert "agentraft verifier calibrate" in str(refused.value)
-    with pytest.raises(InvalidConfig, match="rules alone"):
+    with pytest.raises(InvalidConfig, match="verified only by rules"):
         wrap(Pipeline(HIGH), verifier=TieredVerifier(), store="memory", require_calibration=FRESH)
 
 
-async def test_lower_steps_need_none_and_every_tier_that_may_judge_high_ones_does() -> None:
+async def test_calibration_is_required_for_all_tiers_of_high_steps_only() -> None:
     assert (await run([Step("a", text)], judge(Model()), require_calibration=FRESH)).success
     made = await calibration(Model())
     tiers = TieredVerifier(l2=judge(Model()), l3=CalibratedVerifier(judge(Model()), made))
-    # L2 gives second opinions about HIGH steps too.
-    with pytest.raises(InvalidConfig, match="calibrated models only"):
+    # The second tier also gives second opinions on HIGH steps.
+    with pytest.raises(InvalidConfig, match="must be verified by calibrated models"):
         await run(HIGH, tiers, require_calibration=FRESH)
 
 
-async def test_one_that_becomes_too_old_while_runs_continue_lets_no_high_step_pass(
+async def test_calibration_that_expires_after_wrap_blocks_high_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     model = Model()

@@ -1,4 +1,4 @@
-"""Runs that wait for a time to come: for their delay or a breaker, over clocks that are set back."""
+"""Tests of timed waits for retry delays and breakers, including backward clock jumps."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from agentraft_ray.breaker import BreakerPolicy
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
 
-async def test_a_clock_that_is_set_back_delays_no_retry_for_long(
+async def test_backward_clock_jump_does_not_delay_retry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     ran: list[int] = []
@@ -40,8 +40,8 @@ async def test_a_clock_that_is_set_back_delays_no_retry_for_long(
     assert ran == [0, 1]
 
 
-def test_while_one_attempt_tries_whether_a_breaker_may_close_the_others_ask_again_soon() -> None:
-    breakers = LocalBreakers(BreakerPolicy(failure_threshold=1, cooldown_s=30.0, runs_min=1), None)
+def test_half_open_breaker_gives_other_attempts_short_retry_delay() -> None:
+    breakers = LocalBreakers(BreakerPolicy(failure_threshold=1, cooldown_s=30.0, min_runs=1), None)
 
     def ask(run_id: str, now: float) -> PermitGranted | PermitDenied:
         return breakers.acquire(

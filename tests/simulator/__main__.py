@@ -1,8 +1,8 @@
-"""Runs the cluster simulation and the replay simulation: one seed, or thousands on several cores.
+"""The command line of the cluster simulation and the replay simulation.
 
     python -m tests.simulator --seeds 1000 --from 0 [--only replay]
 
-A seed that breaks a law prints the one command that repeats it.
+For each seed that violates an invariant, it prints the command that reproduces the violation.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _BUGS = {"cluster": BUGS, "replay": replay_mutants.BUGS}
 
 @dataclass(slots=True)
 class Outcome:
-    """What one seed led to. `law` and `what` are "" for a world that kept all laws."""
+    """The result of simulating one seed. `invariant` and `what` are "" if nothing was violated."""
 
     seed: int
     digest: str
-    law: str = ""
+    invariant: str = ""
     what: str = ""
     trace: str = ""
     seen: Counter[str] = field(default_factory=Counter)
@@ -51,9 +51,7 @@ def simulate(
     *,
     kind: str = "cluster",
 ) -> Outcome:
-    """Run the world of `seed`, with a mutant if one is named. Deterministic: same seed, same
-    digest.
-    """
+    """Simulate one seed, optionally with a planted bug. The same seed gives the same digest."""
     with _BUGS[kind][bug]() if bug else nullcontext():
         world = _WORLDS[kind](seed, tell)
         try:
@@ -62,7 +60,7 @@ def simulate(
             return Outcome(
                 seed,
                 world.digest,
-                violation.law,
+                violation.invariant,
                 str(violation),
                 traceback.format_exc(),
                 world.seen,
@@ -80,7 +78,7 @@ def simulate(
 
 
 def repeat_command(seed: int, bug: str | None = None, *, kind: str = "cluster") -> str:
-    """The one command that repeats a seed."""
+    """Return the shell command that reproduces a seed."""
     return f"python -m tests.simulator --seeds 1 --from {seed}" + (
         f" --bug {bug}" if bug else f" --only {kind}"
     )
@@ -89,7 +87,7 @@ def repeat_command(seed: int, bug: str | None = None, *, kind: str = "cluster") 
 def simulate_many(
     seeds: Iterable[int], bug: str | None = None, jobs: int = 1, *, kind: str = "cluster"
 ) -> Iterator[Outcome]:
-    """The outcomes of many seeds, in order, on `jobs` processes."""
+    """Simulate many seeds in `jobs` processes, and yield their outcomes in order."""
     if jobs <= 1:
         yield from map(partial(simulate, bug=bug, kind=kind), seeds)
         return
@@ -98,12 +96,12 @@ def simulate_many(
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command line; returns the exit status: 0 when every law was kept."""
+    """Run the command line, and return 0 if no invariant was violated."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.simulator",
         description="Simulate clusters and interrupted steps from seeds.",
     )
-    parser.add_argument("--seeds", type=int, default=1000, help="how many")
+    parser.add_argument("--seeds", type=int, default=1000, help="the number of seeds to simulate")
     parser.add_argument("--from", type=int, default=0, dest="first", help="the first seed")
     parser.add_argument("--only", choices=list(_WORLDS), help="run only this simulation")
     parser.add_argument(
@@ -111,7 +109,9 @@ def main(arguments: list[str] | None = None) -> int:
         choices=sorted(name for bugs in _BUGS.values() for name in bugs),
         help="plant this bug",
     )
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, help="the number of processes"
+    )
     parser.add_argument("--verbose", action="store_true", help="print everything that happens")
     options = parser.parse_args(arguments)
     kinds = [
@@ -136,7 +136,7 @@ def _run(kind: str, options: argparse.Namespace) -> int:
         )
     for done, outcome in enumerate(outcomes, 1):
         seen.update(outcome.seen)
-        if outcome.law:
+        if outcome.invariant:
             broken += 1
             _print_broken(outcome, options.bug, kind, full=len(seeds) == 1)
         if done % 1000 == 0 or (done % 100 == 0 and sys.stderr.isatty()):
@@ -151,7 +151,7 @@ def _run(kind: str, options: argparse.Namespace) -> int:
 
 
 def _print_broken(outcome: Outcome, bug: str | None, kind: str, *, full: bool) -> None:
-    print(f"seed {outcome.seed} breaks a law: {outcome.what}")
+    print(f"seed {outcome.seed} violates an invariant: {outcome.what}")
     if full:
         print(outcome.trace)
     print(f"  repeat it: {repeat_command(outcome.seed, bug, kind=kind)}", flush=True)

@@ -52,8 +52,9 @@ _EQUAL = b"one of several equal calls"
 
 
 class Act(NamedTuple):
-    """One entry of a step's journal. The `id` of a child run is its run id. A `keyed` effect is
-    safe to repeat.
+    """One entry of a step's journal.
+
+    The `id` of a child run is its run id. A `keyed` effect is safe to repeat.
     """
 
     kind: str  # call, effect, question, run
@@ -67,17 +68,15 @@ class Agents:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.are_there = world.seed % 4 == 3
+        self.are_enabled = world.seed % 4 == 3
         self.have_children = world.seed % 8 == 7
         self.call_in_parallel = world.seed % 16 == 3
         self.happened: Counter[tuple[str, bytes]] = Counter()  # effects, by run and id
         self.waiting: dict[int, Callable[[CallAcknowledged], None]] = {}
-        self.told = 0
+        self.messages_sent = 0
 
     def acts(self, run: str, command: RunStep) -> list[Act]:
-        """Return the step's entries in the order in which they end. They are the same in every
-        attempt.
-        """
+        """Return the step's entries in completion order. They are the same in every attempt."""
         rng = Random(f"{self.world.seed} {run} {command.step}")
         log = self.world.checkers.logs[run]
         people = ("question",) if log.plan.policies.on_undecided == "ask" else ()
@@ -107,10 +106,8 @@ class Agents:
             self.world.after(self.world.delay(), self.waiting.pop(command.number), command)
 
     def check_forks(self, run: str, stored: list[bytes]) -> None:
-        """A fork at a step that made an effect knows every effect of the run, so that it repeats
-        none.
-        """
-        records = [decode_record(one) for one in stored] if self.are_there else []
+        """Check that a fork at any step with an effect has a record of every effect of the run."""
+        records = [decode_record(one) for one in stored] if self.are_enabled else []
         steps = sorted(
             {one.step for one in records if isinstance(one, CallRecorded) and one.kind == "effect"}
         )
@@ -128,7 +125,7 @@ class Agents:
                 if name not in fork.effects or (effect.is_over and not fork.effects[name].is_over):
                     raise Violation(
                         "an effect happens once",
-                        f"a fork of {run} at step {step} does not know how {name!r} ended",
+                        f"a fork of {run} at step {step} has no outcome for {name!r}",
                     )
 
 
@@ -154,7 +151,7 @@ class Agent:
         ]
         if world.checkers.logs[run].rejections[command.step, command.lineage]:
             world.seen["effect after a rejection"] += any(act.kind == "effect" for act in acts)
-        self.is_unfinished = False  # it has ended, but its effect has not
+        self.is_unfinished = False  # the execution has ended, but its effect has not
         if self.is_current:
             self._check_replay(
                 [(entry.path, entry.position) for entry in entries], {act.path for act in acts}
@@ -167,9 +164,7 @@ class Agent:
 
     @property
     def is_current(self) -> bool:
-        """Whether the log still describes this attempt. A worker learns of the end of its attempt
-        with a delay.
-        """
+        """Whether this attempt is still open in the log. Its worker may not know yet."""
         log, command = self.world.checkers.logs[self.run], self.command
         is_open = (
             command.attempt not in log.closed.get(command.step, ())
@@ -177,7 +172,7 @@ class Agent:
         )
         return is_open and log.owner == command.call.token and not log.rewinds
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Make the next call that is not replayed, or return."""
         world = self.world
         if not self.acts:
@@ -203,7 +198,7 @@ class Agent:
     def _check_replay(self, entries: list[tuple[bytes, int]], own_paths: set[bytes]) -> None:
         journal = self.world.checkers.logs[self.run].journal(self.command.step)
         expected = journal.outermost()
-        # Other samples record meanwhile.
+        # Other samples are recording concurrently.
         if (
             self.command.sample
             or self.world.checkers.logs[self.run].spec(self.command.step).vote_margin
@@ -215,9 +210,9 @@ class Agent:
             positions = [[position for _, position in found] for found in (entries, expected)]
             raise Violation(
                 "a step replays its journal in log order",
-                f"{self.run}: got records {positions[0]}, not {positions[1]}",
+                f"{self.run}: expected records {positions[1]}, got {positions[0]}",
             )
-        self.world.seen["call given back"] += len(entries)
+        self.world.seen["call replayed"] += len(entries)
         self.world.seen["replay after a rewind"] += bool(entries) and journal.is_rewound
 
     def _call(self, first: Act) -> None:
@@ -231,18 +226,18 @@ class Agent:
             if len(acts) == 1 and world.rng.random() < world.faults.step_raises / 2
             else None
         )
-        made = [
+        events = [
             self._event(act, "ended", b"the result of " + act.id, is_delivered=True, error=error)
             for act in acts
         ]
-        self._request(made, partial(self._receive, acts, error))
+        self._request(events, partial(self._receive, acts, error))
 
     def _receive(self, acts: list[Act], error: ErrorInfo | None, _: CallAcknowledged) -> None:
         outcomes = self.world.checkers.logs[self.run].journal(self.command.step).outcomes
         if self.is_current and any(act.path not in outcomes for act in acts):
             raise Violation("a call is recorded before the step sees it", f"{self.run}: {acts}")
         if error is None:
-            self.go_on()
+            self.advance()
         else:
             self._raise(acts[0].path)
 
@@ -274,7 +269,8 @@ class Agent:
         if not log.rewinds and reply.answer not in answers:
             raise Violation(
                 "the first answer counts",
-                f"{self.run}: {act.id!r} was answered {answers}, not {reply.answer}",
+                f"{self.run}: the answer to {act.id!r} must be one of {answers}, got "
+                f"{reply.answer}",
             )
         self.world.seen["question asked again"] += len(log.answers.get(act.id, ())) > 1
         then(reply.answer)
@@ -283,7 +279,7 @@ class Agent:
         self._deliver(act, "ended", answer.encode())
 
     def _suspend(self, children: tuple[Wait, ...] = (), due: float | None = None) -> None:
-        self.new.is_away = self.new.has_asked = True  # a suspension does not use up an attempt
+        self.new.hit_outage = self.new.has_asked = True  # a suspension does not use up an attempt
         self.world.services.post(
             self.node, self.run, StepAsked(self.command.call, Cost(self.new.tokens), children, due)
         )
@@ -340,7 +336,7 @@ class Agent:
 
     def _perform(self, act: Act, asked_at: float) -> None:
         world, happened = self.world, self.world.agents.happened
-        if not world.healed and world.rng.random() < 2 * world.faults.service_away:
+        if not world.healed and world.rng.random() < 2 * world.faults.service_unavailable:
             world.seen["effect not sent"] += 1
             self._request([self._event(act, "void")], lambda _: self._begin(act))
             return
@@ -379,7 +375,7 @@ class Agent:
         self.node.deliver(self.run, self._message([self._event(act, "ended", b"done")]))
 
     def _await_child(self, act: Act) -> None:
-        """Wait for a child run, which any coordinator may own. If it waits, the step is suspended."""
+        """Wait for a child run, and suspend the step if the child is waiting."""
         world, child = self.world, act.id.decode()
         if not self.is_wanted:
             return
@@ -432,15 +428,18 @@ class Agent:
             **fields,
         )
 
-    def _message(self, made: list[InnerCall]) -> StepCalled:
-        self.world.agents.told += 1
+    def _message(self, events: list[InnerCall]) -> StepCalled:
+        self.world.agents.messages_sent += 1
         self.sequence += 1
         return StepCalled(
-            self.command.call, self.world.agents.told, tuple(made), sequence=self.sequence
+            self.command.call,
+            self.world.agents.messages_sent,
+            tuple(events),
+            sequence=self.sequence,
         )
 
-    def _request(self, made: list[InnerCall], then: Callable[[CallAcknowledged], None]) -> None:
-        event = self._message(made)
+    def _request(self, events: list[InnerCall], then: Callable[[CallAcknowledged], None]) -> None:
+        event = self._message(events)
         self.world.agents.waiting[event.number] = lambda reply: (
             then(reply) if self.is_wanted and not reply.is_abandoned else None
         )

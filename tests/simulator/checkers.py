@@ -1,8 +1,7 @@
-"""Watches a simulated world: every write to the store, every execution, every permit is held
-against the laws at once.
+"""Invariant checks on every store write, step execution and breaker permit of a simulation.
 
-Reads the store's bytes and the tally. The one exception is law 1, which compares a live state with
-the fold of its log.
+The checks read only the store's bytes and the tally, except for invariant 1, which compares a live
+state with the fold of its log.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from agentraft_ray._protocol.records import decode_record
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray.breaker import Permit
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
-from tests.simulator.invariants import EXECUTION_LAWS, RECORD_LAWS
+from tests.simulator.invariants import EXECUTION_INVARIANTS, RECORD_INVARIANTS
 from tests.simulator.log_model import LogModel
 from tests.simulator.tally import Execution, Tally, Violation
 
@@ -25,14 +24,14 @@ _CLOCK_SLACK_S = 1e-6
 
 
 class Checkers:
-    """The laws of one world. Every method raises Violation."""
+    """The invariant checks of one simulation. Each method raises Violation if a check fails."""
 
     def __init__(self, tally: Tally, seen: Counter[str]) -> None:
         self.tally = tally
         self.seen = seen
         self.logs: dict[str, LogModel] = {}
         self.failovers = 0
-        # Numbers of the permits that an owner got for an attempt.
+        # The numbers of the permits granted for each (attempt, owner).
         self._granted: dict[tuple[str, str], set[int]] = {}
         self._folds: dict[str, RunState] = {}
 
@@ -52,13 +51,13 @@ class Checkers:
         records: list[bytes],
         lease_alive: bool,
     ) -> None:
-        """One call of the store: `before` records were there, `records` are there now."""
+        """Check one append, given the log's previous length `before` and its current `records`."""
         log = self.logs[entry.run_id]
         new = records[before:]
         if len(records) < before:
             raise Violation(
                 "append only",
-                f"{entry.run_id}: an append took {before - len(records)} records away",
+                f"{entry.run_id}: an append removed {before - len(records)} records",
             )
         if new:
             self._written(log, entry, new, lease_alive)
@@ -78,62 +77,66 @@ class Checkers:
         ):
             raise Violation(
                 "one answer per append",
-                f"{entry.run_id}: a retry was refused as {answer.kind} and stands in the log",
+                f"{entry.run_id}: a retried append was rejected as {answer.kind}, but is in the "
+                "log",
             )
 
     def _written(
         self, log: LogModel, entry: AppendEntry, new: list[bytes], lease_alive: bool
     ) -> None:
-        """Law 3: only the owner writes, at the end of the log, and a new owner has a new token."""
+        """Check invariant 3: only the owner appends, and each new owner has a new token."""
         if tuple(new) != entry.records or entry.index != log.count or entry.head != log.head:
             raise Violation(
-                "law 3: the hash chain",
-                f"{log.run}: records were written at {log.count} that were meant for {entry.index}",
+                "invariant 3: the hash chain",
+                f"{log.run}: records for position {entry.index} were written at {log.count}",
             )
         if entry.claim is None and entry.token != log.owner:
             raise Violation(
-                "law 3: a stale owner changes nothing",
-                f"{log.run}: {entry.token} wrote, {log.owner} owns it",
+                "invariant 3: a stale owner changes nothing",
+                f"{log.run}: {entry.token} wrote to a log that {log.owner} owns",
             )
         if entry.claim is not None:
             if entry.claim != log.owner or lease_alive:
                 raise Violation(
-                    "law 3: claims",
-                    f"{log.run}: {entry.token} took over from {entry.claim}; {log.owner} owned it",
+                    "invariant 3: claims",
+                    f"{log.run}: {entry.token} claimed the run from {entry.claim}, but "
+                    f"{log.owner} owned it",
                 )
             if entry.token in log.tokens or entry.token.epoch <= max(
                 [0, *(token.epoch for token in log.tokens)]
             ):
                 raise Violation(
-                    "law 3: new tokens", f"{log.run}: {entry.token} is not newer than {log.tokens}"
+                    "invariant 3: new tokens",
+                    f"{log.run}: {entry.token} is not newer than {log.tokens}",
                 )
         for stored in new:
             self._read(log, stored)
         if log.head != entry.new_head:
             raise Violation(
-                "law 3: the hash chain",
-                f"{log.run}: the head is not the hash over the stored records",
+                "invariant 3: the hash chain",
+                f"{log.run}: the head does not match the hash of the stored records",
             )
         if log.cancelled and log.finished is None:
             raise Violation(
-                "cancel ends a run", f"{log.run}: a cancellation was taken and the run goes on"
+                "cancel ends a run", f"{log.run}: the run continues after a cancellation"
             )
 
     def _read(self, log: LogModel, stored: bytes) -> None:
         state = self._folds[log.run]
         record = decode_record(stored)
         if log.count:
-            for law in RECORD_LAWS:
-                wrong = law(log, record, self.tally)
+            for invariant in RECORD_INVARIANTS:
+                wrong = invariant(log, record, self.tally)
                 if wrong is not None:
-                    raise Violation(law.__name__, f"{log.run}[{log.count}]: {wrong}")
+                    raise Violation(invariant.__name__, f"{log.run}[{log.count}]: {wrong}")
         log.take(record, stored)
         state.apply(record, stored)
         self.seen[type(record).__name__] += 1
 
     def lost_tail(self, run: str, records: list[bytes] | None) -> None:
-        """A failover: the log may have lost its end, and leases their renewals. What owners do who
-        cannot know it is forgiven.
+        """Reset the model after a failover, which may lose records and lease renewals.
+
+        Executions by owners that cannot know about the loss are exempt from later checks.
         """
         old = self.logs.pop(run)
         if records is None:
@@ -148,18 +151,16 @@ class Checkers:
         if len(records) < old.count:
             log.rewinds += 1
             log.doubtful = {*old.doubtful, *old.tokens}
-        # Not all that is reserved for is begun.
+        # Not every reservation leads to an execution.
         began, lost = len(self.tally.executed(run)), old.started - log.started
         log.executions_forgiven = (
             max(old.executions_forgiven + lost, began - log.started) if log.rewinds else 0
         )
 
-    # --- law 1 ---
+    # --- invariant 1 ---
 
     def live(self, run: str, state: RunState) -> None:
-        """Law 1: where the log has all that a machine decided, the machine's state is the fold of
-        the log.
-        """
+        """Check invariant 1: a machine without pending records has the state of the folded log."""
         folded = self._folds.get(run)
         if (
             folded is not None
@@ -167,41 +168,45 @@ class Checkers:
             and folded.index == state.index
             and folded != state
         ):
-            raise Violation("law 1: fold(log) is the live state", f"{run} at {state.index} records")
+            raise Violation(
+                "invariant 1: fold(log) is the live state", f"{run} at {state.index} records"
+            )
 
     # --- workers ---
 
     def executing(self, new: Execution, excused: bool) -> None:
-        """A worker begins. `excused` = its owner cannot know that it lost the run: its clock stood
-        still.
+        """Check an execution as it starts.
+
+        `excused` means that the owner's clock was frozen, so it cannot know that it has lost the
+        run.
         """
         log = self.logs.get(new.run)
         if log is None or log.owner != new.token or new.token in log.doubtful:
             if not excused and not self.failovers:
                 raise Violation(
-                    "law 3: a stale owner starts nothing",
-                    f"{new.run}: {new} while {log and log.owner} owns it",
+                    "invariant 3: a stale owner starts nothing",
+                    f"{new.run}: {new} started while {log and log.owner} owns the run",
                 )
             self.seen["stale execution"] += 1
             if log is not None:
                 log.executions_forgiven += 1
             return
-        for law in EXECUTION_LAWS:
-            for wrong in law(log, new, self.tally):
-                raise Violation(law.__name__, f"{new.run}: {wrong}")
+        for invariant in EXECUTION_INVARIANTS:
+            for wrong in invariant(log, new, self.tally):
+                raise Violation(invariant.__name__, f"{new.run}: {wrong}")
 
     def asking_a_verifier(self, rests_until: float, now: float, run: str, command: Verify) -> None:
-        """A verifier that named a time is not asked the same before it."""
+        """Check that a request is not repeated before the retry time that its verifier gave."""
         if now < rests_until - _CLOCK_SLACK_S:
             raise Violation(
-                "a verifier is left alone until the time that it named",
+                "a verifier is not called before its retry time",
                 f"{run}: {command} {rests_until - now:.1f} s early",
             )
 
     # --- the breaker ---
 
     def granted(self, permit: Permit, now: float) -> None:
-        """Never two live probes of one scope."""
+        """Check that a breaker scope never has two live probes."""
         self.tally.permits[permit.number] = permit
         self._granted.setdefault((permit.attempt_id, permit.owner), set()).add(permit.number)
         if not permit.probe:
@@ -217,14 +222,16 @@ class Checkers:
             and now < one.expires_at_s
         ]
         if live:
-            raise Violation("one half-open probe", f"{permit} is granted while {live[0]} lives")
+            raise Violation(
+                "one half-open probe", f"{permit} was granted while {live[0]} is still live"
+            )
 
     def settled(self, permit: Permit, outcome: str) -> None:
-        """A permit comes back when its work is over, not before."""
+        """Check that a permit is not released while its attempt is running."""
         run, *numbers = permit.attempt_id.split("/")
         step, lineage, attempt = map(int, numbers)
-        # Of several permits for one attempt (the first answer was late) only one is worked under,
-        # and nobody outside knows which.
+        # An attempt can get several permits if a reply is late. It uses only one, and the checker
+        # cannot tell which.
         if outcome == "released" and len(self._granted[permit.attempt_id, permit.owner]) == 1:
             for one in self.tally.executed(run):
                 its_owner = f"{one.token.epoch}.{one.token.owner}" == permit.owner
@@ -241,7 +248,7 @@ class Checkers:
     # --- the end ---
 
     def at_end(self, run: str, records: list[bytes]) -> None:
-        """The whole log once more, from its bytes."""
+        """Fold the complete log from its bytes, and compare the result with the model."""
         state, log = fold(run, records), self.logs[run]
         committed = {
             step: (state.position(step), state.output_digest(step))
@@ -252,8 +259,11 @@ class Checkers:
             step: (commit.position, commit.output) for step, commit in log.commits.items()
         }:
             raise Violation(
-                "law 7: commits stay",
-                f"{run}: the fold has {committed}, a plain reading {log.commits}",
+                "invariant 7: commits stay",
+                f"{run}: the fold has the commits {committed}, but the model has {log.commits}",
             )
         if state.head != log.head or state.index != len(records):
-            raise Violation("law 3: the hash chain", f"{run}: the fold ends in another head")
+            raise Violation(
+                "invariant 3: the hash chain",
+                f"{run}: the fold has a different head than the model",
+            )

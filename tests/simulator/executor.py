@@ -1,6 +1,4 @@
-"""The executor, breakers and instant verifier of a simulated coordinator. They connect its real
-scheduler to the simulated services.
-"""
+"""Adapters that connect a real scheduler to the simulated workers, breakers and verifiers."""
 
 from __future__ import annotations
 
@@ -42,8 +40,9 @@ _ASK_AGAIN_S = 5.0
 
 
 class SimulatedExecutor:
-    """The `Executor` of one process. Unlike a real one, it also passes on replies that are repeated
-    or belong to an earlier epoch.
+    """The `Executor` of one simulated process.
+
+    Unlike a real executor, it also delivers duplicate replies and replies from earlier epochs.
     """
 
     def __init__(self, node: Node, manager: RunManager[HostedPipeline]) -> None:
@@ -120,7 +119,7 @@ def _inputs(run: Run, step: int) -> list[bytes]:
 
 
 class SimulatedBreakers:
-    """The `Breakers` of one process. They ask the world's breaker until it answers."""
+    """The `Breakers` of one simulated process, which retry requests until they get a reply."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -157,9 +156,7 @@ class SimulatedBreakers:
             self._loop.call_later(_ASK_AGAIN_S, self._ask, command, run_id)
 
     def receive(self, run_id: str, event: PermitGranted | PermitDenied) -> None:
-        """Pass an answer of the breaker to the scheduler. A repeated answer goes to the run's
-        machine.
-        """
+        """Pass the breaker's reply to the scheduler, or a duplicate reply to the run's machine."""
         scheduler = self._node.manager.scheduler
         if (run_id, event.call) in self._unanswered:
             self._unanswered.remove((run_id, event.call))
@@ -174,13 +171,13 @@ class SimulatedBreakers:
         if self._loop.is_alive:
             self._world.guarded(self._world.services.release_permit, permit, outcome)
 
-    def shut(self, scope: str, for_s: float) -> None:
+    def open_for(self, scope: str, for_s: float) -> None:
         if self._loop.is_alive:
-            self._world.services.shut(scope, for_s)
+            self._world.services.open_for(scope, for_s)
 
 
 class SimulatedRules(Verifier):
-    """A verifier that the scheduler calls directly for first attempts, in the worlds that have one."""
+    """An inline verifier that the scheduler calls for first attempts in some simulations."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -1,9 +1,8 @@
-"""What may go wrong in a simulated world, and how often. Probabilities only; who suffers from them
-asks `World`.
+"""The faults that a simulation can inject, and their probabilities.
 
-Faults are drawn once a world (swarm testing, as FoundationDB does): many are switched off, so that
-whole worlds differ in character and a combination of two rare faults is not drowned by all the
-others.
+The probabilities are drawn once per simulation, and many are set to zero (swarm testing, as in
+FoundationDB). Simulations therefore differ widely, and a combination of two rare faults is not
+masked by all the others.
 """
 
 from __future__ import annotations
@@ -16,67 +15,64 @@ __all__ = ["NO_FAULTS", "Faults"]
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """Probabilities per occasion, between 0 and 1. The field's name says what happens, its comment
-    on which occasion.
-    """
+    """The probability of each fault. The comments give the occasions on which it can occur."""
 
     # a coordinator, at every append
     crash_before_append: float = 0.0
     crash_after_append: float = 0.0  # written, not acknowledged
-    crash_amid_commands: float = 0.0  # acknowledged, some commands carried out
+    crash_amid_commands: float = 0.0  # acknowledged, with only some commands executed
     # a coordinator, every few seconds
     pause: float = 0.0
-    # Of those that pause: their clock stood still, so they continue acting as if nothing had been.
+    # The share of pauses in which the clock is frozen too, so that the process does not notice.
     frozen_clock: float = 0.0
     drain: float = 0.0
     caller_gives_up: float = 0.0  # a program, for each run that it follows
     renewal_lost: float = 0.0
     # the store, at every write
     request_lost: float = 0.0
-    request_late: float = 0.0  # applied long after the client has given up and sent it again
+    request_late: float = 0.0  # applied long after the client has timed out and resent it
     request_twice: float = 0.0
-    answer_lost: float = 0.0  # timed out after having written
+    answer_lost: float = 0.0  # written, but the reply times out
     # the store, at every read
     read_slow: float = 0.0
     read_fails: float = 0.0
-    # the store, once a world
+    # the store, once per simulation
     outage: float = 0.0
-    failover: float = 0.0  # it comes back without its tail
-    failover_at_claim: float = 0.0  # at every claim: what is lost begins with it
-    crash_at_failover: float = 0.0  # each coordinator: the room lost its power
+    failover: float = 0.0  # the store restarts without its latest records
+    failover_at_claim: float = 0.0  # at each claim, which becomes the first lost record
+    crash_at_failover: float = 0.0  # for each coordinator, as in a power outage
     # a worker or a verifier, at every call
     worker_lost: float = 0.0
     reply_late: float = 0.0
     reply_twice: float = 0.0
     never_returns: float = 0.0
     step_raises: float = 0.0
-    service_away: float = 0.0  # what a step needs is away, and stays so for a while
+    service_unavailable: float = 0.0  # a service that the step needs is unavailable for a while
     bad_output: float = 0.0
-    same_bad_again: float = 0.0  # of the bad outputs: the very bytes that were rejected
+    same_bad_again: float = 0.0  # the share of bad outputs that repeat a rejected one
     verdict_fault: float = 0.0
     verdict_abstains: float = 0.0
     verdict_wrong: float = 0.0
-    blame: float = 0.0  # of the rejections
-    suspect_falls: float = 0.0  # of the suspects that are judged again, whatever they are worth
+    blame: float = 0.0  # the share of rejections that blame an earlier step
+    # The share of blamed outputs that are rejected regardless of quality.
+    suspect_rejected: float = 0.0
     verdict_lost: float = 0.0
     # the breaker, at every request
     permit_lost: float = 0.0
     permit_twice: float = 0.0
-    # people, at every visit
-    late_command: float = 0.0  # about another output or an earlier lineage
+    # the operators, at every visit
+    late_command: float = 0.0  # a command for another output or an earlier lineage
     denial: float = 0.0
     cancel: float = 0.0
-    # Resumed by another coordinator while its owner is alive and waits.
+    # A waiting run is resumed by another coordinator while its owner is alive.
     parked_run_moved: float = 0.0
-    tried_again: float = 0.0  # a run that has failed
-    # Of the faults: the verifier says when it wants to be asked again.
-    verdict_names_a_time: float = 0.0
+    tried_again: float = 0.0  # a failed run is retried
+    # The share of verifier faults that include a retry time.
+    verdict_has_retry_time: float = 0.0
 
     @classmethod
     def drawn(cls, rng: Random) -> Faults:
-        """The faults of one world: most are off in about half of the worlds, else up to their
-        ceiling.
-        """
+        """Draw the faults of one simulation. Most are disabled about half of the time."""
         return cls(
             **{
                 one.name: rng.random() * _CEILINGS[one.name]
@@ -87,9 +83,7 @@ class Faults:
         )
 
     def without_infrastructure(self) -> Faults:
-        """Return these faults without those of the coordinators and the store, which are listed
-        first.
-        """
+        """Return a copy without the faults of the coordinators and the store."""
         names = [one.name for one in fields(self)]
         return replace(self, **dict.fromkeys(names[: names.index("worker_lost")], 0.0))
 
@@ -118,7 +112,7 @@ _CEILINGS = {
     "reply_twice": 0.3,
     "never_returns": 0.3,
     "step_raises": 0.25,
-    "service_away": 0.15,
+    "service_unavailable": 0.15,
     "bad_output": 0.6,
     "same_bad_again": 0.8,
     "verdict_fault": 0.3,
@@ -126,7 +120,7 @@ _CEILINGS = {
     "verdict_wrong": 0.3,
     "blame": 1.0,
     "verdict_lost": 0.2,
-    "suspect_falls": 1.0,
+    "suspect_rejected": 1.0,
     "permit_lost": 0.3,
     "permit_twice": 0.3,
     "late_command": 0.2,
@@ -134,9 +128,9 @@ _CEILINGS = {
     "cancel": 0.01,
     "parked_run_moved": 0.5,
     "tried_again": 0.5,
-    "verdict_names_a_time": 1.0,
+    "verdict_has_retry_time": 1.0,
 }
 
-_OFTEN = {"bad_output": 0.8, "blame": 0.8, "suspect_falls": 0.8, "frozen_clock": 0.7}
+_OFTEN = {"bad_output": 0.8, "blame": 0.8, "suspect_rejected": 0.8, "frozen_clock": 0.7}
 
 NO_FAULTS = Faults()

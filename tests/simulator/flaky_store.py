@@ -1,6 +1,4 @@
-"""The real memory store behind a network that loses, delays and repeats messages, with outages and
-failovers that lose records.
-"""
+"""The real in-memory store behind an unreliable network, with outages and lossy failovers."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ _RESEND_AFTER_S = 2.0
 
 
 class _CheckedTable(LogTable):
-    """The store's table. It shows every write to the checkers."""
+    """A log table that passes every write to the checkers."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world.clock, LIMITS)
@@ -83,9 +81,7 @@ class _CheckedTable(LogTable):
 
 @dataclass(slots=True)
 class _Request:
-    """A store call on its way. A write is sent again, unchanged, until it is answered or its sender
-    gives up.
-    """
+    """A store call in flight. A write is resent until it gets a reply or the sender gives up."""
 
     work: Callable[[], Any]
     reply: asyncio.Future[Any]
@@ -121,7 +117,7 @@ class FlakyStore:
         self._replica: dict[str, Any] | None = None
 
     def begin(self, safety_s: float) -> None:
-        """Plan the outage and the failovers of this world."""
+        """Schedule the outage and the failovers of this simulation."""
         world = self.world
         if world.chance("outage"):
             world.after(world.rng.random() * safety_s, self._go_down, world.rng.uniform(3.0, 45.0))
@@ -141,9 +137,7 @@ class FlakyStore:
     # --- the network ---
 
     def read(self, request: _Request) -> None:
-        """Carry out a call that is sent once. Either the request or the reply takes time, so a
-        reply may be out of date.
-        """
+        """Execute a call that is sent only once. Its reply may be delayed and therefore stale."""
         world = self.world
         delay_s = world.rng.uniform(1.0, 8.0) if world.chance("read_slow") else world.delay()
         if self.is_down:
@@ -156,7 +150,7 @@ class FlakyStore:
             world.after(delay_s, lambda: request.settle(request.execute()))
 
     def write(self, request: _Request) -> None:
-        """Carry out a call that is safe to repeat."""
+        """Execute an idempotent write, which may be lost, delayed or duplicated."""
         world = self.world
         if world.chance("request_lost"):
             self._send_again(self.write, request)
@@ -241,12 +235,11 @@ class FlakyStore:
 
 
 class Connection:
-    """One process's `RunStore`. Coroutines of the real store that are not listed here are treated
-    as reads.
+    """One process's `RunStore`. Store coroutines that it does not override count as reads.
 
     Args:
         on_append: Called before appends are sent. It may kill the process.
-        on_appended: Called with the id of each run whose append has been answered.
+        on_appended: Called with the id of each run whose append has received a reply.
     """
 
     def __init__(
@@ -296,7 +289,7 @@ class Connection:
             return [error] * len(admissions)
 
     async def push_command(self, run_id: str, command: Command) -> bool:
-        results = []  # like the Redis store, it recognizes its own repeat
+        results = []  # Like the Redis store, it recognizes its own retries.
 
         def push() -> bool:
             results.append(_result_of(self._real.push_command(run_id, command)))
@@ -344,4 +337,4 @@ def _result_of(call: Coroutine[Any, Any, Any]) -> Any:
 
 
 def _unavailable() -> StoreUnavailable:
-    return StoreUnavailable("the simulated store does not answer", url="")
+    return StoreUnavailable("the simulated store is unavailable", url="")

@@ -1,8 +1,6 @@
-"""A second, dumb reading of a run's log, for the laws: records in, plain sets and dicts out. Shares
-no code with the protocol's fold.
+"""A simple model of a run's log for the invariant checks, independent of the protocol's fold.
 
-It believes what the records say and checks nothing; whether they may say it is the business of
-`laws`.
+The model trusts every record. The checks are in `invariants`.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ class Commit(NamedTuple):
 
 
 def digest_of(*parts: bytes) -> bytes:
-    """SHA-256 over parts, each behind its length in 8 bytes."""
+    """Return the SHA-256 digest of `parts`, each prefixed with its length in 8 bytes."""
     return hashlib.sha256(b"".join(len(part).to_bytes(8, "big") + part for part in parts)).digest()
 
 
@@ -97,7 +95,7 @@ class JournalModel:
 
 
 class LogModel:
-    """One run as its log tells it."""
+    """The state of one run according to its log."""
 
     def __init__(self, run: str) -> None:
         self.run = run
@@ -107,14 +105,14 @@ class LogModel:
         self.owner: OwnerToken = NO_OWNER
         self.tokens: list[OwnerToken] = []
         self.commits: dict[int, Commit] = {}
-        self.claims = 0  # in a row, without anything that counts as progress between them
+        self.claims = 0  # consecutive claims without progress
         self.lineage: Counter[int] = Counter()
         self.closed: dict[int, list[int]] = {}  # step -> numbers of its attempts that ended
         self.rejections: Counter[tuple[int, int]] = Counter()  # (step, lineage)
         self.errors: Counter[tuple[int, int]] = Counter()
-        # (step, inputs, output) -> who rejected it.
+        # The verifier that rejected each (step, inputs, output).
         self.judges: dict[tuple[int, bytes, bytes], str] = {}
-        # Those whose rejection is no matter of opinion.
+        # The rejected outputs whose rejection is objective.
         self.facts: set[tuple[int, bytes, bytes]] = set()
         self.accusers: set[int] = set()  # steps whose last attempt was rejected or failed
         self.started = 0
@@ -123,10 +121,10 @@ class LogModel:
         self.proposals: dict[int, OutputProposed] = {}
         self.commands: set[str] = set()
         self.journals: dict[int, JournalModel] = {}
-        self.questions: dict[int, set[bytes]] = {}  # step -> ids of those that nobody has answered
+        self.questions: dict[int, set[bytes]] = {}  # step -> ids of its unanswered questions
         # Question id -> its answer each time that it was asked.
         self.answers: dict[bytes, list[str]] = {}
-        self.children: set[str] = set()  # runs that its steps have begun and got no result of
+        self.children: set[str] = set()  # child runs that have started and not returned a result
         # Ids of the effects whose latest record is their start.
         self.open_effects: set[bytes] = set()
         self.cancelled = False
@@ -137,14 +135,14 @@ class LogModel:
         self.admitted_at = 0.0
         self.finished: RunFinished | None = None
         self.rewinds = 0
-        # Owners who may not know yet that a failover took records away.
+        # Owners that may not know yet that a failover has lost records.
         self.doubtful: set[OwnerToken] = set()
-        self.executions_forgiven = 0  # began under records that a failover lost
+        self.executions_forgiven = 0  # executions whose records were lost in a failover
         self.plan: PlanSpec
         self.parents: list[tuple[int, ...]] = []
         self.task = b""
 
-    # --- questions ---
+    # --- queries ---
 
     def spec(self, step: int) -> StepSpec:
         return self.plan.block[step % len(self.plan.block)]
@@ -160,16 +158,16 @@ class LogModel:
         return self.journals.setdefault(step, JournalModel())
 
     def inputs(self, step: int) -> bytes | None:
-        """Digest of what the step works on now; None while a parent is missing."""
+        """Return the digest of the step's current inputs, or None if a parent is uncommitted."""
         if any(parent not in self.commits for parent in self.parents[step]):
             return None
         return digest_of(self.task, *(self.commits[parent].output for parent in self.parents[step]))
 
     def dependents(self, step: int) -> set[int]:
-        """All steps that need `step`, directly or not."""
+        """Return all steps that depend on `step`, directly or indirectly."""
         found = {step}
         for other, parents in enumerate(self.parents):
-            # Parents come before their children, except in plans whose order says otherwise.
+            # One pass suffices unless the plan lists a child before its parent.
             if found & set(parents):
                 found.add(other)
         again = {other for other, parents in enumerate(self.parents) if found & set(parents)}
@@ -179,7 +177,7 @@ class LogModel:
         return found - {step}
 
     def distance(self, step: int, ancestor: int) -> int | None:
-        """Edges on the shortest way back from `step` to `ancestor`."""
+        """Return the length of the shortest path from `step` back to `ancestor`, or None."""
         reached, edges = {step}, 0
         while ancestor not in reached:
             further = reached | {parent for one in reached for parent in self.parents[one]}
@@ -207,14 +205,14 @@ class LogModel:
     # --- reading ---
 
     def take(self, record: Record, stored: bytes) -> None:
-        """Take the next record in."""
+        """Apply the next record to the model."""
         self._take(record)
         self.head = hashlib.sha256(self.head + stored).digest()
         self.first_head = self.first_head or self.head
         self.count += 1
 
-    def _wait_or_go_on(self, record: Record) -> None:
-        """Claims in a row without progress, and the time that the run is parked."""
+    def _track_waiting(self, record: Record) -> None:
+        """Update the count of claims without progress, and the time spent waiting."""
         if isinstance(record, AttemptStarted | CostBooked) or (
             isinstance(record, CommandTaken) and not record.applied
         ):
@@ -230,14 +228,14 @@ class LogModel:
             self.parked_s += max(0.0, record.at - self.parked_at)
             self.parked = None
         elif isinstance(record, RunParked) and record.since and self.tries_since:
-            # A try for what is away is a part of waiting for it.
+            # A failed probe of an unavailable service counts as waiting time.
             self.parked_s += record.at - self.tries_since
         self.tries_since = record.at if isinstance(record, RunResumed) else 0.0
         if isinstance(record, RunParked):
             self.parked, self.parked_at = record.waits, record.at
 
     def _take(self, record: Record) -> None:
-        self._wait_or_go_on(record)
+        self._track_waiting(record)
         match record:
             case RunAdmitted():
                 self.plan, self.admitted_at = record.plan, record.at
@@ -276,16 +274,16 @@ class LogModel:
                 self.accusers.add(certificate.step)
                 self.journal(certificate.step).rewind()
                 self.rejections[certificate.step, certificate.lineage] += not record.is_free
-                self._judge(certificate.step, record)
+                self._add_rejection(certificate.step, record)
             case AttemptFailed():
                 self._close(record.step, record.attempt)
                 self.accusers.add(record.step)
                 self.errors[record.step, record.lineage] += 1
             case RolledBack():
                 self.rollbacks += 1
-                fallen = {record.suspect} | self.dependents(record.suspect)
-                gone = [step for step in fallen if step in self.commits or self.is_ready(step)]
-                self._judge(record.suspect, record)
+                affected = {record.suspect} | self.dependents(record.suspect)
+                gone = [step for step in affected if step in self.commits or self.is_ready(step)]
+                self._add_rejection(record.suspect, record)
                 for step in gone:
                     self.journals.pop(step, None)
                     self.questions.pop(step, None)
@@ -344,7 +342,7 @@ class LogModel:
             self.judges = {key: judge for key, judge in self.judges.items() if key[0] != step}
             self.facts = {key for key in self.facts if key[0] != step}
 
-    def _judge(self, step: int, record: AttemptRejected | RolledBack) -> None:
+    def _add_rejection(self, step: int, record: AttemptRejected | RolledBack) -> None:
         key = (step, record.certificate.inputs, record.certificate.output)
         self.judges[key] = record.certificate.verifier
         if record.is_fact:

@@ -30,8 +30,9 @@ _CLEANUP_ROUNDS = 100
 
 
 class _Handle:
-    """A scheduled callback. `loop` is None if it belongs to no process. `due` is a time on its
-    loop's clock.
+    """A scheduled callback.
+
+    `loop` is None if it belongs to no process. `due` is a time on its loop's clock.
     """
 
     __slots__ = ("args", "callback", "context", "due", "is_cancelled", "loop")
@@ -110,9 +111,7 @@ class Clock:
         self._is_stopped = True
 
     def run(self, max_callbacks: float = float("inf")) -> None:
-        """Run callbacks until `stop` is called, or until their total number exceeds
-        `max_callbacks`.
-        """
+        """Run callbacks until `stop` is called or more than `max_callbacks` have run in total."""
         self._is_stopped = False
         try:
             while not self._is_stopped and self.callbacks <= max_callbacks:
@@ -138,7 +137,7 @@ class Clock:
             while timers and timers[0][2].is_cancelled:
                 heappop(timers)
             if not timers:
-                raise RuntimeError("all tasks wait, and no timer is set")
+                raise RuntimeError("deadlock: all tasks are waiting and no timer is set")
             self.now = max(self.now, timers[0][0])
         while timers and timers[0][0] <= self.now:
             due.append(heappop(timers)[2])
@@ -161,7 +160,7 @@ def virtual_environment(clock: Clock, seed: int) -> Iterator[None]:
             stack.enter_context(patch.object(time, name, clock.monotonic))
         stack.enter_context(patch.object(random, "uniform", rng.uniform))
         stack.enter_context(patch.object(uuid, "uuid4", lambda: uuid.UUID(int=next(numbers) << 80)))
-        # It starts a thread.
+        # The watchdog would start a thread.
         stack.enter_context(patch.object(WatchedLoop, "watch", lambda _: None))
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable(logging.CRITICAL)
@@ -169,9 +168,7 @@ def virtual_environment(clock: Clock, seed: int) -> Iterator[None]:
 
 
 class _Numbered:
-    """Hashes by creation order instead of by address, so that sets of futures have a reproducible
-    order.
-    """
+    """A mixin that hashes by creation order, so that sets of futures iterate reproducibly."""
 
     number = 0
 
@@ -234,8 +231,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.is_alive = False
 
     def discard(self) -> None:
-        """Unwind all tasks and close the loop. The garbage collector would run their `finally`
-        blocks in a later simulation.
+        """Unwind all tasks and close the loop.
+
+        Otherwise the garbage collector would run their `finally` blocks during a later simulation.
         """
         self.is_alive = False
         self._on_error = self.on_task_done = lambda _: None

@@ -1,8 +1,7 @@
-"""Known bugs that the simulator must find. Each is a context manager that breaks one rule while it
-is open.
+"""Planted bugs that the simulator must find. Each breaks one rule inside a context manager.
 
-They patch the real code, so that a rule that moves takes its bug along or fails loudly. A function
-here gets the right rule and returns a broken one; `BUGS` at the end names them all.
+The bugs patch the real code, so a rule that is moved or renamed makes its bug fail visibly. Each
+function takes the correct code and returns a broken version. `BUGS` lists them all.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ Make = Callable[[Any], Any]
 
 
 def always(value: object) -> Make:
-    return lambda _: lambda *args, **more: value
+    return lambda _: lambda *args, **kwargs: value
 
 
 # --- the manager and the scheduler ---
@@ -128,7 +127,7 @@ def trusts_its_claim(_: Any) -> Any:
 # --- the store ---
 
 
-def fences_nobody(_: Any) -> Any:
+def skips_fencing(_: Any) -> Any:
     def refusal(self: LogTable, row: RunRow, entry: AppendEntry) -> AnswerKind | None:
         return AnswerKind.FINISHED if row.status == "finished" else None
 
@@ -169,7 +168,7 @@ def writes_a_retry_again(_: Any) -> Any:
 # --- the machine ---
 
 
-def hears_everybody(feed: Any) -> Any:
+def accepts_any_token(feed: Any) -> Any:
     def feed_any(self: RunMachine, event: Any, now: float) -> None:
         call = getattr(event, "call", None)
         if call is not None:
@@ -179,7 +178,7 @@ def hears_everybody(feed: Any) -> Any:
     return feed_any
 
 
-def hears_equal_epochs(feed: Any) -> Any:
+def accepts_equal_epochs(feed: Any) -> Any:
     def feed_equal(self: RunMachine, event: Any, now: float) -> None:
         call = getattr(event, "call", None)
         if call is not None and call.token.epoch == self.token.epoch:
@@ -197,7 +196,7 @@ def certifies_anything(certify: Any) -> Any:
     return certified
 
 
-def commits_what_was_rejected(_: Any) -> Any:
+def commits_rejected_outputs(_: Any) -> Any:
     def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
         verification.commit(
             run, attempt, certifies_anything(verification._certify_attempt)(run, attempt, result)
@@ -208,7 +207,7 @@ def commits_what_was_rejected(_: Any) -> Any:
 
 def remembers_closed_calls(abandon: Any) -> Any:
     def abandon_but_remember(self: RunMachine, attempt: Attempt) -> None:
-        if attempt.phase is Phase.JUDGING:
+        if attempt.phase is Phase.VERIFYING:
             for number in attempt.calls:
                 _CLOSED[self.state.run_id, self.token, number] = attempt
         abandon(self, attempt)
@@ -236,7 +235,7 @@ def takes_late_verdicts(feed: Any) -> Any:
             and present.phase is Phase.RUNNING
         ):
             present.phase, present.payload, present.calls = (
-                Phase.JUDGING,
+                Phase.VERIFYING,
                 old.payload,
                 {**present.calls, event.call.number: -1},
             )
@@ -264,8 +263,8 @@ def keeps_a_dependent(rolled_back: Any) -> Any:
     return roll_back
 
 
-def believes_blame(_: Any) -> Any:
-    """Rolls back on suspicion, without judging the suspect again."""
+def trusts_blame(_: Any) -> Any:
+    """Roll back a blamed step without verifying it again."""
 
     def recheck(run: Run, attempt: Attempt) -> None:
         attempt.phase = Phase.RECHECK
@@ -276,7 +275,7 @@ def believes_blame(_: Any) -> Any:
     return recheck
 
 
-def starts_anew(claimed: Any) -> Any:
+def resets_the_budget(claimed: Any) -> Any:
     def claim(self: RunState, record: OwnerClaimed) -> None:
         claimed(self, record)
         self.attempts_started, self.charged = 0, FREE
@@ -301,7 +300,7 @@ def counts_outages(_: Any) -> Any:
     return met
 
 
-def replaces_workers_for_ever(worker_lost: Any) -> Any:
+def replaces_workers_forever(worker_lost: Any) -> Any:
     def lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
         attempt.losses.clear()
         worker_lost(run, attempt, event)
@@ -358,7 +357,7 @@ def fault_passes(_: Any) -> Any:
     return failed
 
 
-def parks_without_alarm(denied: Any) -> Any:
+def waits_without_a_timer(denied: Any) -> Any:
     def deny(run: Run, attempt: Attempt, event: PermitDenied) -> None:
         denied(run, attempt, event)
         attempt.due = None
@@ -366,8 +365,8 @@ def parks_without_alarm(denied: Any) -> Any:
     return deny
 
 
-def resumes_in_silence(persist: Any) -> Any:
-    """Resumes a parked run without saying so in the log."""
+def resumes_without_a_record(persist: Any) -> Any:
+    """Resume a waiting run without recording that in the log."""
 
     def persist_others(self: RunMachine, record: Any) -> None:
         if not isinstance(record, RunResumed):
@@ -431,23 +430,23 @@ def ignores_cancel(finish: Any) -> Any:
     return finish_others
 
 
-def waits_for_ever(take_tick: Any) -> Any:
-    """A verdict that never comes is waited for."""
+def never_times_out(take_tick: Any) -> Any:
+    """Never time out a verifier."""
 
     def tick(run: Run) -> None:
         for attempt in run.attempts.values():
-            if attempt.phase is Phase.JUDGING:
+            if attempt.phase is Phase.VERIFYING:
                 attempt.due = None
         take_tick(run)
 
     return tick
 
 
-def gives_permits_away(_: Any) -> Any:
+def leaks_permits(_: Any) -> Any:
     return lambda self: []
 
 
-def probes_for_all(acquire: Any) -> Any:
+def allows_parallel_probes(acquire: Any) -> Any:
     def acquire_probe(self: ScopedBreakers, found: Any, *args: Any) -> Any:
         found.probe = None
         return acquire(self, found, *args)
@@ -456,7 +455,7 @@ def probes_for_all(acquire: Any) -> Any:
 
 
 def changes_unpersisted(feed: Any) -> Any:
-    """Changes its state behind the log's back."""
+    """Change the machine's state without writing a record."""
 
     def feed_and_change(self: RunMachine, event: Any, now: float) -> None:
         feed(self, event, now)
@@ -466,8 +465,8 @@ def changes_unpersisted(feed: Any) -> Any:
     return feed_and_change
 
 
-def forgets_the_time(verifier_failed: Any) -> Any:
-    """What a verifier says about when to ask again is not heard."""
+def ignores_the_retry_time(verifier_failed: Any) -> Any:
+    """Ignore the retry time that a verifier gives."""
 
     def failed(run: Run, attempt: Attempt, why: str, failure: object = None) -> None:
         verifier_failed(run, attempt, why)
@@ -475,17 +474,17 @@ def forgets_the_time(verifier_failed: Any) -> Any:
     return failed
 
 
-def judges_its_own_repeat(judge: Any) -> Any:
-    def judge_again(run: Run, attempt: Attempt) -> None:
+def verifies_a_repeat_again(judge: Any) -> Any:
+    def verify_again(run: Run, attempt: Attempt) -> None:
         history = run.state.history(attempt.step)
         known, history.rejected = history.rejected, {}
         judge(run, attempt)
         history.rejected = known
 
-    return judge_again
+    return verify_again
 
 
-def takes_opinions_for_facts(rejected_before: Any) -> Any:
+def treats_rejections_as_facts(rejected_before: Any) -> Any:
     def before(self: RunState, *args: Any) -> Any:
         return tuple(
             msgspec.structs.replace(one, is_fact=True) for one in rejected_before(self, *args)
@@ -494,13 +493,11 @@ def takes_opinions_for_facts(rejected_before: Any) -> Any:
     return before
 
 
-# --- the list ---
-
-# --- calls inside of steps ---
+# --- calls inside steps ---
 
 
 def forgets(*names: str) -> Make:
-    """The record also has the state forget what steps have called."""
+    """Make a record also clear the named attributes of the state."""
 
     def make(apply: Any) -> Any:
         def applied(self: RunState, record: Any) -> None:
@@ -541,7 +538,7 @@ def sorts_by_path(to_replay: Any) -> Any:
 
 def ignores_the_sequence(called: Any) -> Any:
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
-        if event.made[-1].kind == "call":
+        if event.events[-1].kind == "call":
             attempt.acknowledged.clear()
         called(run, attempt, event)
 
@@ -564,7 +561,7 @@ def hides_running_effects(already_begun: Any) -> Any:
     return known
 
 
-def begins_effects_anew(called: Any) -> Any:
+def restarts_effects(called: Any) -> Any:
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
         called(run, attempt, event)
         run._commands = [
@@ -577,24 +574,24 @@ def begins_effects_anew(called: Any) -> Any:
     return answer
 
 
-def takes_equal_calls_for_one(called: Any) -> Any:
+def merges_equal_calls(called: Any) -> Any:
     seen: dict[tuple[object, ...], bytes] = {}
 
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
-        made = event.made[-1]
-        if made.kind == "call":
+        inner = event.events[-1]
+        if inner.kind == "call":
             first = seen.setdefault(
-                (run.state.run_id, attempt.step, made.name, made.arguments), made.path
+                (run.state.run_id, attempt.step, inner.name, inner.arguments), inner.path
             )
             event = msgspec.structs.replace(
-                event, made=(*event.made[:-1], msgspec.structs.replace(made, path=first))
+                event, events=(*event.events[:-1], msgspec.structs.replace(inner, path=first))
             )
         called(run, attempt, event)
 
     return answer
 
 
-def hears_the_last_answer(command: Any) -> Any:
+def uses_the_last_answer(command: Any) -> Any:
     def applied(self: RunState, record: Any) -> None:
         command(self, record)
         journal = self.journals.get(record.step)
@@ -609,7 +606,7 @@ Bug = Callable[[], AbstractContextManager[None]]
 
 @contextmanager
 def _patched(*patches: tuple[Any, Any, Make]) -> Iterator[None]:
-    """(owner, name, make): `make` gets the present value and gives the broken one."""
+    """Apply (owner, name, make) patches, where `make` maps the current value to a broken one."""
     with ExitStack() as undo:
         for owner, name, make in patches:
             present = owner[name] if isinstance(owner, dict) else getattr(owner, name)
@@ -639,9 +636,9 @@ BUGS: dict[str, Bug] = {
     "lost_end_unnoticed": planted((RunManager, "resume_lost", returns_later(None))),
     "lapse_unnoticed": planted((Owner, "_renew", counts_no_lapses)),
     "restored_under_another_token": planted((Recovery, "restore", trusts_its_claim)),
-    "no_owner_check": planted((LogTable, "refusal", fences_nobody)),
+    "no_owner_check": planted((LogTable, "refusal", skips_fencing)),
     "owner_by_epoch_only": planted(
-        (LogTable, "refusal", compares_epochs), (RunMachine, "feed", hears_equal_epochs)
+        (LogTable, "refusal", compares_epochs), (RunMachine, "feed", accepts_equal_epochs)
     ),
     "equal_epochs": planted((run_log, "OwnerToken", reuses_the_epoch)),
     "claim_over_a_lease": planted((LogTable, "lease_alive", always(False))),
@@ -649,48 +646,50 @@ BUGS: dict[str, Bug] = {
     "rewind_unnoticed": planted((RunManager, "drop_taken_over", returns_later(0))),
     "no_append_id": planted((LogTable, "is_duplicate", always(False))),
     "retry_written_twice": planted((LogTable, "append", writes_a_retry_again)),
-    "reply_of_an_earlier_epoch": planted((RunMachine, "feed", hears_everybody)),
-    "commit_without_certificate": planted((verification, "reject", commits_what_was_rejected)),
+    "reply_of_an_earlier_epoch": planted((RunMachine, "feed", accepts_any_token)),
+    "commit_without_certificate": planted((verification, "reject", commits_rejected_outputs)),
     "fault_is_a_pass": planted((verification, "verifier_failed", fault_passes)),
-    "named_time_not_heard": planted((verification, "verifier_failed", forgets_the_time)),
+    "named_time_not_heard": planted((verification, "verifier_failed", ignores_the_retry_time)),
     "late_verdict_after_rollback": planted(
         (RunMachine, "abandon_calls", remembers_closed_calls),
         (RunMachine, "feed", takes_late_verdicts),
     ),
     "rollback_lists_too_little": planted((RunState, "dependents", forgets_a_dependent)),
     "rollback_keeps_a_dependent": planted((_APPLY, RolledBack, keeps_a_dependent)),
-    "blame_is_believed": planted((verification, "recheck", believes_blame)),
+    "blame_is_believed": planted((verification, "recheck", trusts_blame)),
     "lineage_stays_after_rollback": planted((StepHistory, "start_lineage", same_lineage)),
     "attempts_restart_after_rollback": planted((StepHistory, "start_lineage", first_attempt_again)),
-    "repeat_judged_alike": planted((verification, "judge", judges_its_own_repeat)),
-    "repeat_never_reaches_people": planted((RunState, "rejected_before", takes_opinions_for_facts)),
+    "repeat_judged_alike": planted((verification, "verify", verifies_a_repeat_again)),
+    "repeat_never_reaches_people": planted(
+        (RunState, "rejected_before", treats_rejections_as_facts)
+    ),
     "retries_without_end": planted((RunState, "exhausted", always(False))),
-    "budget_starts_anew": planted((_APPLY, OwnerClaimed, starts_anew)),
-    "budget_starts_anew_with_a_retry": planted((_APPLY, RunReopened, starts_anew)),
+    "budget_starts_anew": planted((_APPLY, OwnerClaimed, resets_the_budget)),
+    "budget_starts_anew_with_a_retry": planted((_APPLY, RunReopened, resets_the_budget)),
     "reservations_refunded_on_claim": planted((_APPLY, OwnerClaimed, refunds_on_claim)),
     "poison_swallowed": planted((_APPLY, OwnerClaimed, forgets_claims)),
-    "outage_costs_retries": planted((dispatch, "_found_away", counts_outages)),
+    "outage_costs_retries": planted((dispatch, "_on_harmless_outage", counts_outages)),
     "workers_without_end": planted(
-        (transitions.TRANSITIONS, (Phase.RUNNING, WorkerLost), replaces_workers_for_ever)
+        (transitions.TRANSITIONS, (Phase.RUNNING, WorkerLost), replaces_workers_forever)
     ),
     "timeouts_refunded": planted((RunState, "_keep_reserved", always(None))),
     "dispatch_without_reservation": planted((dispatch, "_send", reserves_nothing)),
     "approval_of_another_output": planted(
         (commands, "_is_about", always(True)), (commands, "_decide_approval", approves_anything)
     ),
-    "approval_by_output_skipped": planted((StepSpec, "asks_a_person", skips_the_function)),
+    "approval_by_output_skipped": planted((StepSpec, "requires_approval", skips_the_function)),
     "gate_stands_open": planted((dispatch, "open_attempt", opens_every_gate)),
     "command_stays_in_the_inbox": planted((commands, "take_command", leaves_commands)),
     "cancel_goes_on": planted((RunMachine, "finish", ignores_cancel)),
-    "resumed_in_silence": planted((RunMachine, "persist", resumes_in_silence)),
+    "resumed_in_silence": planted((RunMachine, "persist", resumes_without_a_record)),
     "finished_twice": planted((RunMachine, "finish", finishes_twice)),
     "parked_for_ever": planted(
-        (transitions.TRANSITIONS, (Phase.PERMIT, PermitDenied), parks_without_alarm)
+        (transitions.TRANSITIONS, (Phase.PERMIT, PermitDenied), waits_without_a_timer)
     ),
-    "lost_verdict_waited_for": planted((RunMachine, "_tick", waits_for_ever)),
+    "lost_verdict_waited_for": planted((RunMachine, "_tick", never_times_out)),
     "state_changed_behind_the_log": planted((RunMachine, "feed", changes_unpersisted)),
-    "two_probes": planted((ScopedBreakers, "_acquire_probe", probes_for_all)),
-    "permit_given_away": planted((RunMachine, "permits", gives_permits_away)),
+    "two_probes": planted((ScopedBreakers, "_acquire_probe", allows_parallel_probes)),
+    "permit_given_away": planted((RunMachine, "permits", leaks_permits)),
     "calls_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("journals"))),
     "rejected_work_given_back": planted((Journal, "rewind", always(None))),
     "rewind_passes_the_last_effect": planted((Journal, "rewind", rewinds_everything)),
@@ -703,20 +702,22 @@ BUGS: dict[str, Bug] = {
     ),
     "run_ends_before_its_effect": planted((Run, "stop_work", stops_without_waiting)),
     "late_result_dropped": planted((calls, "called_late", always(None))),
-    "human_asked_about_a_running_effect": planted((calls, "_already_begun", hides_running_effects)),
+    "human_asked_about_a_running_effect": planted(
+        (calls, "_reply_if_already_started", hides_running_effects)
+    ),
     "parent_not_woken": planted((commands, "_take_wake", always(None))),
     "effects_undone_by_a_rejection": planted((_APPLY, AttemptRejected, forgets("effects"))),
     "effects_undone_by_a_rollback": planted((_APPLY, RolledBack, forgets("effects"))),
-    "effects_undone_by_a_fork": planted((forking, "_effects_behind", always([]))),
+    "effects_undone_by_a_fork": planted((forking, "_later_effects", always([]))),
     "equal_calls_are_one": planted(
-        (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), takes_equal_calls_for_one)
+        (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), merges_equal_calls)
     ),
     "effect_repeated_by_the_next_owner": planted(
-        (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), begins_effects_anew)
+        (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), restarts_effects)
     ),
-    "last_answer_counts": planted((_APPLY, CommandTaken, hears_the_last_answer)),
+    "last_answer_counts": planted((_APPLY, CommandTaken, uses_the_last_answer)),
     "answers_wake_nobody": planted((dispatch, "answered", always(None))),
     "children_told_after_the_end": planted((append_queue, "cancel_children", returns_later(None))),
     "children_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("children"))),
 }
-"""Name -> a context manager inside which the bug is there."""
+"""The context manager that plants each bug, by name."""

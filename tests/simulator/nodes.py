@@ -1,6 +1,4 @@
-"""The machines of a simulated world. Each runs a process that hosts the real `RunManager`, and that
-may crash, pause or shut down.
-"""
+"""Simulated machines, whose processes host the real `RunManager` and may crash or pause."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Node"]
 
-# By seed; the last kind of world has a mixture.
+# The role is chosen by seed. The empty role gives each node a random one.
 _ROLES = ("actor", "server", "program", "actor", "")
 _POLL_S = 0.5
 _DRAIN_S = 37.5  # a drain then gives effects the usual 30 seconds
@@ -46,7 +44,7 @@ _ADOPTION_INTERVAL_S = 5.0
 
 
 class _CheckedManager(RunManager[HostedPipeline]):
-    """Reports the errors that the scheduler catches. Only the store can cause one."""
+    """A manager that reports any error caught by the scheduler, unless the store caused it."""
 
     world: World
 
@@ -55,7 +53,7 @@ class _CheckedManager(RunManager[HostedPipeline]):
             self.world.operators.notice_failure(run.run_id)
         elif not isinstance(error, StoreUnavailable | OwnershipLost):
             violation = Violation(
-                "a machine decides what its fold accepts",
+                "a machine writes only records that its fold accepts",
                 f"{run.run_id}: {type(error).__name__}: {error}",
             )
             violation.__cause__ = error
@@ -64,7 +62,7 @@ class _CheckedManager(RunManager[HostedPipeline]):
 
 
 class _Caller:
-    """The `Follower` of a run in a program. It checks that it is only told what is in the log."""
+    """A `Follower` that checks that it is only notified about durable records."""
 
     is_cancelled = False
 
@@ -99,23 +97,22 @@ class _Caller:
         if records > log.count and not log.rewinds:
             self._world.fail(
                 Violation(
-                    "a caller is told only what is durable",
+                    "a caller sees only durable records",
                     f"{run_id}: record {records - 1} of {log.count}",
                 )
             )
 
 
 class Node:
-    """One machine. Its `loop`, `manager` and everything else in its process are new after each
-    boot.
+    """One simulated machine. Each boot creates a new `loop`, `manager` and process state.
 
     Attributes:
         is_up: Whether a process exists. It may be paused.
         is_serving: Whether that process accepts submissions.
         role: The host that it imitates. An "actor" adopts orphans. A "server" also watches the
             waiting runs of other owners. A "program" holds a run, and its lease, only for a caller.
-        was_frozen: Whether its monotonic clock has stood still during a pause, so that it cannot
-            know that its lease has expired.
+        was_frozen: Whether its monotonic clock has stopped during a pause, so that it cannot know
+            that its lease has expired.
     """
 
     def __init__(self, world: World, name: str) -> None:
@@ -209,9 +206,7 @@ class Node:
             await asyncio.sleep(_ADOPTION_INTERVAL_S)
 
     def _unattended(self) -> list[str]:
-        """Return the unfinished runs that no running process executes, unless they are held here.
-        Without any, a search is wasted time.
-        """
+        """Return the unfinished runs that no live process executes and this one does not hold."""
         managers = [
             node.manager
             for node in self.world.nodes
@@ -229,7 +224,7 @@ class Node:
         request: RunRequest[HostedPipeline],
         on_accepted: Callable[[bool], None] = lambda _: None,
     ) -> None:
-        """Submit or resume a run. `on_accepted` is told whether the run was created."""
+        """Submit or resume a run, and call `on_accepted` with whether it was created."""
         self.spawn(
             self._follow(request, on_accepted)
             if self.role == "program"
@@ -250,9 +245,7 @@ class Node:
     async def _follow(
         self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None]
     ) -> None:
-        """Hold the lease until the run has left this process. Some callers give up early, which
-        drains their run.
-        """
+        """Follow a run while holding the lease. Some callers give up early, which drains it."""
         manager, world = self.manager, self.world
         caller = request.follower = _Caller(world, until_waiting=request.restart)
         request.listening = world.rng.random() < 0.5
@@ -313,9 +306,7 @@ class Node:
             self.loop.resume()
 
     def survives_command(self, loop: object) -> bool:
-        """Crash at random before a command is carried out. Return whether the process of `loop` is
-        still alive.
-        """
+        """Possibly crash before a command, and return whether the process of `loop` is alive."""
         if self.is_up and loop is self.loop and self.world.chance("crash_amid_commands"):
             self.crash()
         return self.is_up and loop is self.loop
@@ -325,7 +316,7 @@ class Node:
             if entry.token.owner != self.manager.owner.id:
                 self.world.fail(
                     Violation(
-                        "law 3: an owner uses its own token",
+                        "invariant 3: an owner uses its own token",
                         f"{self.manager.owner.id} writes as {entry.token}",
                     )
                 )
@@ -367,6 +358,6 @@ class Node:
         self.crash()
 
     def _after(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Do something to the current process later, unless it has died by then."""
+        """Call `action` after a delay, unless the current process has died by then."""
         loop = self.loop
         self.world.after(delay_s, lambda: loop.is_alive and action())

@@ -1,6 +1,4 @@
-"""The users of a simulated world. They submit and resume runs at a coordinator, and send decisions
-through the real `Client`.
-"""
+"""Simulated users, who submit and resume runs and send decisions through the real `Client`."""
 
 from __future__ import annotations
 
@@ -41,7 +39,7 @@ _BY = "ann"
 
 
 class Operators:
-    """They inspect every run every few seconds."""
+    """The users of one simulation, who inspect every run every few seconds."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -49,7 +47,8 @@ class Operators:
         self._client = Client(cast("RunStore", Connection(world, self._loop)))
         self._sent = 0
         self._answered: dict[tuple[str, int, int, bytes], float] = {}
-        self._meant: dict[str, tuple[str, int, bytes]] = {}  # command id -> kind, step and subject
+        # Command id -> kind, step and subject.
+        self._intended: dict[str, tuple[str, int, bytes]] = {}
         self._accepted: set[str] = set()
         self._failed: set[str] = set()
 
@@ -59,7 +58,7 @@ class Operators:
     # --- submitting and resuming ---
 
     def submit(self, scenario: Scenario) -> None:
-        """Submit a run at any coordinator, and again until one of them has confirmed it."""
+        """Submit a run to a random coordinator, and repeat until one confirms it."""
         if scenario.run_id in self._accepted:
             return
         if (node := self._any_node()) is not None:
@@ -78,9 +77,7 @@ class Operators:
         self._accepted.add(run)
 
     def notice_failure(self, run: str) -> None:
-        """Resume a run that its coordinator has reported as failed, until a coordinator has taken
-        it. The lease keeps others away.
-        """
+        """Keep resuming a run that its coordinator gave up on, until a coordinator holds it."""
         self._failed.add(run)
 
     def _resume(self, log: LogModel) -> None:
@@ -90,9 +87,7 @@ class Operators:
             node.submit(RunRequest(log.run, None, restart=True))
 
     def _needs_resuming(self, log: LogModel) -> bool:
-        """Return True if a run waits for an operator, or its owner has reported that it has stopped
-        trying an unavailable service.
-        """
+        """Return True if a run waits for an operator, or its owner stopped retrying an outage."""
         runs = [
             run
             for node in self.world.nodes
@@ -117,12 +112,12 @@ class Operators:
             if log is None or world.store.is_down:
                 continue
             if log.finished is None:
-                self._look_at(log)
+                self._inspect(log)
             elif log.finished.outcome != "succeeded" and world.chance("tried_again"):
                 self._try_again(log)
         world.after(_VISIT_S, self._visit)
 
-    def _look_at(self, log: LogModel) -> None:
+    def _inspect(self, log: LogModel) -> None:
         world = self.world
         is_asking = any(wait.kind == "answer" for wait in log.parked or ())
         is_cancelled = world.chance("cancel") or (
@@ -134,7 +129,7 @@ class Operators:
         if is_cancelled:
             self._send(log.run, "cancel", -1, b"", partial(self._client.cancel, log.run))
         if world.chance("late_command"):
-            self._err(log)
+            self._send_invalid_command(log)
         for step, proposal in log.proposals.items():
             if proposal.certificate is not None:
                 self._decide(log, step, proposal.output.digest)
@@ -147,7 +142,7 @@ class Operators:
         if log.parked and log.children and world.checkers.failovers:
             self._spawn(push(self._client.logs, log.run, wake_command()))
         for wait in log.parked or ():
-            # Not a child's.
+            # Skip the waits of child runs, whose details contain a colon.
             if (
                 wait.kind == "approval"
                 and wait.detail.endswith(" before it runs")
@@ -166,8 +161,9 @@ class Operators:
             self._resume(log)
 
     def _is_due(self, log: LogModel, step: int, subject: bytes) -> bool:
-        """Return True if a decision is sent now. It is repeated only if nothing has come of it and
-        the run's inbox is empty.
+        """Return True if a decision should be sent now.
+
+        It is repeated only if it has had no effect and the run's inbox is empty.
         """
         world, key = self.world, (log.run, step, log.lineage[step], subject)
         if key in self._answered and (
@@ -212,10 +208,8 @@ class Operators:
                 self._send(log.run, "answer", step, question, answer)
         return times
 
-    def _err(self, log: LogModel) -> None:
-        """Send a command that the client would reject, because it is out of date or about something
-        else.
-        """
+    def _send_invalid_command(self, log: LogModel) -> None:
+        """Send a stale or mismatched command, bypassing the client's validation."""
         rng = self.world.rng
         step = rng.choice([rng.randrange(len(log.parents)), *log.proposals])
         kind = rng.choice(("approve", "approve", "deny", "shrug"))
@@ -241,7 +235,7 @@ class Operators:
         decide: Callable[..., Awaitable[object]],
     ) -> None:
         command_id = self._new_id()
-        self._meant[command_id] = (kind, step, subject)
+        self._intended[command_id] = (kind, step, subject)
         self._spawn(self._waking_on_error(run, partial(decide, by=_BY, command_id=command_id)))
 
     def _push(self, run: str, **body: object) -> None:
@@ -249,9 +243,7 @@ class Operators:
         self._spawn(self._waking_on_error(run, partial(push, self._client.logs, run, command)))
 
     async def _waking_on_error(self, run: str, send: Callable[[], Awaitable[object]]) -> None:
-        """Send a command. If the store fails, it may have reached a child run without waking the
-        parent.
-        """
+        """Send a command. After a store error, wake the parent in case its child received it."""
         while True:
             with contextlib.suppress(StoreError):
                 await send()
@@ -270,9 +262,9 @@ class Operators:
     # --- commands as the store receives them ---
 
     def pushed(self, run: str, command: Command, is_new: bool) -> None:
-        """Note a command of anyone, and check that it is what its sender meant and that it arrives."""
+        """Record a stored command, and check that it is what was sent and that it is delivered."""
         world, event = self.world, command_event(run, command, NoCipher())
-        kind, step, subject = self._meant.get(command.id, (event.kind, event.step, event.output))
+        kind, step, subject = self._intended.get(command.id, (event.kind, event.step, event.output))
         if (kind, step) != (event.kind, event.step) or (
             subject != event.output and (subject or kind != "deny")
         ):
@@ -293,7 +285,7 @@ class Operators:
             world.after(_DELIVERY_S, self._check_delivered, run, command.id)
 
     def _check_delivered(self, run: str, command_id: str) -> None:
-        """Without faults, the owner takes a command immediately, unless it waits for an effect."""
+        """Check that without faults, the owner processes a command unless it awaits an effect."""
         log = self.world.checkers.logs[run]
         self.world.seen["delivery timed"] += 1
         if (

@@ -1,4 +1,4 @@
-"""What a simulated world is asked to run: plans of every shape, drawn at random. Values only."""
+"""Random plans and tasks for the cluster simulation."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from agentraft_ray.verifier.base import Verifier
 
 __all__ = [
     "LIMITS",
-    "STEP_TOKENS_MAX",
+    "MAX_STEP_TOKENS",
     "VERDICT_TOKENS",
     "Scenario",
     "compiled",
     "draw_child",
     "draw_scenarios",
-    "needs_a_person",
+    "output_needs_approval",
 ]
 
 LIMITS = Limits()
-STEP_TOKENS_MAX = 8
+MAX_STEP_TOKENS = 8
 VERDICT_TOKENS = 2
-_RESERVE = (STEP_TOKENS_MAX + VERDICT_TOKENS, 0.0, 0.0)
+_RESERVE = (MAX_STEP_TOKENS + VERDICT_TOKENS, 0.0, 0.0)
 _VERIFIER = "simulated"
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One run of a world: its id, its task, its plan, and when it is submitted (seconds)."""
+    """One run of a simulation: its id, task, plan and submission time in seconds."""
 
     run_id: str
     task: TaskRecord
@@ -47,9 +47,7 @@ class Scenario:
 
 
 def draw_scenarios(rng: Random) -> list[Scenario]:
-    """Two to five runs of one or two pipelines, so that the runs of one pipeline share their
-    breakers.
-    """
+    """Draw two to five runs of one or two pipelines, so that some runs share breakers."""
     plans = [_draw_plan(rng, f"p{k}") for k in range(rng.choice((1, 1, 2)))]
     return [
         Scenario(
@@ -69,9 +67,7 @@ def draw_child(rng: Random, run_id: str) -> Scenario:
 
 
 def compiled(plan: Plan, rules: Verifier) -> CompiledPipeline:
-    """Return a pipeline for a plan. Its step functions are never called, because the executor is
-    simulated.
-    """
+    """Return a pipeline for a plan. The simulated executor never calls its step functions."""
     pipeline = _pipeline(tuple(step.name for step in plan.spec.block), plan.spec.repeats)
     return CompiledPipeline(pipeline, plan, rules, LIMITS, BreakerPolicy())
 
@@ -92,7 +88,7 @@ def _draw_plan(rng: Random, name: str) -> PlanSpec:
         parents = _draw_parents(rng, k) if shape == "dag" else ((k - 1,) if k else ())
         steps.append(_draw_step(rng, f"s{k}", parents))
     if shape == "dag" and rng.random() < 0.3:
-        steps = _in_another_order(rng, steps)
+        steps = _shuffled(rng, steps)
     repeats = rng.randint(2, 4) if shape == "repeat" and width < 4 else 1
     return PlanSpec(name, tuple(steps), repeats, _draw_policies(rng))
 
@@ -101,14 +97,14 @@ def _draw_parents(rng: Random, k: int) -> tuple[int, ...]:
     return tuple(sorted(rng.sample(range(k), rng.randint(0, min(k, 2))))) if k else ()
 
 
-def _in_another_order(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
-    """The same graph, listed so that children may come before their parents."""
-    places = list(range(len(steps)))
-    rng.shuffle(places)
+def _shuffled(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
+    """Shuffle the steps of a graph, so that children may be listed before their parents."""
+    positions = list(range(len(steps)))
+    rng.shuffle(positions)
     listed = [steps[0]] * len(steps)
-    for old, new in enumerate(places):
+    for old, new in enumerate(positions):
         listed[new] = msgspec.structs.replace(
-            steps[old], parents=tuple(places[parent] for parent in steps[old].parents)
+            steps[old], parents=tuple(positions[parent] for parent in steps[old].parents)
         )
     return listed
 
@@ -134,8 +130,8 @@ def _draw_approval(rng: Random) -> bool | Literal["by_output"]:
     return "by_output" if 0.12 <= drawn < 0.24 else drawn < 0.12
 
 
-def needs_a_person(output: bytes) -> bool:
-    """What the function of all steps that have one says of the output with this digest."""
+def output_needs_approval(output: bytes) -> bool:
+    """Simulate a step's `needs_approval` function for the output with this digest."""
     return output[0] % 3 == 0
 
 

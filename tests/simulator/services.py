@@ -1,6 +1,4 @@
-"""Everything that a simulated run waits for: workers, verifiers, the breaker. Each writes down what
-it really did.
-"""
+"""Simulated workers, verifiers and breakers, which record their actions in the tally."""
 
 from __future__ import annotations
 
@@ -38,7 +36,7 @@ from agentraft_ray.taxonomy import (
 )
 from tests.simulator.agents import Agent
 from tests.simulator.log_model import digest_of
-from tests.simulator.scenario import STEP_TOKENS_MAX, VERDICT_TOKENS, needs_a_person
+from tests.simulator.scenario import MAX_STEP_TOKENS, VERDICT_TOKENS, output_needs_approval
 from tests.simulator.tally import Execution, Judgement
 
 if TYPE_CHECKING:
@@ -57,21 +55,21 @@ class Services:
         self.world = world
         self._running: dict[tuple[str, Call], list[Execution]] = {}
         self._bad: dict[tuple[str, int, bytes], list[bytes]] = {}
-        self._away: dict[str, tuple[float, Outage]] = {}  # service -> when it is back
+        self._away: dict[str, tuple[float, Outage]] = {}  # service -> end of its outage
         self._verdicts = 0
         self._disowned: list[tuple[str, Call]] = []
-        # Lost verdicts, which turn up when their step runs again.
+        # Lost verdicts, which arrive when their step runs again.
         self._overdue: dict[tuple[str, int], Callable[[], None]] = {}
-        # Verdicts that are awaited. Who asks is part of a question: a new owner need not know what
-        # an earlier one was told.
+        # The pending verification requests. Each includes its owner, because a new owner does not
+        # know the retry times that an earlier owner received.
         self._asked: dict[tuple[str, Call], list[tuple[object, ...]]] = {}
-        # Question -> when to ask again by the owner's clock, who said so.
-        self._rests: dict[tuple[object, ...], tuple[float, Call]] = {}
+        # For each request, its retry time on the owner's clock and the call that reported it.
+        self._retry_times: dict[tuple[object, ...], tuple[float, Call]] = {}
 
     # --- workers ---
 
     def run_step(self, node: Node, run: str, command: RunStep, inputs: Sequence[bytes]) -> None:
-        """A worker begins at once; what it returns comes later, twice, much later, or never."""
+        """Start a step on a worker. Its reply may be delayed, duplicated or lost."""
         world, call = self.world, command.call
         digest_ = digest_of(world.checkers.logs[run].task, *map(digest, inputs))
         self._running[run, call] = []
@@ -88,12 +86,12 @@ class Services:
             node.now,
         )
         if world.chance("worker_lost"):
-            if world.rng.random() < 0.5:  # it did its work all the same
+            if world.rng.random() < 0.5:  # The lost worker may still have done its work.
                 self.work(new)
             self.lose(node, run, call)
         elif not (command.timeout_s is not None and world.chance("never_returns")):
-            if world.agents.are_there:
-                Agent(world, node, run, command, new).go_on()
+            if world.agents.are_enabled:
+                Agent(world, node, run, command, new).advance()
             else:
                 world.after(world.rng.uniform(0.05, 3.0), self._finish, node, run, command, new)
 
@@ -106,29 +104,29 @@ class Services:
         inputs: bytes,
         asked_at: float,
     ) -> Execution:
-        """A worker begins with `what`: step, lineage, attempt and sample."""
+        """Record the start of an execution. `what` is its step, lineage, attempt and sample."""
         world, call = self.world, command.call
         new = Execution(run, *what, call.token, inputs, asked_at)
         world.checkers.executing(new, node.was_frozen)
         world.tally.executed(run).append(new)
-        new.tokens = STEP_TOKENS_MAX - world.rng.choice((0, 0, 0, 1, STEP_TOKENS_MAX))
+        new.tokens = MAX_STEP_TOKENS - world.rng.choice((0, 0, 0, 1, MAX_STEP_TOKENS))
         self._running[run, call].append(new)
-        # What is made anew is another question.
-        self._rests.pop((run, call.token, new.step, new.attempt, -1), None)
+        # A new output is not subject to the previous output's retry time.
+        self._retry_times.pop((run, call.token, new.step, new.attempt, -1), None)
         return new
 
     def is_wanted(self, run: str, call: Call) -> bool:
-        """Whether the worker that runs this call was not asked to stop."""
+        """Return True if this call has not been cancelled or closed."""
         return (run, call) in self._running
 
     def lose(self, node: Node, run: str, call: Call) -> None:
-        """The worker is gone, which is seen a while later."""
+        """Lose a worker, and report the loss after a delay."""
         self.world.after(
             _LOSS_SEEN_AFTER_S * self.world.rng.random(), self._reply, node, run, WorkerLost(call)
         )
 
     def raised(self, call: Call, cost: Cost) -> StepRaised:
-        """What a step that fails is answered with."""
+        """Return the event for a step that fails with a random cause."""
         rng = self.world.rng
         cause = rng.choice(
             (FailureCause.RAISED, FailureCause.NOT_ENCODABLE, FailureCause.TOO_LARGE)
@@ -136,13 +134,13 @@ class Services:
         return StepRaised(call, cause, "it broke", cost, final=rng.random() < 0.1)
 
     def away(self, run: str, step: int) -> Outage | None:
-        """The service that the step needs, where it is away now."""
+        """Return the current outage of the service that the step needs, or None."""
         world, log = self.world, self.world.checkers.logs[run]
         service = f"{log.plan.name}.{log.spec(step).name}"
         back_at, outage = self._away.get(service, (0.0, None))
         if world.healed or world.now < back_at:
             return None if world.healed else outage
-        if not world.chance("service_away"):
+        if not world.chance("service_unavailable"):
             return None
         retry_after_s = world.rng.choice((None, None, 3.0, 30.0))
         outage = Outage(
@@ -156,9 +154,9 @@ class Services:
         return outage
 
     def found_away(self, call: Call, began: Sequence[Execution], outage: Outage) -> StepRaised:
-        """What a step is answered with that has found a service away."""
+        """Return the event for a step that found its service unavailable."""
         for new in began:
-            new.is_away = outage.is_harmless
+            new.hit_outage = outage.is_harmless
         cost = Cost(sum(new.tokens for new in began), 0.0, 0.0)
         return StepRaised(call, FailureCause.RAISED, "it is away", cost, outage=outage)
 
@@ -173,12 +171,11 @@ class Services:
             self.post(node, run, StepReturned(command.call, self.work(new), cost), command.step)
 
     def work(self, new: Execution) -> bytes:
-        """The bytes of an output; its first one tells the verifiers whether it is good."""
+        """Return an encoded output, whose text tells the verifiers whether it is good."""
         world = self.world
         known = self._bad.setdefault((new.run, new.step, new.inputs), [])
         is_root = not world.checkers.logs[new.run].parents[new.step]
-        # Fewer at the roots, or few runs would get far enough for a step to be blamed by a later
-        # one.
+        # Root steps return fewer bad outputs, so that enough runs get far enough to blame them.
         if not (is_root and world.rng.random() < 0.5) and world.chance("bad_output"):
             if known and world.chance("same_bad_again"):
                 data = world.rng.choice(known)
@@ -215,12 +212,12 @@ class Services:
         if isinstance(event, StepReturned | StepRaised | StepAsked):
             self._closed(run, event.call)
         if isinstance(event, VerdictReturned):
-            # None: it was called off, or answered before.
+            # This is empty if the call was cancelled or has already been answered.
             questions = self._asked.pop((run, event.call), ())
             for question in questions:
                 failure = event.result.failure if event.result is not None else None
                 if failure is not None and failure.retry_after_s is not None:
-                    self._rests[question] = node.now + failure.retry_after_s, event.call
+                    self._retry_times[question] = node.now + failure.retry_after_s, event.call
         node.deliver(run, event, step)
 
     def _closed(self, run: str, call: Call) -> None:
@@ -228,25 +225,23 @@ class Services:
             found.running = False
 
     def cancel(self, run: str, call: Call) -> None:
-        """Nobody waits for the call any more. It may answer all the same."""
+        """Cancel a call. Its reply may still arrive."""
         self._closed(run, call)
         self._asked.pop((run, call), None)
-        self._rests = {
+        self._retry_times = {
             question: rest
-            for question, rest in self._rests.items()
+            for question, rest in self._retry_times.items()
             if rest[1] != call or question[0] != run
         }
 
     def cancel_all(self, run: str, token: OwnerToken) -> None:
-        """The owner is gone, and with it all that it waited for."""
+        """Cancel all running calls of an owner that has crashed."""
         for of, call in list(self._running):
             if of == run and call.token == token:
                 self._closed(of, call)
 
     def disown(self, run: str, token: OwnerToken) -> None:
-        """Another process owns the run from now on: workers begin nothing more for the previous
-        owner.
-        """
+        """Drop the running calls of a run's previous owners after a new owner claims it."""
         for of, call in list(self._running):
             if of == run and call.token != token:
                 self._closed(of, call)
@@ -255,9 +250,7 @@ class Services:
             self.report_disowned()
 
     def report_disowned(self) -> None:
-        """Tell previous owners that their workers have dropped their calls. This is delayed until
-        the faults end.
-        """
+        """Notify previous owners of their dropped calls. This is delayed until the faults end."""
         for run, call in self._disowned:
             node = next(
                 node for node in self.world.nodes if call.token.owner.startswith(f"{node.name}.")
@@ -276,9 +269,7 @@ class Services:
         inputs: Sequence[bytes],
         previous: str,
     ) -> None:
-        """A verifier judges what it was given, and signs each verdict with an id that a certificate
-        must carry.
-        """
+        """Verify an output, tagging the verdict with an id that its certificate must carry."""
         world = self.world
         self._asked[run, command.call] = []
         judgement = self._judgement(
@@ -323,7 +314,7 @@ class Services:
         question = (run, command.call.token, step, attempt, command.position)
         self._asked[run, command.call].append(question)
         self.world.checkers.asking_a_verifier(
-            self._rests.get(question, (0.0, None))[0], node.now, run, command
+            self._retry_times.get(question, (0.0, None))[0], node.now, run, command
         )
         self._verdicts += 1
         self.world.seen["Verify"] += 1
@@ -352,7 +343,7 @@ class Services:
         )
 
     def _signed(self, judgement: Judgement, data: bytes, run: str) -> VerificationResult | None:
-        """A verdict, written down."""
+        """Draw a verdict and record it in the tally."""
         result = self._verdict(judgement, data, run)
         if result is not None:
             judgement.kind = result.kind.value if result.kind else ""
@@ -369,10 +360,10 @@ class Services:
         cost = Cost(VERDICT_TOKENS, 0.0, 0.0)
         verifier = "first" if judgement.previous != "first" else "second"
         if judgement.previous and judgement.position < 0 and rng.random() < 0.3:
-            return None  # there is no other mechanism
+            return None  # No second verifier is available.
         if world.chance("verdict_fault"):
             failure = None
-            if world.chance("verdict_names_a_time"):
+            if world.chance("verdict_has_retry_time"):
                 failure = VerifierFault(
                     FaultKind.RATE_LIMITED,
                     source=verifier,
@@ -386,11 +377,13 @@ class Services:
                 "cannot tell", verifier=verifier, cost=cost, prompt=judgement.id
             )
         good = (b"good " in data) != world.chance("verdict_wrong")
-        if judgement.position >= 0 and world.chance("suspect_falls"):
+        if judgement.position >= 0 and world.chance("suspect_rejected"):
             good = False
         confidence = round(rng.random(), 3)
         if good:
-            approval = APPROVAL_NEEDED if needs_a_person(judgement.output) else APPROVAL_NOT_NEEDED
+            approval = (
+                APPROVAL_NEEDED if output_needs_approval(judgement.output) else APPROVAL_NOT_NEEDED
+            )
             return VerificationResult.ok(
                 verifier=verifier,
                 confidence=confidence,
@@ -411,7 +404,7 @@ class Services:
         )
 
     def _blame(self, run: str, accuser: int) -> str:
-        """Mostly a step that the accuser depends on, now and then any step or none at all."""
+        """Choose a step to blame: usually an ancestor, sometimes any step or an unknown name."""
         log, rng = self.world.checkers.logs[run], self.world.rng
         step = rng.randrange(len(log.parents) + 1)
         if log.parents[accuser] and rng.random() < 0.7:
@@ -427,7 +420,7 @@ class Services:
             self.world.after(self.world.delay(), self._acquire, node, run, command)
 
     def acquire(self, run: str, command: AcquirePermit) -> PermitGranted | PermitDenied:
-        """Return the breaker's answer."""
+        """Return the breaker's reply to a request for a permit."""
         world, call = self.world, command.call
         answer = world.breakers.acquire(
             command.scope,
@@ -459,12 +452,12 @@ class Services:
             delay = world.rng.uniform(1.0, 30.0) if late else world.delay()
             world.after(delay, node.deliver, run, event)
 
-    def shut(self, scope: str, for_s: float) -> None:
-        """Permits of the scope are void from now on."""
+    def open_for(self, scope: str, for_s: float) -> None:
+        """Open the breaker of a scope, which invalidates its permits."""
         permits = self.world.tally.permits
         for number in [number for number, permit in permits.items() if permit.scope == scope]:
             del permits[number]
-        self.world.breakers.shut(scope, for_s, self.world.now)
+        self.world.breakers.open_for(scope, for_s, self.world.now)
 
     def release_permit(self, permit: Permit, outcome: str) -> None:
         self.world.checkers.settled(permit, outcome)
@@ -473,7 +466,7 @@ class Services:
             self.world.seen[f"breaker {moved.value}"] += 1
 
     def return_permit(self, event: PermitGranted) -> None:
-        """A permit for an epoch that is over; nobody will use it."""
+        """Release an unused permit that was granted to an earlier epoch."""
         assert isinstance(event.permit, Permit)
         self.world.tally.permits.pop(event.permit.number, None)
         self.world.breakers.settle(event.permit, "released", self.world.now)

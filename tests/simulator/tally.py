@@ -1,8 +1,7 @@
-"""What really happened in a simulated world: the simulator's own notes about calls, verdicts,
-commands and permits.
+"""The simulator's own record of the calls, verdicts, commands and permits that really occurred.
 
-Nothing here comes from a machine's state. Workers, verifiers, people and the breaker write it; the
-laws read it.
+Nothing here comes from a machine's state. The simulated workers, verifiers, operators and breaker
+write the tally, and the invariant checks read it.
 """
 
 from __future__ import annotations
@@ -19,20 +18,21 @@ _GRACE_S = 30.0
 
 
 class Violation(AssertionError):
-    """A law of the design was broken. `law` is its name."""
+    """Raised when an invariant is violated. `invariant` is its name."""
 
-    def __init__(self, law: str, what: str) -> None:
-        super().__init__(f"{law}: {what}")
-        self.law = law
+    def __init__(self, invariant: str, what: str) -> None:
+        super().__init__(f"{invariant}: {what}")
+        self.invariant = invariant
 
 
 @dataclass(slots=True)
 class Execution:
-    """One call of a step function that a worker really began. `output` is the digest of what it
-    returned, None so far.
+    """One call of a step function that a worker really started.
 
-    `is_away` = what it needs was away, so that it did nothing. `has_asked` = it was stopped to wait
-    for people.
+    Attributes:
+        output: The digest of its output, or None if it has not returned.
+        hit_outage: Whether it did nothing because a service was unavailable.
+        has_asked: Whether it was suspended to wait for a human.
     """
 
     run: str
@@ -46,14 +46,15 @@ class Execution:
     tokens: int = 0
     output: bytes | None = None
     running: bool = True
-    is_away: bool = False
+    hit_outage: bool = False
     has_asked: bool = False
 
 
 @dataclass(slots=True)
 class EffectInFlight:
-    """The latest execution of an effect. `is_reported` is set if its owner received its result
-    late, but within the grace period.
+    """The latest execution of an effect.
+
+    `is_reported` is set if its owner received its result late, but within the grace period.
     """
 
     token: OwnerToken
@@ -72,8 +73,10 @@ class EffectInFlight:
 
 @dataclass(slots=True)
 class Judgement:
-    """One verdict that a verifier really gave. `lineage` is the step's lineage in the log when the
-    owner asked, None for others.
+    """One verdict that a verifier really gave.
+
+    `lineage` is the step's lineage at the time of the request, or None if a stale owner requested
+    it.
     """
 
     id: str
@@ -94,19 +97,19 @@ class Judgement:
 
 @dataclass(slots=True)
 class Tally:
-    """The notes of one world."""
+    """The record of everything that really happened in one simulation."""
 
     executions: dict[str, list[Execution]] = field(default_factory=dict)  # by run
-    # By the id that the verdict carries as its prompt.
+    # Keyed by the id that each verdict carries in its `prompt` field.
     judgements: dict[str, Judgement] = field(default_factory=dict)
-    # (run, command id) -> what a person sent.
+    # The commands that were sent, by (run, command id).
     commands: dict[tuple[str, str], CommandReceived] = field(default_factory=dict)
-    # Accepted again by a store that had lost them.
+    # The commands that a store accepted again after losing them.
     repeated_commands: set[tuple[str, str]] = field(default_factory=set)
     permits: dict[int, Permit] = field(default_factory=dict)  # granted and not settled, by number
     # By run and effect id.
     effects: dict[tuple[str, bytes], EffectInFlight] = field(default_factory=dict)
-    # Ids of attempts that tried whether a breaker may close.
+    # The ids of attempts that were breaker probes.
     probes: set[str] = field(default_factory=set)
 
     def executed(self, run: str) -> list[Execution]:
@@ -115,7 +118,7 @@ class Tally:
     def outputs_of(
         self, run: str, step: int, lineage: int, attempt: int, inputs: bytes
     ) -> set[bytes]:
-        """Digests of what this very attempt returned on these inputs, by all workers that ran it."""
+        """Return the digests of the outputs that this attempt returned for these inputs."""
         key = (step, lineage, attempt, inputs)
         return {
             one.output
@@ -124,11 +127,9 @@ class Tally:
         }
 
     def tokens_spent(self, run: str, besides: Execution) -> int:
-        """Model tokens that the run really used: all executions but `besides`, and one verdict an
-        attempt that got any.
+        """Return the tokens used by all executions except `besides`, plus one verdict per attempt.
 
-        Further verdicts about one attempt (after a fault, a time-out or an accusation) are what it
-        may cost beyond its reserve.
+        Further verdicts on an attempt, after a fault, timeout or blame, may exceed its reservation.
         """
         judged = {
             (one.step, one.attempt): one.tokens

@@ -1,4 +1,4 @@
-"""The simulator catches every planted bug, on a seed that is sound without the bug."""
+"""Tests that the simulator catches every planted bug, on a seed that passes without it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _failovers(seed: int, faults: Faults) -> float:
 
 
 def _rollbacks(seed: int, faults: Faults) -> float:
-    return faults.bad_output * faults.blame * faults.suspect_falls
+    return faults.bad_output * faults.blame * faults.suspect_rejected
 
 
 def _pauses(seed: int, faults: Faults) -> float:
@@ -71,7 +71,7 @@ CHANCES: dict[str, Callable[[int, Faults], float]] = {
     "reply_of_an_earlier_epoch": lambda _, faults: (
         faults.reply_late * faults.reply_twice * faults.crash_amid_commands
     ),
-    "named_time_not_heard": lambda _, faults: faults.verdict_fault * faults.verdict_names_a_time,
+    "named_time_not_heard": lambda _, faults: faults.verdict_fault * faults.verdict_has_retry_time,
     "late_verdict_after_rollback": lambda _, faults: (
         _survives(faults) * faults.verdict_lost * faults.bad_output
     ),
@@ -156,12 +156,16 @@ def seeds_for(bug: str) -> list[int]:
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
     outcome = next(
-        (outcome for outcome in (simulate(seed, bug) for seed in seeds_for(bug)) if outcome.law),
+        (
+            outcome
+            for outcome in (simulate(seed, bug) for seed in seeds_for(bug))
+            if outcome.invariant
+        ),
         None,
     )
     assert outcome is not None
     assert not any(
-        name in outcome.law + outcome.what for name in ("AttributeError", "TypeError")
-    ), f"it no longer fits: {outcome.what}"
-    assert not simulate(outcome.seed).law
+        name in outcome.invariant + outcome.what for name in ("AttributeError", "TypeError")
+    ), f"the planted bug no longer matches the code: {outcome.what}"
+    assert not simulate(outcome.seed).invariant
     assert simulate(outcome.seed, bug).what == outcome.what

@@ -1,6 +1,4 @@
-"""The simulator: every law holds on the smoke seeds, interesting things happen in them, and a seed
-repeats itself.
-"""
+"""Tests that the cluster simulation passes, covers all faults and is deterministic."""
 
 from __future__ import annotations
 
@@ -38,16 +36,16 @@ def smoke() -> list[Outcome]:
     return list(simulate_many(SMOKE_SEEDS))
 
 
-def test_every_law_holds_on_the_smoke_seeds(smoke: list[Outcome]) -> None:
+def test_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     broken = [
         f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed)}"
         for outcome in smoke
-        if outcome.law
+        if outcome.invariant
     ]
     assert not broken, "\n".join(broken)
 
 
-def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(
+def test_smoke_seeds_cover_all_faults_records_and_outcomes(
     smoke: list[Outcome],
 ) -> None:
     seen: Counter[str] = Counter()
@@ -91,7 +89,7 @@ def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(
         )
     }
     expected |= {
-        "call given back",
+        "call replayed",
         "equal calls in parallel",
         "answered twice",
         "answered while cancelled",
@@ -112,14 +110,14 @@ def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(
     assert sorted(expected - (+seen).keys()) == []
 
 
-def test_the_same_seed_gives_the_same_bytes(smoke: list[Outcome]) -> None:
+def test_same_seed_gives_same_digest(smoke: list[Outcome]) -> None:
     assert [simulate(seed).digest for seed in SMOKE_SEEDS[:40]] == [
         outcome.digest for outcome in smoke[:40]
     ]
     assert len({outcome.digest for outcome in smoke}) == len(smoke)
 
 
-def test_the_same_seed_gives_the_same_bytes_in_a_process_with_other_hashes(
+def test_digest_does_not_depend_on_python_hash_seed(
     smoke: list[Outcome],
 ) -> None:
     script = (
@@ -139,7 +137,7 @@ def test_the_same_seed_gives_the_same_bytes_in_a_process_with_other_hashes(
         assert found.stdout.strip() == str([outcome.digest for outcome in smoke[:25]])
 
 
-def test_a_world_without_faults_finishes_every_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_without_faults_finishes_every_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Faults, "drawn", classmethod(lambda _cls, _rng: NO_FAULTS))
     for seed in range(40):
         world = World(seed)
@@ -147,7 +145,7 @@ def test_a_world_without_faults_finishes_every_run(monkeypatch: pytest.MonkeyPat
         budgets = sum(
             world.seen[f"error {name}"] for name in ("BudgetExhausted", "MaxRetriesExceeded")
         )
-        # A child asks, and its parent may not wait.
+        # A child run asks a question, but its parent is not allowed to wait.
         budgets += world.seen["error OutputUndecided"] * world.agents.have_children
         with_their_parents = world.seen["run cancelled"]
         assert world.seen["run succeeded"] + budgets + with_their_parents == len(world.scenarios)
@@ -160,7 +158,7 @@ def test_a_world_without_faults_finishes_every_run(monkeypatch: pytest.MonkeyPat
         )
 
 
-def test_whole_worlds_differ_in_the_faults_they_have() -> None:
+def test_each_fault_is_enabled_for_only_some_seeds() -> None:
     drawn = [Faults.drawn(Random(seed)) for seed in range(200)]
     for one in fields(Faults):
         on = sum(getattr(faults, one.name) > 0 for faults in drawn)
@@ -169,11 +167,11 @@ def test_whole_worlds_differ_in_the_faults_they_have() -> None:
 
 
 @pytest.mark.parametrize("bug", QUICK_BUGS)
-def test_a_mutant_is_caught_at_once(bug: str) -> None:
-    assert any(simulate(seed, bug).law for seed in range(60))
+def test_common_planted_bug_is_caught_within_60_seeds(bug: str) -> None:
+    assert any(simulate(seed, bug).invariant for seed in range(60))
 
 
-def test_a_mutant_leaves_nothing_behind() -> None:
+def test_planted_bug_is_unpatched_after_use() -> None:
     before = simulate(3).digest
     for bug in BUGS:
         with BUGS[bug]():
@@ -181,16 +179,16 @@ def test_a_mutant_leaves_nothing_behind() -> None:
     assert simulate(3).digest == before
 
 
-def test_a_broken_law_prints_the_command_that_repeats_it(
+def test_violation_prints_command_to_reproduce_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["--seeds", "1", "--from", "0", "--bug", "finished_twice"]) == 1
     printed = capsys.readouterr().out
-    assert "seed 0 breaks a law: nothing_follows_the_end" in printed
+    assert "seed 0 violates an invariant: nothing_follows_the_end" in printed
     assert "python -m tests.simulator --seeds 1 --from 0 --bug finished_twice" in printed
 
 
-def test_a_sound_seed_prints_what_happened(capsys: pytest.CaptureFixture[str]) -> None:
+def test_passing_seeds_print_event_counts(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "3", "--from", "10", "--only", "cluster"]) == 0
     printed = capsys.readouterr().out
     assert "3 seeds, 0 broken" in printed

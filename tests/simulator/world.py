@@ -1,8 +1,7 @@
-"""One seed of the cluster simulation: real coordinators and a real client, with a simulated
-network, breaker, workers, verifiers and users.
+"""The cluster simulation: real coordinators and a real client in a simulated environment.
 
-A phase with faults is followed by a phase without, in which every run must finish. Everything that
-happens goes into a digest.
+The network, breaker, workers, verifiers and users are simulated. A phase with faults is followed by
+a phase without, in which every run must finish. Every event goes into a digest.
 """
 
 from __future__ import annotations
@@ -38,12 +37,12 @@ _END_CHECK_S = 2.0
 
 
 def _is_calm(seed: int) -> bool:
-    """Return True if the store and the coordinators have no faults, so that latency can be checked."""
+    """Return True if the seed has no infrastructure faults, so that latency can be checked."""
     return seed % 16 == 2
 
 
 class World:
-    """One seed. `run()` raises Violation; `seen` counts what happened."""
+    """The cluster simulation of one seed. `run()` may raise Violation, and `seen` counts events."""
 
     def __init__(self, seed: int, tell: Callable[[str], None] | None = None) -> None:
         self.seed = seed
@@ -67,7 +66,7 @@ class World:
             BreakerPolicy(
                 failure_threshold=2,
                 cooldown_s=8.0,
-                runs_min=self.rng.choice((1, 2)),
+                min_runs=self.rng.choice((1, 2)),
                 probe_ttl_s=10.0,
             )
         )
@@ -90,7 +89,7 @@ class World:
         return self.clock.now
 
     def chance(self, fault: str) -> bool:
-        """Whether this fault happens now."""
+        """Return True if the named fault happens now."""
         probability: float = getattr(self.faults, fault)
         if probability and self.rng.random() < probability:
             self.seen[fault] += 1
@@ -101,7 +100,7 @@ class World:
         return low + (high - low) * self.rng.random()
 
     def note(self, *what: object) -> None:
-        """Something happened; part of the digest."""
+        """Add an event to the digest, and print it in verbose mode."""
         line = f"{self.clock.elapsed_s:.6f} {what!r}"
         self._digest.update(line.encode())
         if self._tell is not None:
@@ -109,13 +108,13 @@ class World:
 
     @property
     def digest(self) -> str:
-        """Of everything that happened so far."""
+        """The digest of all events so far."""
         return self._digest.hexdigest()
 
     # --- errors inside processes ---
 
     def new_loop(self) -> VirtualLoop:
-        """Return the event loop for a new process. An unexpected error in it ends the simulation."""
+        """Return an event loop for a new process. Its unexpected errors end the simulation."""
         loop = VirtualLoop(self.clock, self.fail)
         loop.on_task_done = self._check_task
         self._loops.append(loop)
@@ -139,7 +138,7 @@ class World:
         if error is not None and not isinstance(error, AgentRaftError):
             self.fail(error)
 
-    # --- the course of a world ---
+    # --- running the simulation ---
 
     def run(self) -> None:
         """Run both phases and the final checks. Raises Violation."""
@@ -161,11 +160,14 @@ class World:
         if error_found is not None:
             raise error_found
         if self.clock.callbacks > _MAX_CALLBACKS:
-            raise Violation("law 6: no run spins", f"{_MAX_CALLBACKS:,} callbacks and no end")
+            raise Violation(
+                "invariant 6: no run spins",
+                f"the simulation is still running after {_MAX_CALLBACKS:,} callbacks",
+            )
         self._check_the_end()
 
     def begin(self, run: str) -> None:
-        """Submit a child run, unless that has been done."""
+        """Submit a child run, unless it has already been submitted."""
         if all(scenario.run_id != run for scenario in self.scenarios):
             self.scenarios.append(draw_child(Random(f"{self.seed} {run}"), run))
             self.operators.submit(self.scenarios[-1])
@@ -207,12 +209,13 @@ class World:
         for scenario in self.scenarios:
             run = scenario.run_id
             if run not in self.store.table.runs:
-                raise Violation("law 6: every run finishes", f"{run} is not in the store")
+                raise Violation("invariant 6: every run finishes", f"{run} is not in the store")
             log = self.checkers.logs[run]
             if log.finished is None:
                 raise Violation(
-                    "law 6: every run finishes",
-                    f"{run} does not; parked on {log.parked}, {log.count} records",
+                    "invariant 6: every run finishes",
+                    f"{run} has not finished; it is waiting for {log.parked} after {log.count} "
+                    "records",
                 )
             self.checkers.at_end(run, self.store.table.read(run))
             self.agents.check_forks(run, self.store.table.read(run))

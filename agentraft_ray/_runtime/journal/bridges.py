@@ -1,6 +1,4 @@
-"""Bridges let the same journal code serve a caller on the host's event loop, on another event loop,
-or in a plain thread.
-"""
+"""Bridges that let one journal serve callers on the host's loop, other loops and threads."""
 
 from __future__ import annotations
 
@@ -25,15 +23,16 @@ T = TypeVar("T")
 
 
 class AttemptOver(BaseException):
-    """Raised in step code that makes a call after its attempt has ended. It is not an `Exception`,
-    so frameworks do not catch it.
+    """Raised in step code that makes a call after its attempt has ended.
+
+    It is not an `Exception`, so agent frameworks do not catch it.
     """
 
 
 class Threads(Protocol):
     """The threads for blocking functions; see `StepThreads`."""
 
-    async def take_room(self) -> None: ...
+    async def acquire_slot(self) -> None: ...
 
     async def call(self, fn: Callable[[StepContext], Any], ctx: StepContext) -> Any: ...
 
@@ -68,9 +67,7 @@ class HostLoop:
         self._detached: set[asyncio.Task[Any]] = set()
 
     def enter(self, work: Callable[[Bridge], Coroutine[Any, Any, Any]]) -> Any:
-        """Return an awaitable for `work` if an event loop is running in this thread. Otherwise
-        block and return its result.
-        """
+        """Return an awaitable for `work`, or block for its result if this thread has no loop."""
         try:
             running = asyncio.get_running_loop()
         except RuntimeError:
@@ -80,8 +77,10 @@ class HostLoop:
         return work(Bridge(self) if running is self.loop else _OtherLoopBridge(self))
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Schedule `work` on the host's event loop from another thread. Raises AttemptOver if the
-        host no longer serves this step.
+        """Schedule `work` on the host's event loop from another thread.
+
+        Raises:
+            AttemptOver: The host has stopped serving this step.
         """
         if self.is_closed or self.loop.is_closed():
             work.close()
@@ -99,9 +98,7 @@ class HostLoop:
         return task
 
     def close(self, *, has_effects: bool) -> None:
-        """Cancel all remaining work: immediately, or after the grace period if effects are still
-        running.
-        """
+        """Cancel all remaining work, after a grace period if effects are still running."""
         if has_effects:
             self.loop.call_later(EFFECT_GRACE_S, self._cancel)
         else:
@@ -122,14 +119,16 @@ class HostLoop:
 
 
 _slot_holder: ContextVar[HostLoop | None] = ContextVar("agentraft_slot_holder", default=None)
-"""Set inside a call that occupies a thread slot. Its inner calls share that slot: waiting for
-another one could deadlock.
+"""The host of the enclosing call that occupies a thread slot, if any.
+
+Inner calls share that slot, because waiting for another slot could deadlock.
 """
 
 
 class _ThreadResult(NamedTuple):
-    """The result or exception of a function that ran in another thread. Futures would convert or
-    reject some exceptions.
+    """The result or exception of a function that ran in another thread.
+
+    It is passed as a value, because futures convert or reject some exceptions.
     """
 
     output: Any
@@ -143,7 +142,7 @@ class _ThreadResult(NamedTuple):
             return cls(None, error)
 
     def unwrap(self) -> Any:
-        # These cannot pass through an event loop.
+        # These exceptions cannot pass through an event loop.
         if isinstance(self.error, SystemExit | KeyboardInterrupt | StopIteration):
             raise RuntimeError(f"the function raised {described(self.error)}") from self.error  # noqa: TRY004 - not a type check
         if self.error is not None:
@@ -152,7 +151,7 @@ class _ThreadResult(NamedTuple):
 
 
 class Bridge:
-    """Serves a caller on the host's event loop. Subclasses serve other callers."""
+    """The bridge for a caller on the host's event loop. Subclasses serve other callers."""
 
     blocks_thread = False
 
@@ -169,8 +168,9 @@ class Bridge:
         callback()
 
     async def shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
-        """Return the result of `work`, which continues if the caller is cancelled. Unless
-        `may_leave()`, the caller still waits for it.
+        """Return the result of `work`, which continues even if the caller is cancelled.
+
+        A cancelled caller keeps waiting for the result unless `may_leave()` returns True.
         """
         cancellation = DeferredCancellation(may_leave)
         task = self._shielded = self._host.detach(work)
@@ -179,9 +179,7 @@ class Bridge:
         return result
 
     async def call(self, fn: Callable[[], Any], timeout_s: float | None) -> Any:
-        """Return the result of a sync or async user function. Raises TimeoutError after `timeout_s`
-        seconds.
-        """
+        """Call a sync or async user function, or raise TimeoutError after `timeout_s` seconds."""
         async with asyncio.timeout(timeout_s):
             output = fn() if is_async(fn) else await self._in_thread(fn)
             return await output if inspect.isawaitable(output) else output
@@ -199,7 +197,7 @@ class Bridge:
             _slot_holder.set(host)
             return _ThreadResult.of(fn)
 
-        await host.threads.take_room()
+        await host.threads.acquire_slot()
         return (await host.threads.call(in_slot, host.ctx)).unwrap()
 
     async def _wait(self, done: concurrent.futures.Future[T]) -> T:
@@ -211,8 +209,9 @@ class _OtherLoopBridge(Bridge):
         return await self._wait(self._host.submit(work))
 
     async def _wait(self, done: concurrent.futures.Future[T]) -> T:
-        """`asyncio.run` cancels all tasks when it ends. Shielded work ignores that while it waits
-        for a thread, which cannot be stopped.
+        """Wait for a thread's result. Shielded work ignores cancellation while it waits.
+
+        `asyncio.run` cancels all tasks when it ends, but it cannot stop the thread.
         """
         if asyncio.current_task() is not self._shielded:
             return await super()._wait(done)
@@ -226,7 +225,7 @@ class _OtherLoopBridge(Bridge):
 
 
 class _ThreadBridge(_OtherLoopBridge):
-    """Blocks the calling thread, so its coroutines never suspend."""
+    """The bridge for a plain thread. It blocks the thread, so its coroutines never suspend."""
 
     blocks_thread = True
 
@@ -273,4 +272,4 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
         result: T = done.value
         return result
     work.close()
-    raise RuntimeError("a blocking call suspended on an event loop")
+    raise RuntimeError("internal error: a blocking call tried to suspend on an event loop")

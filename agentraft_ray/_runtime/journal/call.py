@@ -1,4 +1,4 @@
-"""The description of a call, and how it runs, is recorded and is replayed."""
+"""Running, recording and replaying a single call of a step."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from agentraft_ray._runtime.journal.recording import (
 )
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.outputs import AncestorOutputs, OutputType, PastType
-from agentraft_ray._runtime.sanitize import described, misfit_verdict, plain_text
+from agentraft_ray._runtime.sanitize import described, plain_text, type_mismatch_verdict
 from agentraft_ray._tracebacks import brief
 from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import (
@@ -93,9 +93,7 @@ class CallSpec:
 
     @property
     def public_name(self) -> str:
-        """The name for log lines. The `name` of a question or of a tool's effect contains its text
-        or arguments.
-        """
+        """A name that is safe for logs, without question text or tool arguments."""
         return (
             self.name
             if self.trace is None or self.trace.kind in ("tool", "model")
@@ -104,8 +102,9 @@ class CallSpec:
 
 
 class CallOutcome(NamedTuple):
-    """The encoded result of a call or, if `error` is set, its encoded exception. `cause` is the
-    exception itself if it was just raised.
+    """The encoded result of a call or, if `error` is set, its encoded exception.
+
+    `cause` is the exception object itself.
     """
 
     data: bytes
@@ -116,7 +115,7 @@ class CallOutcome(NamedTuple):
 
     @classmethod
     def of(cls, record: CallRecorded) -> CallOutcome:
-        """Return the outcome in a record that includes its output."""
+        """Return the outcome stored in a record, whose output must be loaded."""
         assert record.output is not None
         assert record.output.data is not None
         if record.error is None:
@@ -149,7 +148,7 @@ class StepCall:
         self.scope = scope
         self.spec = spec
         self.is_cancelled = False
-        self.covers_effect = False  # its recorded outcome is, or encloses, an effect
+        self.covers_effect = False  # whether its recorded outcome is or encloses an effect
         self.details: CallDetails | None = None  # set unless the call is replayed or internal
         self._finished = finished
         self._began = time.perf_counter()
@@ -160,7 +159,7 @@ class StepCall:
         return self.execution.host.ctx
 
     async def result(self) -> Any:
-        """Return the result of the call, from the journal if it is there. Raises CallFailed."""
+        """Return the call's result, replaying it if it is recorded. May raise CallFailed."""
         execution, scope = self.execution, self.scope
         outermost = next(
             (outer for outer in reversed(list(scope.lineage())) if outer in self._finished), scope
@@ -178,7 +177,7 @@ class StepCall:
         return self._unwrap(outcome)
 
     async def produce(self) -> CallOutcome:
-        """Run the function, record its outcome, and return that outcome when it is due."""
+        """Run the function, record its outcome, and return it in delivery order."""
         spec, backoff = self.spec, Backoff()
         if self.execution.is_budget_spent:
             await self.bridge.on_host(
@@ -356,7 +355,7 @@ class StepCall:
         raise AssertionError("the attempt has ended")
 
     def _describe(self, output: Any, outcome: CallOutcome) -> None:
-        """Add the view of the function's result, or the text of its error, to `details`."""
+        """Add the function's result or error text to the call's trace details."""
         trace = self.spec.trace
         if trace is None or self.details is None:
             return
@@ -420,8 +419,9 @@ class StepCall:
         return outcome
 
     async def _guarded(self, action: Callable[[], Any]) -> Any:
-        """Run an action on tracked state. If it fails, the step fails, because a framework would
-        show the error to its model.
+        """Run an action on tracked state, and abort the step if it fails.
+
+        The error is not raised to the caller, because a framework would show it to its model.
         """
         try:
             return action()
@@ -451,15 +451,16 @@ def history_of(ctx: StepContext) -> Sequence[tuple[str, Any]]:
 
 
 async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
-    """Raise CallRejected unless the result passes. A verifier that fails is called a few more
-    times, and never counts as a pass.
+    """Raise CallRejected unless the result passes verification.
+
+    A verifier fault is retried a few times, and never counts as a pass.
     """
     spec, ctx, limits = call.spec, call.execution.host.ctx, call.execution.limits
     assert spec.output_type is not None
     try:
         output = spec.output_type.decode(data, is_new=True)
     except OutputMismatch as error:
-        raise _rejection(spec.name, misfit_verdict(error)) from None
+        raise _rejection(spec.name, type_mismatch_verdict(error)) from None
 
     def as_step(_: StepContext) -> Awaitable[Any] | Any:
         return spec.fn()

@@ -1,6 +1,4 @@
-"""Holds back the cancellation of a task, so that step code sees it at the same point in every
-execution.
-"""
+"""Deferred cancellation, so that step code is cancelled at the same point in every execution."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ class DeferredCancellation:
     """The cancellation requests that the current task receives during one call.
 
     Args:
-        may_pass: Returns True if a cancellation must not be held back, for example because the
+        may_pass: Returns True if a cancellation must propagate immediately, for example because the
             attempt has ended.
         error: A cancellation that has already been caught.
     """
@@ -36,7 +34,7 @@ class DeferredCancellation:
 
     @contextmanager
     def caught(self) -> Iterator[None]:
-        """Leave the context without an exception if the task is cancelled."""
+        """Suppress and store a cancellation that is raised inside the context."""
         try:
             yield
         except asyncio.CancelledError as error:
@@ -52,9 +50,7 @@ class DeferredCancellation:
         return future.result()
 
     async def repeat(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return the result of `work`. If the task is cancelled, `work` starts again in a task of
-        its own.
-        """
+        """Return the result of `work`, restarting it in a separate task if cancelled."""
         with self.caught():
             return await work()
         task = asyncio.create_task(work())
@@ -64,13 +60,14 @@ class DeferredCancellation:
             task.cancel()
 
     def raise_now(self) -> NoReturn:
-        """Raise the cancellation."""
+        """Raise the stored cancellation."""
         assert self._error is not None
         raise self._error
 
     def pass_on(self) -> None:
-        """Apply the cancellation, if any, to the task's next wait. It lapses if the task first
-        leaves the timeout that requested it.
+        """Apply the stored cancellation, if any, to the task's next wait.
+
+        It is dropped if the task first leaves the timeout block that requested it.
         """
         task = asyncio.current_task()
         if self._error is not None and task is not None:

@@ -1,6 +1,4 @@
-"""Delivers outcomes to step code one at a time and in log order, both when they are new and when
-they are replayed.
-"""
+"""Delivery of new and replayed outcomes to step code, one at a time and in log order."""
 
 from __future__ import annotations
 
@@ -15,8 +13,9 @@ from agentraft_ray._protocol.messages import ReplayEntry
 __all__ = ["IDLE_TICK_S", "DeliveryOrder"]
 
 IDLE_TICK_S = 0.05
-"""Idle time is counted in ticks of the event loop's timer, so that a blocked loop does not look
-like an idle step.
+"""The interval of the timer that measures idle time, in seconds.
+
+Idle time is counted in ticks, so that a blocked event loop does not look like an idle step.
 """
 
 _INHERITED_IDLE_S = 0.25  # a retry is expected to change some of its calls
@@ -61,9 +60,7 @@ class DeliveryOrder:
 
     @contextmanager
     def requested(self, path: bytes) -> Iterator[None]:
-        """Mark a recorded outcome as requested, so that it is not skipped while it is read from the
-        store.
-        """
+        """Mark a recorded outcome as requested, so that it is not skipped while it loads."""
         self._requested.add(path)
         try:
             yield
@@ -75,7 +72,7 @@ class DeliveryOrder:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Deliver nothing else while the context is active."""
+        """Pause the delivery of other outcomes while the context is active."""
         self._holds += 1
         try:
             yield
@@ -83,16 +80,12 @@ class DeliveryOrder:
             self._release(_SETTLE_ITERATIONS)
 
     def is_overtaken(self, path: bytes) -> bool:
-        """Return True if outcomes that are later in the log may have been delivered before the one
-        at `path`.
-        """
+        """Return True if later outcomes may have been delivered before the one at `path`."""
         return self._has_diverged or path in self._overtaken
 
     @contextmanager
     def overtaking(self) -> Iterator[None]:
-        """Keep the order among replayed outcomes while one of them is recorded again and delivered
-        as a new one.
-        """
+        """Pause replay while a skipped outcome is recorded again and delivered as new."""
         self._overtaking += 1
         try:
             yield
@@ -100,7 +93,7 @@ class DeliveryOrder:
             self._overtaking -= 1
 
     def replay(self, path: bytes, turn: asyncio.Future[None]) -> None:
-        """Resolve `turn` when the requested outcome at `path` is due."""
+        """Resolve `turn` when the recorded outcome at `path` is next in order."""
         if path in self._pending:
             self._waiters[path] = turn
         else:
@@ -108,22 +101,22 @@ class DeliveryOrder:
         self._advance()
 
     def enqueue(self, turn: asyncio.Future[None]) -> None:
-        """Resolve `turn` when a new outcome, which is the latest in the log, is due."""
+        """Resolve `turn` when a newly recorded outcome is next in order."""
         self._new.append(turn)
         self._advance()
 
     def exempt(self, paths: Iterable[bytes]) -> None:
-        """Stop waiting for the step to request these outcomes. They are delivered whenever it does."""
+        """Stop waiting for the step to request these outcomes, but deliver them if it does."""
         for path in paths:
             if path not in self._requested:
                 self._pending.pop(path, None)
         self._advance()
 
     def close(self) -> None:
-        """Stop delivering."""
+        """Stop delivering outcomes."""
         self._holds += 1
         self._stop_timer()
-        # Only the timer calls them, and they refer to the owner of this object.
+        # These callbacks refer to this object's owner, so deleting them breaks a cycle.
         del self._idle_limit_s, self._on_skipped
 
     def _advance(self) -> None:

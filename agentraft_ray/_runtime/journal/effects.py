@@ -1,5 +1,6 @@
-"""Calls that must not run twice: effects and child runs. Also questions, which resolve the effects
-whose outcome is unknown.
+"""Calls that must not run twice: effects and child runs.
+
+If the outcome of an effect is unknown, a human is asked whether it happened.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ __all__ = [
 
 _MAX_NAME_CHARS = 200
 _MAX_LIST_CHARS = 1_000
-_POLL_S = 0.1  # between checks on an effect that another call is running
+_POLL_S = 0.1  # the interval between checks on an effect that another call is running
 _NOT_SENT = (
     FaultKind.CONNECTION,
     FaultKind.RATE_LIMITED,
@@ -69,12 +70,12 @@ _NOT_SENT = (
 
 @dataclass(frozen=True, slots=True)
 class GuardedAction:
-    """A call as its guard sees it.
+    """The description of a call that its guard receives.
 
     Attributes:
-        tool: The name under which the guard knows the function.
+        tool: The name under which the function is registered with the guard.
         arguments: The arguments that the function will receive, by parameter name.
-        parameters: The names of all its parameters, if they are known.
+        parameters: The names of all the function's parameters, if they are known.
     """
 
     guard: Guard
@@ -107,8 +108,9 @@ class EffectSpec:
 async def request_answer(
     execution: Execution, scope: Scope, question_id: bytes, question: Question
 ) -> str:
-    """Return the answer to a question. If there is none yet, the step is suspended. Runs on the
-    host's event loop.
+    """Return the answer to a question, or suspend the step if there is none yet.
+
+    This must run on the host's event loop.
     """
     reply = await execution.request(
         InnerCall(
@@ -126,7 +128,7 @@ async def request_answer(
 
 
 async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]) -> None:
-    """Wait while `is_needed` returns True, but not after the step has become idle."""
+    """Wait until `is_needed` returns False or the step becomes idle."""
     idle_s = 0.0
     while is_needed() and idle_s < execution.idle_limit_s():
         deliveries = execution.deliveries
@@ -135,8 +137,7 @@ async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]
 
 
 class _ChildHistory:
-    """The child runs that a step has started earlier, and whether this execution has requested
-    them.
+    """The child runs that a step started earlier, and whether this execution has requested them.
 
     Effect names belong to one run, so a new child would repeat the effects of a child that it
     replaces.
@@ -153,12 +154,12 @@ class _ChildHistory:
                 self._within[path].append(child.id)
 
     def note_replay(self, path: bytes) -> None:
-        """Note that the step requests the recorded outcome at `path`, which may enclose children."""
+        """Mark the child runs inside the replayed call at `path` as requested."""
         for child_id in self._within.get(path, ()):
             self.note_request(child_id)
 
     def note_request(self, child_id: bytes) -> None:
-        """Note that the step requests a child."""
+        """Mark a child run as requested."""
         self._unrequested.pop(child_id, None)
 
     def may_replace(self, child_id: bytes) -> bool:
@@ -166,7 +167,7 @@ class _ChildHistory:
         return bool(self._unrequested) and child_id not in self._known
 
     async def check(self, scope: Scope, pipeline: Pipeline) -> None:
-        """Return when a new child may start. Runs on the host's event loop.
+        """Wait until a new child may start. This must run on the host's event loop.
 
         Raises:
             NonRetryableError: A human chose to fail the step.
@@ -199,7 +200,7 @@ class _ChildHistory:
             )
 
     async def _effects_of(self, child: KnownChild, pipeline: Pipeline) -> str:
-        """Describe the effects that a child has performed or may perform, or return ""."""
+        """Describe the effects that a child has performed or may perform, if there are any."""
         if child.id not in self._effects:
             self._effects[child.id] = await self._read_effects(child, pipeline)
         return self._effects[child.id]
@@ -223,18 +224,16 @@ class _ChildHistory:
 
 
 class EffectHistory:
-    """The effects that a step has performed in earlier executions, and whether this execution has
-    requested them again.
+    """The effects of a step's earlier executions, and whether this one has requested them again.
 
-    A step that skips such an effect has taken a different course. It may then perform the same
-    action under another name, or return an output that ignores the action, so a human must decide
-    first.
+    A step that skips such an effect has diverged. It may then perform the same action under another
+    name, or return an output that ignores the action, so a human must decide first.
 
     Attributes:
         earlier: The effects that a rollback, fork or fresh retry removed from the journal.
         succeeded: The ids of the effects that are known to have a result.
         started: The calls with which this execution has started effects, by effect id.
-        children: The same for the step's child runs.
+        children: The history of the step's child runs.
     """
 
     def __init__(
@@ -254,27 +253,24 @@ class EffectHistory:
         self._journaled = set(self._unrequested)
 
     def note_replay(self, path: bytes) -> bool:
-        """Note that the step requests the recorded outcome at `path`. Return True if that outcome
-        covers an effect.
-        """
+        """Mark the effects at or inside `path` as requested. Return True if there are any."""
         self.children.note_replay(path)
         for effect_id in self._within.get(path, ()):
             self._unrequested.pop(effect_id, None)
         return path in self._within
 
     def note_request(self, effect_id: bytes) -> bool:
-        """Note that the step requests an effect. Return True if the effect is not in the journal
-        yet.
-        """
+        """Mark an effect as requested. Return True if it is not in the journal yet."""
         self._unrequested.pop(effect_id, None)
         return effect_id not in self._journaled
 
     async def check(self, scope: Scope, *, may_wait: bool) -> None:
-        """Return when the step has requested all its earlier effects again, or a human has waived
-        them. Runs on the host's event loop.
+        """Wait until all earlier effects are requested again or waived by a human.
+
+        This must run on the host's event loop.
 
         Raises:
-            NonRetryableError: The human chose to fail the step.
+            NonRetryableError: A human chose to fail the step.
         """
         execution = self._execution
         if may_wait:
@@ -340,9 +336,7 @@ class _RunOnce(StepCall):
         )
 
     def cancellation(self) -> InnerCall:
-        """See `StepCall.cancellation`. The trace shows the work that has started, which a
-        cancellation does not undo.
-        """
+        """Return a cancellation event that does not replace the started work in the trace."""
         return replace(super().cancellation(), details=None)
 
     async def check_course(self) -> None:
@@ -351,8 +345,9 @@ class _RunOnce(StepCall):
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True))
 
     async def reuse(self, record: CallRecorded) -> CallOutcome:
-        """Deliver the outcome of an earlier execution. Its state is restored only if that execution
-        was this same call.
+        """Deliver the outcome of an earlier execution.
+
+        Tracked state is restored only if that execution had the same journal path.
         """
         outcome = CallOutcome.of(record)
         outcome = outcome if record.path == self.scope.path else outcome._replace(state=None)
@@ -376,8 +371,10 @@ class _RunOnce(StepCall):
 
 
 class EffectCall(_RunOnce):
-    """An effect. Once started, it runs to its end and is recorded, even if its caller is cancelled
-    or its attempt ends.
+    """A call with a side effect.
+
+    Once started, it runs to completion and is recorded, even if its caller is cancelled or its
+    attempt ends.
     """
 
     kind = "effect"
@@ -422,16 +419,14 @@ class EffectCall(_RunOnce):
                 restarts = result.position
 
     async def start(self, restarts: int) -> CallOutcome | CallAcknowledged:
-        """Try to run the effect once. Return the reply of the run's owner instead if it may not
-        begin now.
-        """
+        """Try to run the effect once, or return the owner's reply if it may not start now."""
         return await self.bridge.shielded(
             self._begin_and_run(restarts),
             lambda: self.execution.is_closed or not self._is_delivering,
         )
 
     async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
-        """Return the outcome of an effect that has begun before, or None if it may run again."""
+        """Return the outcome of an effect that started earlier, or None if it may run again."""
         effect, name = self.effect, self.spec.name
         if record.arguments != self.spec.arguments:
             message = (
@@ -470,11 +465,13 @@ class EffectCall(_RunOnce):
         return outcome
 
     async def _begin_and_run(self, restarts: int) -> CallOutcome | CallAcknowledged:
-        """Record the start of the effect, run it and record its end. Return the reply instead if
-        the effect had already begun.
+        """Record the effect's start, run it, and record its end.
+
+        If the effect had already started, return the owner's reply instead.
         """
         execution, bridge, scope = self.execution, self.bridge, self.scope
-        self.details = self.details and replace(self.details, error="")  # of the previous try
+        # Clear the previous try's error.
+        self.details = self.details and replace(self.details, error="")
         with execution.opened(bridge, scope), execution.as_effect(scope):
             reply = await bridge.on_host(execution.write(self.event("began", restarts=restarts)))
             if reply is None:
@@ -521,9 +518,7 @@ class EffectCall(_RunOnce):
             await self.deliver(self.event("ended", outcome))
 
     def encode(self, output: Any) -> bytes:
-        """See `StepCall.encode`. The effect has happened even if this fails, so it must not run
-        again.
-        """
+        """Encode the result, or raise EffectResultLost so that the effect does not run again."""
         try:
             return super().encode(output)
         except Exception as error:
@@ -545,18 +540,19 @@ class EffectCall(_RunOnce):
 
 
 class EffectResultLost(NonRetryableError):
-    """An effect has happened, but its result cannot be recorded."""
+    """Raised when an effect has happened but its result cannot be recorded."""
 
 
 def _was_not_sent(outage: Outage) -> bool:
-    """Return True if the request certainly had no effect. A proxy may send 503 after the service
-    has acted.
+    """Return True if the request certainly had no effect.
+
+    A 503 does not qualify, because a proxy may send it after the service has acted.
     """
     return outage.is_harmless and outage.kind in _NOT_SENT
 
 
 class ChildCall(_RunOnce):
-    """A child run. Its id is the name of the call, so a step that starts again finds the same run."""
+    """A child run. The call's name is the run id, so a restarted step finds the same run."""
 
     kind = "run"
 
@@ -576,8 +572,11 @@ class ChildCall(_RunOnce):
         self._used = Cost()
 
     async def result(self) -> Any:
-        """Return the child's output, validated against the type that the caller expects. Raises
-        CallFailed or OutputMismatch.
+        """Return the child's output, validated against the type that the caller expects.
+
+        Raises:
+            CallFailed: The child run failed.
+            OutputMismatch: The output does not have the expected type.
         """
         output = await super().result()
         if self._expected is None:
@@ -601,7 +600,7 @@ class ChildCall(_RunOnce):
             record = await bridge.on_host(execution.read(reply.position))
             if reply.is_over:
                 return await self.reuse(record)
-            # An attempt must see how its child ended.
+            # Within one attempt, a failed child is reported to the step instead of retried.
             mode = "resume" if record.attempt == execution.host.ctx.attempt else "retry"
             reply = await bridge.on_host(
                 execution.request(self.event("began", restarts=reply.position))
@@ -623,9 +622,7 @@ class ChildCall(_RunOnce):
         return self._pipeline if interceptor is None else interceptor.child(self._pipeline)
 
     async def _run_child(self, reply: CallAcknowledged, mode: ChildMode) -> RunResult:
-        """Return the child's final result and charge its cost. If the child waits, the step is
-        suspended.
-        """
+        """Return the child's result and charge its cost, or suspend the step if the child waits."""
         execution, run_id = self.execution, self.spec.name
         pipeline = self._intercepted_pipeline()
         token = agent_step.set(None)

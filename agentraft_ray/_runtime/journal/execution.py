@@ -1,6 +1,4 @@
-"""One execution of a step function: it writes and replays outcomes, waits out outages, and suspends
-the step when it can only wait.
-"""
+"""One execution of a step function: recording, replay, outages and suspension."""
 
 from __future__ import annotations
 
@@ -40,32 +38,26 @@ __all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
 
 _log = logging.getLogger("agentraft_ray")
 
-# Lets step code make its next call, so that a human sees parallel questions together.
+# This delay lets step code make its next call, so that a human sees parallel questions together.
 _SUSPEND_DELAY_S = 0.02
 # The idle limit is this much longer while a call is running, since that call may still request the
 # entry.
 _BUSY_IDLE_FACTOR = 15
-_MAX_STARTS = 64  # of child runs, in one message
+_MAX_STARTS = 64  # child runs started in one message
 _READ_TRACE = InnerCall(b"", "call", "began", "", b"")
 _FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
 
 
 class Recorder(Protocol):
-    """The connection from a running step to the owner of its run. It is used on the host's event
-    loop.
-    """
+    """The connection from a running step to its run's owner, used on the host's event loop."""
 
     async def record(
-        self, made: tuple[InnerCall, ...], cost: Cost, sequence: int
+        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int
     ) -> CallAcknowledged | None:
-        """Append journal events to the log and return when they are durable. Return None if the
-        attempt was abandoned.
-        """
+        """Durably append journal events. Return None if the attempt was abandoned."""
 
     async def recorded(self, position: int) -> CallRecorded | None:
-        """Return the record at a log position, including its output. Return None if the attempt was
-        abandoned.
-        """
+        """Return the record at a log position with its output, or None if the attempt is over."""
 
     async def run(
         self,
@@ -95,8 +87,9 @@ class HostedAttempt(Protocol):
 
 
 class Pause(NamedTuple):
-    """The reason why an execution cannot continue: an error, waiting child runs, or (if neither is
-    set) an open question.
+    """The reason why an execution cannot continue.
+
+    It is an error, waiting child runs or, if neither is set, an open question.
     """
 
     error: BaseException | None = None
@@ -107,7 +100,7 @@ class Pause(NamedTuple):
 
 @dataclass(slots=True)
 class Backoff:
-    """The waits of one call for an unavailable service, in seconds."""
+    """The backoff state of a call that is retrying an unavailable service, in seconds."""
 
     waited_s: float = 0.0
     next_s: float = _FIRST_BACKOFF_S
@@ -117,7 +110,7 @@ class _Failure(NamedTuple):
     path: bytes
     error: BaseException | None  # None for a cancelled call
     outage: Outage | None = None
-    # Of the calls inside it that caused it; a replay does not make them.
+    # The paths of the inner calls that caused the failure. A replay does not make those calls.
     inner_paths: tuple[bytes, ...] = ()
 
 
@@ -129,8 +122,10 @@ class _Write:
 
 
 def _may_extend(batch: list[_Write], event: InnerCall) -> bool:
-    """Return True if an event can join a message. A start needs its own reply, which only child
-    runs get before the last event.
+    """Return True if an event can be added to the message `batch`.
+
+    A start needs its own reply, so it must be the last event unless only starts of child runs
+    follow.
     """
     last = batch[-1].event
     return last.stage != "began" or (
@@ -196,14 +191,14 @@ class Execution:
         self._open: dict[Scope, int] = {}
         self._running: set[Scope] = set()  # calls whose function is running
         self._paused: dict[Scope, Pause] = {}
-        # Of the calls that wait in a queue behind other calls.
+        # The futures of calls that are queued behind other calls.
         self._turns: dict[Scope, asyncio.Future[None]] = {}
         self._waits: set[asyncio.Future[None]] = set()
         self._queue: deque[_Write] = deque()
         self._writer: asyncio.Task[None] | None = None
         self._sequence = 0
         self._failures: list[_Failure] = []  # in the order in which step code received them
-        self._handled = 0  # how many of them step code has continued after
+        self._handled = 0  # the number of those failures that step code has handled
         self._succeeded: set[str] = set()
         self._blames_results = False
         self._has_warned = False
@@ -247,9 +242,7 @@ class Execution:
             scope.is_effect = False
 
     def pin_open_calls(self, scope: Scope) -> None:
-        """Keep the turn of an effect, and the calls that run in parallel with it, if the journal is
-        rewound to that effect.
-        """
+        """Mark the effect's turn and parallel calls to be kept if the journal is rewound."""
         for other in (*self._open, *(outer for outer in scope.lineage() if outer.is_turn)):
             other.is_pinned = True
 
@@ -276,18 +269,19 @@ class Execution:
         return path in self._entries
 
     def has_result(self, path: bytes) -> bool:
-        """Return True if the call at `path` will be replayed and cannot run. A cancelled call runs
-        unless it is cancelled again.
+        """Return True if the call at `path` will be replayed instead of run.
+
+        A call that was recorded as cancelled runs unless the step cancels it again.
         """
         return path in self._entries and not self._entries[path].is_cancelled
 
     async def replay(self, path: bytes) -> CallRecorded | None:
-        """Return the recorded outcome at `path` when it is due. Runs on the host's event loop.
+        """Return the recorded outcome at `path` in log order. Runs on the host's event loop.
 
-        The step's own timers fire at other moments in a replay, so the record decides how a
+        The step's own timers fire at different moments in a replay, so the record decides how a
         cancellation ends. A recorded result is returned anyway, and the cancellation then applies
-        to the caller's next wait. A recorded cancellation is raised when it is due. If the step
-        does not cancel that call again, the result is None.
+        to the caller's next wait. A recorded cancellation is raised in its turn. If the step does
+        not cancel that call again, the result is None.
         """
         entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
         with self._order.requested(path):
@@ -318,7 +312,7 @@ class Execution:
         *,
         is_late: bool,
     ) -> bool:
-        """Return True when the step has cancelled a call again, or False if it does not."""
+        """Wait for the step to cancel a call again, and return False if it does not."""
         if not cancellation.is_requested:
             # One timer may cover several calls.
             earlier_s = 0.0 if entry.is_inherited else self._replayed_s
@@ -345,9 +339,7 @@ class Execution:
         return record
 
     async def trace(self) -> tuple[TracedCall, ...]:
-        """Return the calls that the step has finished so far, as the owner of the run recorded
-        them. Runs on the host's event loop.
-        """
+        """Return the step's finished calls from the log. Runs on the host's event loop."""
         positions = (await self.request(_READ_TRACE)).trace
         for position in positions:
             if position not in self._traced:
@@ -384,8 +376,9 @@ class Execution:
         )
 
     async def write(self, event: InnerCall) -> CallAcknowledged | None:
-        """Record an event and return the reply, or None if the attempt is over. Runs on the host's
-        event loop.
+        """Record an event and return the reply, or None if the attempt is over.
+
+        This must run on the host's event loop.
         """
         write = self._enqueue(event)
         await write.done
@@ -401,8 +394,9 @@ class Execution:
     async def deliver_cancellation(
         self, scope: Scope, event: InnerCall, error: asyncio.CancelledError
     ) -> None:
-        """Record that step code cancelled a call, and return when the step may see that. Runs on
-        the host's event loop.
+        """Record that step code cancelled a call, and wait for its turn in the delivery order.
+
+        This must run on the host's event loop.
         """
         if not self.is_closed:
             await self._deliver_despite(
@@ -411,8 +405,9 @@ class Execution:
             self._failures.append(_Failure(scope.path, None))
 
     async def deliver(self, scope: Scope, event: InnerCall) -> CallAcknowledged | None:
-        """Record an outcome like `write`, and return when it is due. As in a replay, it wins over a
-        later cancellation.
+        """Record an outcome like `write`, and wait for its turn in the delivery order.
+
+        As in a replay, the outcome takes precedence over a later cancellation.
         """
         cancellation = DeferredCancellation(lambda: self.is_closed)
         reply = await self._write_despite(cancellation, self.outcome(scope, event))
@@ -420,8 +415,9 @@ class Execution:
         return reply
 
     async def _deliver_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> None:
-        """Record an outcome and return when it is due, even if the task is cancelled. Do not return
-        if the attempt is over.
+        """Record an outcome and wait for its turn, even if the task is cancelled.
+
+        This does not return if the attempt is over.
         """
         if await self._write_despite(cancellation, event) is None:
             await cancellation.wait(self._new_wait())
@@ -463,9 +459,7 @@ class Execution:
         return write
 
     async def _write_queue(self, recorder: Recorder) -> None:
-        """Send one message at a time, so that the log and step code see the outcomes in the same
-        order.
-        """
+        """Send one message at a time, so that the log and step code see the same order."""
         try:
             while self._queue:
                 batch = [self._queue.popleft()]
@@ -473,7 +467,7 @@ class Execution:
                     batch.append(self._queue.popleft())
                 self._sequence += 1
                 events = tuple(write.event for write in batch)
-                try:  # a request for the trace writes no record, which could carry the cost
+                try:  # A request for the trace writes no record, so it cannot carry a cost.
                     reply = await recorder.record(
                         events,
                         FREE if events == (_READ_TRACE,) else self._owner.bill(),
@@ -505,11 +499,11 @@ class Execution:
     # --- failures ---
 
     def note_call(self) -> None:
-        """Note that step code makes another call, and so has handled the failures that it received."""
+        """Mark all failures so far as handled, because step code is making another call."""
         self._handled = len(self._failures)
 
     def note_success(self, name: str, *, is_live: bool) -> None:
-        """Note that a call returned a result."""
+        """Record that a call returned a result."""
         self._succeeded.add(name)
         self.deliveries += 1
         self._is_probing &= not is_live
@@ -521,18 +515,15 @@ class Execution:
         outage: Outage | None,
         inner_paths: tuple[bytes, ...] = (),
     ) -> None:
-        """Note that step code receives `error` from the call at `path`."""
+        """Record that step code receives `error` from the call at `path`."""
         self._failures.append(_Failure(path, error, outage, inner_paths))
 
     def blame_results(self) -> None:
-        """Note that the step is about to fail because of results that it received, so that a retry
-        must not replay them.
-        """
+        """Mark the received results as the cause of a failure, so that a retry discards them."""
         self._blames_results = True
 
     def causes_of(self, error: BaseException, *, is_outage: bool) -> tuple[bytes, ...]:
-        """Return the paths of the failed calls that caused `error`, and of the calls that were
-        cancelled after them.
+        """Return the paths of the failed calls that caused `error`, and of later cancelled calls.
 
         A failure counts if it is a cause of `error`, or if the step has made no call since. An
         outage is only caused by outages. After `blame_results`, the paths include `WHOLE_STEP`.
@@ -551,9 +542,7 @@ class Execution:
         return tuple(dict.fromkeys(paths))
 
     def inner_causes_of(self, error: BaseException, path: bytes) -> tuple[bytes, ...]:
-        """Return the paths of the calls inside `path` that `error` was raised from, and of those
-        that were cancelled after them.
-        """
+        """Return the paths inside `path` of the causes of `error` and of later cancelled calls."""
         chain = {id(cause) for cause in explicit_causes(error)}
         paths: list[bytes] = []
         for failure in self._failures:
@@ -564,9 +553,7 @@ class Execution:
         return tuple(dict.fromkeys(paths))
 
     def outage_in(self, error: BaseException) -> Outage | None:
-        """Return the outage that caused `error`. A replayed error reports the outage that was
-        recorded with it.
-        """
+        """Return the outage that caused `error`, using the recorded one for a replayed error."""
         chain = (
             {id(cause) for cause in explicit_causes(error)}
             if self._failures and not isinstance(error, BaseExceptionGroup)
@@ -632,11 +619,10 @@ class Execution:
             wait.cancel()
 
     async def wait_for_others(self, scope: Scope, delay_s: float, *, is_ours: bool) -> None:
-        """Sleep in a call that waits for another call. If a call is blocked, it may be that one, so
-        block too.
+        """Sleep while waiting for another call, or block if any call is blocked.
 
-        Unless the other call belongs to this execution, the step's timeout clock stops: that call
-        has its own time limit.
+        The blocked call may be the awaited one. If the awaited call belongs to another execution,
+        the step's timeout clock stops, because that call has its own time limit.
         """
         if self._paused:
             await self.wait_outside(scope, next(iter(self._paused.values())))
@@ -644,9 +630,7 @@ class Execution:
             await self.sleep(delay_s)
 
     def wait_for_turn(self, scope: Scope) -> asyncio.Future[None]:
-        """Return the future on which a call waits for other calls. While it is pending, the call
-        does not prevent a suspension.
-        """
+        """Return a future on which a queued call can wait without preventing a suspension."""
         turn = self._turns[scope] = self._new_wait()
         turn.add_done_callback(lambda _: self._turns.pop(scope, None))
         if self._paused:
@@ -654,9 +638,7 @@ class Execution:
         return turn
 
     async def wait_outside(self, scope: Scope, pause: Pause) -> NoReturn:
-        """Block a call until the step is suspended, which happens when all its other calls have
-        finished or are blocked too.
-        """
+        """Block a call until the step is suspended, once its other calls finish or block too."""
         self._paused[scope] = pause
         self._consider_suspending()
         try:
@@ -680,8 +662,9 @@ class Execution:
             )
 
     async def stop(self) -> NoReturn:
-        """Block until the host ends the attempt. Step code never sees an exception that it could
-        mistake for a failed call.
+        """Block until the host ends the attempt.
+
+        Step code therefore never sees an exception that it could mistake for a failed call.
         """
         await self._new_wait()
         raise AttemptOver
@@ -698,8 +681,9 @@ class Execution:
         await self.stop()
 
     def close(self) -> None:
-        """End the execution. Waiting calls are cancelled; effects in flight continue, and their
-        results are recorded.
+        """End the execution and cancel its waiting calls.
+
+        Effects in flight continue, and their results are recorded.
         """
         if self.is_closed:
             return

@@ -1,6 +1,4 @@
-"""Classifies the exceptions of steps and calls, and records them so that a replay raises the same
-type with the same text.
-"""
+"""Classification and recording of exceptions, so that a replay raises the same type and text."""
 
 from __future__ import annotations
 
@@ -61,9 +59,7 @@ _SCALARS = (str, bytes, int, float, bool, type(None), Decimal, UUID, date, datet
 
 
 def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[BaseException]:
-    """Yield an exception, the members of exception groups, and everything that they were raised
-    ``from``.
-    """
+    """Yield an exception, its group members and its ``from`` causes, recursively."""
     yield error
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     for cause in (*members, error.__cause__) if depth else ():
@@ -72,9 +68,7 @@ def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[B
 
 
 def is_final(error: BaseException) -> bool:
-    """Return True if retrying cannot help: the error is a `NonRetryableError`, or a model rejected
-    the prompt as too long.
-    """
+    """Return True for a `NonRetryableError` or a prompt that a model rejected as too long."""
     return any(
         isinstance(cause, NonRetryableError) or _model_fault(cause) is FaultKind.TOO_LONG
         for cause in explicit_causes(error)
@@ -82,8 +76,9 @@ def is_final(error: BaseException) -> bool:
 
 
 def unavailable_service(error: BaseException) -> Outage | None:
-    """Return the outage that caused an error, or None. An invalid key or unknown model affects
-    every run, so it counts as one.
+    """Return the outage that caused an error, or None.
+
+    An invalid key or unknown model counts as an outage, because it affects every run.
     """
     for cause in causes_of(error):
         kind = _model_fault(cause)
@@ -93,9 +88,7 @@ def unavailable_service(error: BaseException) -> Outage | None:
 
 
 def _model_fault(error: BaseException) -> FaultKind | None:
-    """Classify an error of a model provider's client: TOO_LONG, AUTH, BAD_REQUEST for an unknown
-    model, or None.
-    """
+    """Classify a provider's error as TOO_LONG, AUTH, BAD_REQUEST (unknown model) or None."""
     is_bedrock = str(getattr(error, "operation_name", "")).startswith(_BEDROCK_OPERATIONS)
     if not is_bedrock and not any(
         kind.__module__.startswith(_MODEL_CLIENTS) for kind in type(error).__mro__
@@ -126,8 +119,9 @@ def _model_fault(error: BaseException) -> FaultKind | None:
 def encode_failure(
     error: BaseException, outage: Outage | None, inner_paths: Sequence[bytes] = ()
 ) -> bytes:
-    """Encode an exception's class, text, plain attributes and causes, the outage that it reports,
-    and the failed calls that led to it.
+    """Encode an exception with its outage and the paths of the failed calls behind it.
+
+    The encoding has the exception's class, text, plain attributes and causes.
     """
     inner = {"inner": list(inner_paths)} if inner_paths else {}
     return encode_output(
@@ -145,9 +139,7 @@ def inner_paths_of(data: bytes) -> tuple[bytes, ...]:
 
 
 def decode_failure(data: bytes) -> tuple[Exception, Outage | None]:
-    """Rebuild the result of `encode_failure`. No module is imported and no constructor of the
-    exception runs.
-    """
+    """Decode the result of `encode_failure` without importing modules or calling `__init__`."""
     record = decode_output(data)
     return _rebuild(record["error"]), msgspec.convert(record["outage"], Outage | None)
 
@@ -219,8 +211,10 @@ def _is_plain(value: Any) -> bool:
 
 
 def _rebuild(record: dict[str, Any]) -> Exception:
-    """Return an instance of the recorded class, or else of a subclass of its closest available base
-    with the same name and text.
+    """Rebuild a recorded exception.
+
+    If its class is unavailable, use a subclass of the closest available base, with the same name
+    and text.
     """
     # A script that is also imported defines its classes twice.
     known = {
@@ -252,7 +246,8 @@ def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:
         )
     if _is_validation_error(kind):
         title, details = record["validation"]
-        custom = sys.modules["pydantic_core"].PydanticCustomError  # it is loaded, since `kind` is
+        # It is loaded, because it defines `kind`.
+        custom = sys.modules["pydantic_core"].PydanticCustomError
         lines = [
             {"type": custom(name, message), "loc": loc, "input": value}
             for name, message, loc, value in details
@@ -281,8 +276,9 @@ def _enum_members(recorded: dict[str, tuple[str, str]]) -> dict[str, Enum]:
 
 
 def _subclasses(kind: type[T]) -> Iterator[type[T]]:
-    """Yield a class and its loaded subclasses, except those that `_rebuild` created. Later
-    definitions come later.
+    """Yield a class and its loaded subclasses in order of definition.
+
+    The classes that `_rebuild` created are skipped.
     """
     if getattr(vars(kind).get("__str__"), "__module__", None) != __name__:
         yield kind
@@ -292,7 +288,8 @@ def _subclasses(kind: type[T]) -> Iterator[type[T]]:
 
 def _name_of(kind: type) -> str:
     is_main = kind.__module__ in ("__main__", "__mp_main__") and kind.__module__ in sys.modules
-    return f"{module_name(vars(sys.modules[kind.__module__])) if is_main else kind.__module__}:{kind.__qualname__}"
+    module = module_name(vars(sys.modules[kind.__module__])) if is_main else kind.__module__
+    return f"{module}:{kind.__qualname__}"
 
 
 def _text_of(error: BaseException) -> str:

@@ -1,6 +1,4 @@
-"""The state that the guarded effects of one execution share: the order in which they run, and the
-blocks that the step has received.
-"""
+"""The ordering of a step's guarded effects, and the count of its blocked calls."""
 
 from __future__ import annotations
 
@@ -18,12 +16,11 @@ __all__ = ["Gate"]
 
 
 class Gate:
-    """Lets the guarded effects of a step proceed one at a time, and limits its blocked and refused
-    calls.
+    """A queue that runs a step's guarded effects one at a time, and limits its blocked calls.
 
-    The guarded effects inside another one, such as the tools of a sub-agent, have a queue of their
-    own. The owner of the run also holds back an effect while one whose caller has left the queue is
-    still running.
+    Guarded effects inside another one, such as the tools of a sub-agent, have their own queue. The
+    run's owner also delays an effect while another is still running after its caller has left the
+    queue.
 
     Attributes:
         asked: The ids of the step's questions that are open or answered.
@@ -41,16 +38,14 @@ class Gate:
         )
 
     def join(self, scope: Scope) -> None:
-        """Put an effect at the end of its queue. Runs on the host's event loop, like `wait` and
-        `leave`.
-        """
+        """Add an effect to its queue. Like `wait` and `leave`, this runs on the host's loop."""
         queue = self._queue_of(scope)
         turn = queue[scope] = self._execution.wait_for_turn(scope)
         if len(queue) == 1 and not turn.done():
             turn.set_result(None)
 
     async def wait(self, scope: Scope) -> None:
-        """Return when the effect is the first of its queue."""
+        """Wait until the effect is first in its queue."""
         await self._queue_of(scope)[scope]
 
     def leave(self, scope: Scope) -> None:
@@ -62,17 +57,13 @@ class Gate:
             turn.set_result(None)
 
     def fresh_scope(self, effect: Scope) -> Scope:
-        """Return the scope for one check of an effect. Its calls share no outcomes with those of
-        any other check.
-        """
+        """Return a new scope for one guard check, which shares no outcomes with other checks."""
         scope = effect.child(b"check %d" % next(self._checks))
         scope.is_fresh = True
         return scope
 
     async def count_block(self, call: StepCall, event: InnerCall) -> None:
-        """Count a blocked or refused call before its outcome is delivered. If it is one too many,
-        record it and fail the step.
-        """
+        """Count a blocked or refused call. Above the limit, record it and fail the step."""
         execution, limit = self._execution, self._execution.limits.max_step_blocks
         if next(self._blocks) <= limit:
             return

@@ -72,16 +72,18 @@ class GuardedEffectCall(EffectCall):
             is_shadow=action.guard.shadow,
         )
         self._check = self._unchecked
-        # Of an idempotent effect that has started and not ended.
+        # The verdicts of an idempotent effect that has started but not ended.
         self._resumed_check: GuardCheck | None = None
-        self._is_disproved = False  # a human has said that its previous start had no effect
+        # Whether a human confirmed that the previous start had no effect.
+        self._is_disproved = False
         self._backoff = Backoff()
 
     def event(
         self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
     ) -> InnerCall:
-        """See `EffectCall.event`. The verdicts stay with the latest record of an unfinished effect,
-        which may be resumed with them.
+        """Return a journal event, including the verdicts if the effect is unfinished.
+
+        The effect can later be resumed with those verdicts.
         """
         check = {"began": self._check, "interrupted": replace(self._check, is_copy=True)}.get(stage)
         return super().event(stage, outcome, check=check, **fields)
@@ -111,8 +113,10 @@ class GuardedEffectCall(EffectCall):
         return await super().start(restarts)
 
     async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
-        """See `EffectCall.resolve`. The rules do not run again for an effect that may have
-        happened, because they would see its result.
+        """See `EffectCall.resolve`.
+
+        The rules do not run again for an effect that may have happened, because they would see its
+        result.
         """
         is_resumed = self.effect.is_idempotent and record.stage in ("began", "interrupted")
         self._resumed_check = (
@@ -136,9 +140,7 @@ class GuardedEffectCall(EffectCall):
             await self.bridge.on_host(self.execution.abort_with(NonRetryableError(str(error))))
 
     async def _verdicts(self, restarts: int) -> tuple[GuardVerdict, ...]:
-        """Return the verdicts of the rules, or none if the call had to wait, so that they must run
-        again.
-        """
+        """Return the rules' verdicts, or () if the call had to wait and they must run again."""
         gate, is_shadow = self._gate, self._unchecked.is_shadow
         questions = {
             rule: self._question_id(rule, restarts)
@@ -229,9 +231,7 @@ class GuardedEffectCall(EffectCall):
         return GuardVerdict(verdict.rule, verdict.outcome, self.spec.arguments, hint)
 
     async def _block(self, *, is_restart: bool) -> CallOutcome:
-        """Deliver the error of a blocked call. It is the outcome of a plain call, because the
-        effect has not begun.
-        """
+        """Deliver the error of a blocked call as a plain call, since the effect never started."""
         if is_restart and self._is_disproved:
             await self.bridge.on_host(self.execution.request(self.event("void")))
         check = self._check
@@ -262,8 +262,9 @@ class GuardedEffectCall(EffectCall):
     # --- waits and reads ---
 
     def _question_id(self, rule: str, restarts: int) -> bytes:
-        """Return an id that covers one execution with these arguments. It omits the reason, which
-        can differ in each check.
+        """Return the id of a rule's approval question for one execution with these arguments.
+
+        The id omits the rule's reason, which can differ in each check.
         """
         step = self.execution.host.ctx.step_name
         return digest_of_parts(
@@ -304,9 +305,7 @@ class GuardedEffectCall(EffectCall):
         return self.execution.host.enter(partial(self._recorded_read, read))
 
     async def _recorded_read(self, read: Read, bridge: Bridge) -> Any:
-        """Return the live result of a read. Its record precedes the verdicts in the log, and is not
-        part of the journal.
-        """
+        """Perform and record a guard's read. It appears in the log but is never replayed."""
         execution, name, began = (
             self.execution,
             plain_text(read.name, _MAX_NAME_CHARS),

@@ -1,8 +1,8 @@
-"""The seam through which an evaluation controls a run.
+"""The hook through which an evaluation controls a run.
 
 Every function that the journal would call passes through `Interceptor.result` first, so an
-interceptor can keep effects from running and can inject faults. Recording, replay, verification
-and retries are unchanged. Ordinary runs have no interceptor.
+interceptor can keep effects from running and can inject faults. Recording, replay, verification and
+retries are unchanged. Ordinary runs have no interceptor.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = [
 
 
 class InjectedError(Exception):
-    """The base of the errors that an interceptor raises in place of a tool."""
+    """The base class of the errors that an interceptor raises instead of running a tool."""
 
 
 class Substitute(NamedTuple):
@@ -51,9 +51,7 @@ class Substitute(NamedTuple):
 
 
 class ChangedArguments(NamedTuple):
-    """The arguments of an effect to replace: as the step or model gave them, and as its guard
-    receives them.
-    """
+    """Replacement arguments for an effect, as the caller gives them and as its guard gets them."""
 
     given: Mapping[str, Any]
     received: Mapping[str, Any]
@@ -92,22 +90,21 @@ class InterceptedCall(Protocol):
 
 
 class Interceptor(Protocol):
-    """Controls one run and its child runs. Its methods may be called from any thread of a step."""
+    """The controller of one run and its child runs. Any thread of a step may call it."""
 
     @property
     def verifies(self) -> bool:
         """True if verifiers attached to individual calls are run."""
 
     def output(self, ctx: StepContext) -> bytes | None:
-        """Return the encoded output of an attempt, or None to run the step. It may raise like the
-        step.
-        """
+        """Return an attempt's encoded output, or None to run the step. May raise like the step."""
 
     def arguments(
         self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
     ) -> ChangedArguments | None:
-        """Return the changes to an effect that a step requests, or None. `checked` has the
-        arguments for its guard, if it has one.
+        """Return replacement arguments for a requested effect, or None.
+
+        `checked` has the arguments that the effect's guard would receive, if it has a guard.
         """
 
     async def check(
@@ -119,10 +116,10 @@ class Interceptor(Protocol):
         """Return the verdicts of a guard's rules."""
 
     async def result(self, call: InterceptedCall) -> Substitute | None:
-        """Return the result of a call, or None to run its function. It may raise like the function."""
+        """Return a call's result, or None to run its function. May raise like the function."""
 
     def child(self, pipeline: Pipeline) -> Pipeline:
-        """Return the pipeline to run in place of a child's."""
+        """Return the pipeline to run instead of a child run's own pipeline."""
 
 
 current_interceptor: ContextVar[Interceptor | None] = ContextVar(

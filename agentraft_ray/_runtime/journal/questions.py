@@ -44,9 +44,7 @@ class AnswerForm:
         return text if len(text) <= _MAX_SCHEMA_CHARS else "{}"
 
     def read(self, answer: str) -> Any:
-        """Parse an answer, which is JSON or the usual text form of a scalar. Raises ValueError with
-        the reason if it is invalid.
-        """
+        """Parse an answer given as JSON or as a plain scalar. Raise ValueError if it is invalid."""
         from pydantic import ValidationError  # noqa: PLC0415
 
         try:
@@ -85,7 +83,7 @@ def checked_question(
     timeout_s: float | None,
     max_chars: int,
 ) -> Question:
-    """Return the record of a question. Raises TypeError for invalid arguments of `StepContext.ask`."""
+    """Validate the arguments of `StepContext.ask` and return a `Question`, or raise TypeError."""
     options = (options,) if isinstance(options, str) else tuple(options)
     if not all(isinstance(one, str) and one for one in (text, *options)):
         raise TypeError(

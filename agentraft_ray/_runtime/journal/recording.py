@@ -1,6 +1,4 @@
-"""Records how a call appears in the trace of its step: its arguments, and a view of its result that
-needs no framework to read.
-"""
+"""Encoding of a call's arguments and result for the trace, in a framework-neutral form."""
 
 from __future__ import annotations
 
@@ -43,9 +41,9 @@ _log = logging.getLogger("agentraft_ray")
 REDACTED = "[redacted]"
 """The value of every argument of a call for which the redaction hook failed."""
 
-_MAX_DEPTH = 20  # of the search for the parts of a value that cannot be encoded
+_MAX_DEPTH = 20  # the depth of the search for parts of a value that cannot be encoded
 _MIN_SHARED_CHARS = 16  # a reference to a shorter text saves nothing
-_MAX_SHARED_TEXTS = 64  # each one costs a search of the output
+_MAX_SHARED_TEXTS = 64  # Each shared text costs one search of the output.
 _ACTION_FIELDS = (
     "kind",
     "name",
@@ -90,15 +88,17 @@ class ToolReport(Exception):
     """An exception with which an adapter records that a tool has failed or paused."""
 
     def text(self) -> str | None:
-        """Return the error text that the model sees, or None if the tool only paused for a human.
-        The trace omits a pause.
+        """Return the error text that the model sees, or None if the tool paused for a human.
+
+        A pause does not appear in the trace.
         """
         return str(self)
 
 
 class ArgumentEncoder:
-    """Masks and encodes the arguments of calls. It never raises, because a call must not fail for
-    the sake of its trace.
+    """An encoder that masks and encodes the arguments of calls.
+
+    It never raises, because a problem with the trace must not fail the call.
 
     Args:
         redact: The redaction hook, or None.
@@ -145,9 +145,7 @@ class ArgumentEncoder:
 
 @contextlib.contextmanager
 def tolerating_errors(name: str) -> Iterator[None]:
-    """Log and suppress an error in describing a call, such as an unknown message format. The call
-    itself must not fail.
-    """
+    """Log and suppress errors in describing a call, so that the call itself does not fail."""
     try:
         yield
     except Exception as error:  # noqa: BLE001 - providers and frameworks can add formats at any time
@@ -166,8 +164,9 @@ def payload_of(data: bytes) -> Payload:
 def bound_arguments(
     fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the given arguments of a call by parameter name. Positional arguments without a name
-    are a list under the name of `*args`.
+    """Return the arguments of a call by parameter name.
+
+    Extra positional arguments become a list under the name of the `*args` parameter.
     """
     if not args:
         return dict(kwargs)
@@ -177,8 +176,9 @@ def bound_arguments(
 
 
 def is_lasting(fn: Callable[..., Any]) -> bool:
-    """Return True if `fn` may be a cache key. A nested function may be new in each run, and hold
-    that run's data.
+    """Return True if `fn` is safe to use as a cache key.
+
+    A nested function is not, because it may be new in each run and hold that run's data.
     """
     return (
         inspect.isfunction(fn)
@@ -204,16 +204,15 @@ _cached_parameters = functools.lru_cache(maxsize=1_024)(_parameters)
 
 
 def encode_leniently(value: Any, max_bytes: int) -> bytes:
-    """Encode a value that is recorded but never replayed. Parts that are not data, or the whole if
-    it is too large, become a note.
-    """
+    """Encode a value that is never replayed, replacing unsupported or large data with a note."""
     data = _encode(value)
     return data if len(data) <= max_bytes else _encode(f"<{len(data):,} bytes omitted>")
 
 
 def encode_actions(actions: Sequence[Action], max_bytes: int) -> Payload | None:
-    """Encode the actions of a child run for the trace of its parent. If they are too large, their
-    arguments and results are omitted.
+    """Encode a child run's actions for its parent's trace.
+
+    If they are too large, their arguments and results are omitted.
     """
     if not actions:
         return None
@@ -278,8 +277,9 @@ def _long_texts(value: Any, depth: int) -> Iterator[bytes]:
 
 
 def _encode(value: Any) -> bytes:
-    """Encode any value. A part that is not data is replaced by the name of its type, because its
-    `repr` may contain secrets.
+    """Encode any value, replacing each unsupported part with the name of its type.
+
+    `repr` is not used, because it may contain secrets.
     """
     try:
         return encode_output(value)
@@ -300,7 +300,7 @@ def _encodable(value: Any, enclosing: tuple[int, ...]) -> Any:
             return {plain_text(str(key)): _encodable(item, inner) for key, item in value.items()}
         return [_encodable(item, inner) for item in value]
     try:
-        # At its real depth.
+        # Test the value at its real nesting depth.
         encode_output(functools.reduce(lambda item, _: [item], enclosing, value))
     except OutputNotEncodable:
         return f"<{type(value).__name__}>"

@@ -1,6 +1,4 @@
-"""Scopes give every call of a step a path that is the same in each execution, even if other calls
-are replayed without running.
-"""
+"""Scopes, which give each call of a step the same path in every execution and replay."""
 
 from __future__ import annotations
 
@@ -22,8 +20,7 @@ _counting = threading.Lock()  # a step may call from several threads
 
 
 class Scope:
-    """A node in the tree of a step's calls: the step itself, a call, an agent run, or one turn of
-    an agent.
+    """A node in the tree of a step's calls: the step, a call, an agent run or an agent's turn.
 
     Attributes:
         path: The identity of this node.
@@ -35,13 +32,13 @@ class Scope:
         is_fresh: Whether this is one check of a guard. The calls inside it are recorded, but never
             replayed.
         is_pinned: Whether this node was open while an effect ran.
-        is_sequential: Whether the function of this call has made its own calls one at a time, and
-            cancelled none.
+        is_sequential: Whether this call's function has made its own calls one at a time, without
+            cancelling any.
         is_queued: Whether this call is waiting for a thread.
         holds_thread: Whether this call blocks a thread while it waits.
         is_generated: Whether this node is a model call, contains one, or has spent tokens.
-        cost: The usage of this call without that of the traced calls inside it, or None if this
-            node is not in the trace.
+        cost: The usage of this call, excluding the traced calls inside it, or None if this node is
+            not in the trace.
     """
 
     __slots__ = (
@@ -80,9 +77,7 @@ class Scope:
         self._counts: Counter[bytes] = Counter()
 
     def child(self, *identity: bytes, is_turn: bool = False) -> Scope:
-        """Create the next child with this identity. Children with equal identities are numbered in
-        the order of creation.
-        """
+        """Create the next child scope. Children with equal identities are numbered in order."""
         key = digest_of_parts(*identity)
         with _counting:
             path = self._path_of(key)
@@ -94,12 +89,12 @@ class Scope:
         return self._path_of(digest_of_parts(*identity))
 
     def restart(self) -> None:
-        """Number the children from the start again, because the function of this call runs again."""
+        """Reset the numbering of child scopes before this call's function runs again."""
         self._counts.clear()
 
     @contextmanager
     def called_by(self, caller: Scope | None) -> Iterator[None]:
-        """Track this call as one that the function of `caller` makes."""
+        """Track this call as an open call of the scope `caller`."""
         # A child run inherits its parent's context.
         if caller is None or caller not in self.lineage():
             yield
@@ -117,9 +112,7 @@ class Scope:
                 caller._open_calls -= 1
 
     def mark_generated(self) -> None:
-        """Note that a model has contributed to the result of this node, and therefore to those of
-        its ancestors.
-        """
+        """Mark this node and its ancestors as containing model-generated content."""
         for scope in self.lineage():
             scope.is_generated = True
             if scope.is_fresh:  # a guard's model does not contribute to the result of the effect
@@ -155,6 +148,7 @@ current_scope: ContextVar[Scope | None] = ContextVar("agentraft_scope", default=
 """The call whose function is running, or None in the code of the step itself."""
 
 agent_step: ContextVar[StepContext | None] = ContextVar("agentraft_agent_step", default=None)
-"""The step whose agent is running. Adapters set it, and a child run clears it so that its steps do
-not act as their parent.
+"""The step whose agent is running.
+
+Adapters set it. A child run clears it, so that its steps do not act as their parent.
 """

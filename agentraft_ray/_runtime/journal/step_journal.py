@@ -1,6 +1,4 @@
-"""The operations behind `ctx.call`, `ctx.once`, `ctx.ask` and `ctx.run`, and the lower-level ones
-that agent adapters use.
-"""
+"""The implementation of `ctx.call`, `ctx.once`, `ctx.ask`, `ctx.run` and adapter calls."""
 
 from __future__ import annotations
 
@@ -176,7 +174,7 @@ class StepJournal:
                     f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one "
                     "with guard.before()."
                 )
-            # The caller cannot change them after the rules have seen them.
+            # Copy the arguments, so that the caller cannot change them after the rules run.
             args, kwargs = copy.deepcopy((args, dict(kwargs)))
             received = bind_arguments(fn, args, {**kwargs, **key})
             action = GuardedAction(guard, guard.effect_name(name, fn, received), received)
@@ -258,9 +256,7 @@ class StepJournal:
         return scope if scope is not None and self._root in scope.lineage() else self._root
 
     def invoke(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
-        """Make the call that `scope` identifies, or replay its outcome. Raises CallFailed if the
-        outcome is an error.
-        """
+        """Run or replay the call that `scope` identifies. Raise CallFailed if it fails."""
         if effect is None:
             return self._start(StepCall, scope, spec)
         self._check_unrestricted(f"perform the effect {spec.public_name!r}")
@@ -291,11 +287,11 @@ class StepJournal:
         known: str | None = None,
         approves: TraceSpec | None = None,
     ) -> Any:
-        """Return the answer to a question, parsed with `form`. If `known` is given, it is recorded
-        as the answer and no human is asked.
+        """Return the answer to a question, parsed with `form`.
 
-        `approves` describes the call that the question is about. The answer "no" is then recorded
-        as the refusal of that call.
+        If `known` is given, it is recorded as the answer and no human is asked. `approves`
+        describes the call that the question is about. The answer "no" is then recorded as the
+        refusal of that call.
         """
         self._check_unrestricted("ask a question")
         scope = parent.child(
@@ -323,8 +319,7 @@ class StepJournal:
         return self._start(functools.partial(kind, question_id, question, form, known), scope, spec)
 
     def skip_to(self, path: bytes, within: Scope) -> Any:
-        """Let the step request the recorded outcome at `path` before the earlier outcomes inside
-        `within`.
+        """Deliver the recorded outcome at `path` ahead of the earlier outcomes in `within`.
 
         This is for code that restarts from its beginning after that outcome, and only then requests
         the earlier ones.
@@ -340,21 +335,20 @@ class StepJournal:
 
     @property
     def has_earlier_effects(self) -> bool:
-        """Whether `earlier_effects` returns any."""
+        """Whether a rollback, fork or fresh retry removed any effects from the journal."""
         return bool(self._history.earlier)
 
     async def earlier_effects(self, bridge: Bridge) -> list[CallRecorded]:
-        """Return the latest records of the step's effects that a rollback, fork or fresh retry
-        removed from the journal.
-        """
+        """Return the latest record of each effect that was removed from the step's journal."""
         return [
             await bridge.on_host(self.execution.read(effect.position))
             for effect in self._history.earlier
         ]
 
     async def check_output(self) -> None:
-        """Return when the step may return its output; see `EffectHistory.check`. Runs on the host's
-        event loop.
+        """Wait until the step may return its output; see `EffectHistory.check`.
+
+        This must run on the host's event loop.
         """
         with self.execution.opened(Bridge(self.execution.host), self._root):
             await self._history.check(self._root, may_wait=False)
@@ -364,7 +358,7 @@ class StepJournal:
         if execution.is_closed and not any(outer.is_effect for outer in scope.lineage()):
             raise AttemptOver
         caller = running_step.get()
-        # A question there would hang both runs.
+        # A question asked through the parent's context would hang both runs.
         if isinstance(caller, StepContext) and caller.task.parent == self._ctx.run_id:
             raise NonRetryableError(
                 f"step {caller.step_name!r} of a child run used the context of its parent. Use "
@@ -395,15 +389,13 @@ class StepJournal:
             )
         if self.scope.is_in_guard:
             raise InvalidPipeline(
-                f"a rule of a guard must only read, so it cannot {action}. To ask a human, let it "
-                "abstain."
+                f"a guard's rule must be read-only, so it cannot {action}. To ask a human, make "
+                "the rule abstain."
             )
 
 
 class _QuestionCall(StepCall):
-    """A question. The answer becomes an outcome when step code receives it, not when the human
-    gives it.
-    """
+    """A question to a human. The answer becomes an outcome only when step code receives it."""
 
     def __init__(
         self,
@@ -434,9 +426,7 @@ class _QuestionCall(StepCall):
         return replace(super().cancellation(), id=self._id, kind="question", name=self.spec.name)
 
     async def _valid_answer(self) -> str:
-        """Return the first valid answer. After an invalid one, the question is asked again with the
-        reason.
-        """
+        """Return the first valid answer, repeating the question after each invalid one."""
         question = self._question
         while True:
             answer = await self.bridge.on_host(
@@ -456,9 +446,7 @@ class _QuestionCall(StepCall):
 
 
 class _ApprovalCall(_QuestionCall):
-    """A question about a tool call. A refusal appears in the trace as that call, and counts like a
-    block.
-    """
+    """A request to approve a tool call. A refusal is traced and counted like a blocked call."""
 
     def __init__(self, call: TraceSpec, gate: Gate, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -483,9 +471,7 @@ class _ApprovalCall(_QuestionCall):
 
 
 def journal_of(ctx: StepContext) -> StepJournal:
-    """Return the journal of a running step. Raises AgentRaftError if the step does not run under a
-    coordinator.
-    """
+    """Return a running step's journal, or raise AgentRaftError if it has no coordinator."""
     journal = None if ctx.host is None else ctx.host.journal
     if not isinstance(journal, StepJournal):
         raise AgentRaftError(
@@ -495,7 +481,7 @@ def journal_of(ctx: StepContext) -> StepJournal:
 
 
 def digest_of_arguments(arguments: Any, name: str) -> bytes:
-    """Return a digest that is equal for equal arguments in any process. Raises OutputNotEncodable."""
+    """Return a digest of arguments that is stable across processes, or raise OutputNotEncodable."""
     try:
         return digest(_ARGUMENTS.encode(arguments))
     except OutputNotEncodable as error:
@@ -510,8 +496,9 @@ def digest_of_arguments(arguments: Any, name: str) -> bytes:
 def _with_arguments(
     spec: CallSpec, effect: EffectSpec, changed: ChangedArguments
 ) -> tuple[CallSpec, EffectSpec]:
-    """Return another effect that differs in these arguments. Only an interceptor can perform it,
-    because it has no function.
+    """Return a copy of an effect with changed arguments.
+
+    The copy has no function, so only an interceptor can provide its result.
     """
     assert spec.trace is not None
     arguments, action = {**spec.trace.arguments(), **changed.given}, effect.action
@@ -583,8 +570,9 @@ _cached_type = functools.lru_cache(maxsize=1_024)(OutputType)
 
 
 def _type_of(fn: Callable[..., Any]) -> OutputType:
-    """Return the declared result type of a function. Nested functions are not cached, because they
-    can be many and large.
+    """Return the declared result type of a function.
+
+    Nested functions are not cached, because they can be numerous and large.
     """
     if inspect.isclass(fn):
         return OutputType.of_annotation(fn)

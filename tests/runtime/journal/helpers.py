@@ -65,8 +65,9 @@ def rejects_drafts() -> CallableVerifier:
 
 
 class Service:
-    """Counts its calls, returns a different value each time, and raises the errors that are planned
-    for an argument.
+    """A fake service that counts its calls and returns a different value each time.
+
+    It first raises the errors that were given for an argument.
     """
 
     def __init__(self, **errors: list[Exception]) -> None:

@@ -1,4 +1,4 @@
-"""A child run that waits suspends its parent, and a command to the child wakes the parent."""
+"""Tests of child runs: suspending and waking the parent, cancellation, identity and forks."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ async def furnish(ctx: StepContext) -> str:
 
 
 async def waiting_child(coordinator: Coordinator) -> str:
-    """Wait until the parent is suspended, and return the id of the innermost child that it reports."""
+    """Wait until the parent is suspended, and return the id of its innermost waiting child."""
     async with asyncio.timeout(60):
         while not (result := await coordinator.result(TASK.id)).is_parked:
             await asyncio.sleep(0.01)
     return str(re.findall(r"child run (\S+):", result.waiting_for[0])[-1])
 
 
-async def test_parent_reports_and_forwards_the_question() -> None:
+async def test_parent_reports_child_question_and_forwards_answer() -> None:
     async with coordinator_for(Step("furnish", furnish, max_retries=0)) as coordinator:
         result = await coordinator.run(TASK)
         assert re.fullmatch(
@@ -94,7 +94,7 @@ async def test_cancelled_child_fails_the_waiting_call() -> None:
         assert "cancelled by ann" in ((await asyncio.wait_for(handle.result(), 60)).error or "")
 
 
-async def test_cancelled_parent_cancels_and_retries_its_waiting_child() -> None:
+async def test_waiting_child_is_cancelled_and_retried_with_parent() -> None:
     store = InMemoryCheckpointStore()
     async with coordinator_for(furnish, store=store, max_retries=0) as coordinator:
         await coordinator.run(TASK)
@@ -103,7 +103,7 @@ async def test_cancelled_parent_cancels_and_retries_its_waiting_child() -> None:
         assert "Which desk?" in (await coordinator.retry(TASK.id)).waiting_for[0]
 
 
-async def test_cancellation_by_the_parent_is_a_field_and_not_a_name() -> None:
+async def test_by_parent_flag_is_not_inferred_from_canceller_name() -> None:
     async with coordinator_for(buy) as coordinator:
         for run_id, options in (("named", {"by": "its parent"}), ("marked", {"by_parent": True})):
             await coordinator.run(TASK, run_id=run_id)
@@ -114,7 +114,7 @@ async def test_cancellation_by_the_parent_is_a_field_and_not_a_name() -> None:
         ] == [None, True]
 
 
-async def test_waiting_child_ends_when_the_owner_of_its_parent_takes_the_cancellation() -> None:
+async def test_waiting_child_ends_when_parent_owner_applies_cancel() -> None:
     class SlowPush(InMemoryCheckpointStore):
         async def push_command(self, run_id: str, command: Command) -> bool:
             is_pushed = await super().push_command(run_id, command)
@@ -137,7 +137,7 @@ async def test_default_answer_of_the_child_resumes_the_parent() -> None:
         assert (await asyncio.wait_for(handle.result(), 60)).output == "any desk"
 
 
-async def test_several_waiting_children() -> None:
+async def test_answer_must_name_question_when_several_children_wait() -> None:
     async def step(ctx: StepContext) -> list[str]:
         return list(
             await asyncio.gather(
@@ -160,7 +160,7 @@ async def test_parent_without_reviewers_fails_when_its_child_asks() -> None:
     assert result.error_kind == "OutputUndecided"
 
 
-async def test_pipelines_with_one_name_are_different_children() -> None:
+async def test_same_named_pipelines_start_different_child_runs() -> None:
     def cheap(ctx: StepContext) -> str:
         return "about 100"
 
@@ -192,7 +192,7 @@ def counting_with(model: str) -> Pipeline:
         (counting_with("small"), counting_with("large")),
     ],
 )
-async def test_pipelines_with_one_fingerprint_are_rejected(
+async def test_different_child_pipelines_with_same_fingerprint_fail(
     first: Pipeline, second: Pipeline
 ) -> None:
     async def step(ctx: StepContext) -> str:
@@ -203,7 +203,7 @@ async def test_pipelines_with_one_fingerprint_are_rejected(
     assert "Give each pipeline its own name" in (result.error or "")
 
 
-async def test_pipelines_built_in_a_step_are_released() -> None:
+async def test_child_pipelines_built_in_step_are_garbage_collected() -> None:
     pipelines: list[weakref.ref[Pipeline]] = []
 
     async def step(ctx: StepContext) -> str:
@@ -221,7 +221,7 @@ async def test_pipelines_built_in_a_step_are_released() -> None:
         pytest.fail("the first pipeline is still referenced")
 
 
-async def test_invalid_child_does_not_break_closing() -> None:
+async def test_coordinator_closes_after_invalid_child_pipeline() -> None:
     async def step(ctx: StepContext) -> str:
         return await ctx.run(
             Pipeline([Step("write", lambda _: "a summary", isolate="process")]),
@@ -245,7 +245,7 @@ async def test_child_cannot_use_the_context_of_its_parent() -> None:
 
 
 class LosesWake(InMemoryCheckpointStore):
-    """Fails the first command for the parent."""
+    """A store that fails the first command for the parent run."""
 
     has_failed = False
 
@@ -257,7 +257,7 @@ class LosesWake(InMemoryCheckpointStore):
 
 
 @pytest.mark.parametrize("repair", ["repeat", "repeat at the parent", "owner of the child"])
-async def test_parent_continues_after_its_wake_was_lost(repair: str) -> None:
+async def test_parent_continues_after_lost_wake_command(repair: str) -> None:
     store = LosesWake()
     async with (
         coordinator_for(furnish, store=store) as coordinator,

@@ -1,6 +1,4 @@
-"""An effect runs once, its result is never dropped, and a human decides when its outcome is
-unknown.
-"""
+"""Tests that an effect runs once, keeps its result, and goes to a human if it is uncertain."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ from tests.runtime.journal.helpers import (
 
 
 class SlowPayment:
-    """A payment that takes until `finish` is called."""
+    """A payment that blocks until `finish` is called."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -131,7 +129,7 @@ async def test_unsent_effect_is_retried_in_place(error: Exception) -> None:
     ("keyed", "answers", "output"),
     [(True, (), "pay 2"), (False, ("no",), "pay 2"), (False, ("yes",), "None")],
 )
-async def test_ambiguous_failure(
+async def test_ambiguous_failure_repeats_keyed_effect_or_asks_human(
     error: Exception, keyed: bool, answers: tuple[str, ...], output: str
 ) -> None:
     service = Service(pay=[error])
@@ -193,7 +191,7 @@ async def test_skipped_effect_waits_for_a_human(replacement: str, answer: str) -
     assert ("Carlton" in service.calls) is (answer == "continue" and replacement == "effect")
 
 
-async def test_effect_requested_twice_is_not_skipped_by_a_retry_that_requests_it_once() -> None:
+async def test_retry_may_request_duplicated_effect_only_once() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:
@@ -205,7 +203,7 @@ async def test_effect_requested_twice_is_not_skipped_by_a_retry_that_requests_it
     ).output == "Astoria 1"
 
 
-async def test_equal_effect_waits_for_a_question_inside_the_first() -> None:
+async def test_duplicate_effect_waits_while_first_asks_question() -> None:
     async def step(ctx: StepContext) -> list[str]:
         async def pay(idempotency_key: str) -> str:
             return await ctx.ask("Which account?")
@@ -215,7 +213,7 @@ async def test_equal_effect_waits_for_a_question_inside_the_first() -> None:
     assert (await run_with_answers(coordinator_for(step), "savings")).output == ["savings"] * 2
 
 
-async def test_parallel_requests_share_one_confirmation() -> None:
+async def test_parallel_requests_for_effect_share_one_confirmation() -> None:
     service = Service(pay=[ConnectionResetError()])
 
     async def step(ctx: StepContext) -> list[str]:
@@ -236,7 +234,7 @@ async def test_effect_inside_itself_is_rejected() -> None:
     assert "the effect 'pay' was requested inside itself" in str(result.error)
 
 
-async def test_new_keys_repeat_the_effects_that_a_fork_inherited() -> None:
+async def test_fork_with_new_keys_repeats_inherited_effects() -> None:
     service = Service()
 
     async def book(ctx: StepContext) -> str:

@@ -1,4 +1,4 @@
-"""A recorded exception is rebuilt with its class, text and plain attributes."""
+"""Tests that a recorded exception is rebuilt with its class, text and plain attributes."""
 
 from __future__ import annotations
 
@@ -58,13 +58,13 @@ def rebuilt(error: Exception) -> Exception:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_class_and_text_survive(error: Exception) -> None:
+def test_rebuilt_exception_keeps_class_and_text(error: Exception) -> None:
     copy = rebuilt(error)
     assert isinstance(copy, type(error))
     assert (type(copy).__name__, str(copy)) == (type(error).__name__, str(error))
 
 
-def test_attributes_members_and_cause_survive() -> None:
+def test_rebuilt_exception_keeps_attributes_members_and_cause() -> None:
     error = ExceptionGroup(
         "all", [Declined(object(), amount=5), FileNotFoundError(2, "No such file")]
     )
@@ -88,7 +88,7 @@ def test_validation_error_keeps_its_class() -> None:
     ]
 
 
-def test_class_that_is_not_loaded_falls_back_to_its_base() -> None:
+def test_unloaded_exception_class_falls_back_to_base() -> None:
     data = encode_failure(json.JSONDecodeError("Expecting value", "x", 0), None).replace(
         b"json.decoder", b"gone.decoder"
     )
@@ -109,7 +109,7 @@ class Reason(enum.Enum):
     [Reason.EXPIRED, HTTPStatus.PAYMENT_REQUIRED, Decimal("1.50"), date(2026, 1, 1), UUID(int=1)],
     ids=repr,
 )
-def test_enums_and_standard_values_survive_as_attributes(value: object) -> None:
+def test_rebuilt_exception_keeps_enum_and_stdlib_attributes(value: object) -> None:
     rebuilt, _ = decode_failure(encode_failure(Declined(value, amount=1), None))
     assert type(rebuilt) is Declined
     assert (type(rebuilt.card), rebuilt.card) == (type(value), value)

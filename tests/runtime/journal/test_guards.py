@@ -1,4 +1,4 @@
-"""A guarded effect starts only with fresh, recorded verdicts on its arguments."""
+"""Tests that a guarded effect starts only with fresh, recorded verdicts on its arguments."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class Shop:
 
         return Step("support", support)
 
-    def add_judge(self, *verdicts: VerificationResult) -> None:
+    def add_verifier(self, *verdicts: VerificationResult) -> None:
         """Add a verifier that returns these verdicts, and then repeats the last one."""
         pending = list(verdicts)
         self.guard.before(
@@ -131,7 +131,7 @@ async def test_reads_and_verdicts_are_recorded_before_the_effect() -> None:
 @pytest.mark.parametrize(
     "change", [{"arguments": b"other"}, {"outcome": "abstain"}, {"rule": "other"}, None]
 )
-async def test_fold_rejects_a_start_without_a_matching_verdict(
+async def test_fold_rejects_effect_start_without_matching_verdict(
     change: dict[str, Any] | None,
 ) -> None:
     store = InMemoryCheckpointStore()
@@ -187,7 +187,7 @@ async def test_guard_waits_for_an_effect_that_outlives_its_caller(ending: str) -
     assert (result.output, shop.paid) == (BLOCKED, [60])
 
 
-async def test_sync_step_with_sync_and_async_rules() -> None:
+async def test_sync_step_supports_sync_and_async_rules() -> None:
     shop = Shop()
 
     @shop.guard.before(shop.refund)
@@ -237,7 +237,7 @@ async def test_abstention_asks_a_human_and_rules_run_again(
     total: int, answer: str, expected: str
 ) -> None:
     shop = Shop()
-    shop.add_judge(UNSURE, UNSURE if answer == "yes" else VerificationResult.ok())
+    shop.add_verifier(UNSURE, UNSURE if answer == "yes" else VerificationResult.ok())
     async with coordinator_for(shop.step(80)) as coordinator:
         waiting = await coordinator.run(TASK)
         assert 'May refund run with {"amount": 80' in waiting.waiting_for[0]
@@ -250,7 +250,7 @@ async def test_abstention_asks_a_human_and_rules_run_again(
 async def test_calls_inside_a_rule_are_never_replayed() -> None:
     shop, contexts = Shop(), []
     shop.guard = Guard()
-    shop.add_judge(UNSURE)
+    shop.add_verifier(UNSURE)
 
     @shop.guard.before(shop.refund)
     async def rule() -> bool:
@@ -266,7 +266,7 @@ async def test_calls_inside_a_rule_are_never_replayed() -> None:
 
 async def test_queued_effect_does_not_prevent_a_suspension() -> None:
     shop = Shop()
-    shop.add_judge(UNSURE, UNSURE, VerificationResult.ok())
+    shop.add_verifier(UNSURE, UNSURE, VerificationResult.ok())
 
     async def step(ctx: StepContext) -> list[str]:
         return await asyncio.gather(shop.request(ctx, 60, "a"), shop.request(ctx, 60, "b"))
@@ -274,9 +274,9 @@ async def test_queued_effect_does_not_prevent_a_suspension() -> None:
     assert (await run_with_answers(coordinator_for(step), "yes")).output == ["paid 60", BLOCKED]
 
 
-async def test_refusal_stands_after_a_rejection() -> None:
+async def test_human_refusal_persists_after_output_rejection() -> None:
     shop = Shop()
-    shop.add_judge(UNSURE)
+    shop.add_verifier(UNSURE)
 
     async def step(ctx: StepContext) -> str:
         return await shop.request(ctx, 80) + ("" if ctx.hint else " draft")
@@ -286,10 +286,10 @@ async def test_refusal_stands_after_a_rejection() -> None:
     ).output == REFUSED
 
 
-async def test_refusal_of_a_second_execution_stands() -> None:
+async def test_human_refusal_of_repeated_effect_persists() -> None:
     shop = Shop()
     shop.errors = [ConnectionResetError()]
-    shop.add_judge(UNSURE)
+    shop.add_verifier(UNSURE)
     # Allow it; it has not happened; refuse it.
     result = await run_with_answers(coordinator_for(shop.step(80, 80)), "yes", "no", "no")
     assert (result.output, shop.paid) == ([REFUSED, REFUSED], [])
@@ -299,7 +299,7 @@ async def test_verifier_outage_waits_and_never_passes() -> None:
     shop = Shop()
     down = VerificationResult.fault("Overloaded.", failure=VerifierFault(FaultKind.OVERLOADED))
     no_key = VerificationResult.fault("No key.", failure=VerifierFault(FaultKind.AUTH))
-    shop.add_judge(down, no_key, VerificationResult.ok(cost=Cost(7)))
+    shop.add_verifier(down, no_key, VerificationResult.ok(cost=Cost(7)))
     async with coordinator_for(shop.step(80)) as coordinator:
         waiting = await coordinator.run(TASK)
         assert ([wait.kind for wait in waiting.waits], shop.paid) == (["outage"], [])
@@ -312,9 +312,9 @@ async def test_verifier_outage_waits_and_never_passes() -> None:
     )
 
 
-async def test_tokens_of_a_verifier_do_not_make_the_receipt_generated() -> None:
+async def test_guard_tokens_do_not_mark_effect_result_as_generated() -> None:
     shop, requests = Shop(), list[VerifyInput]()
-    shop.add_judge(VerificationResult.ok(cost=Cost(7)))
+    shop.add_verifier(VerificationResult.ok(cost=Cost(7)))
     await run_with_answers(
         coordinator_for(
             shop.step(80), verifier=CallableVerifier(lambda one: not requests.append(one))
@@ -323,7 +323,7 @@ async def test_tokens_of_a_verifier_do_not_make_the_receipt_generated() -> None:
     assert [(call.name, call.is_source) for call in requests[0].calls] == [("refund", True)]
 
 
-async def test_rules_run_again_after_the_service_of_the_effect_was_unavailable() -> None:
+async def test_rules_run_again_after_effect_outage() -> None:
     shop = Shop()
     shop.errors = [HttpError(429)]
     shop.guard.before(shop.refund, lambda: bool(shop.errors), name="is_open")
@@ -369,7 +369,7 @@ async def test_blocks_are_limited_across_attempts() -> None:
 
 async def test_shadow_mode_blocks_nothing() -> None:
     shop = Shop(shadow=True)
-    shop.add_judge(UNSURE)
+    shop.add_verifier(UNSURE)
     result = await run_with_answers(coordinator_for(shop.step(150)))
     assert (result.output, [effect.status for effect in result.effects]) == (
         ["paid 150"],
@@ -437,7 +437,8 @@ async def test_block_emits_an_event_and_a_metric_without_arguments(shadow: bool)
     details = [event.detail for event in events if event.type is EventType.ACTION_BLOCKED]
     assert details == [f"refund {'would have been' if shadow else 'was'} blocked by within_total"]
     assert (
-        f'step="support",tool="refund",rule="within_total",outcome="{"shadow" if shadow else "block"}"}} '
+        f'step="support",tool="refund",rule="within_total",'
+        f'outcome="{"shadow" if shadow else "block"}"}} '
         "1"
     ) in meter.text()
 
@@ -451,7 +452,7 @@ async def test_rule_cannot_perform_an_effect() -> None:
         )
         return await shop.request(ctx, 1)
 
-    assert "must only read" in (await run_with_answers(coordinator_for(step))).output
+    assert "must be read-only" in (await run_with_answers(coordinator_for(step))).output
     assert shop.paid == []
 
 
@@ -618,7 +619,7 @@ async def test_encryption_covers_verdicts_hints_and_the_actions_of_children() ->
 
 
 @pytest.mark.parametrize(("new_keys", "expected"), [(False, "paid 60"), (True, BLOCKED)])
-async def test_fork_of_an_interrupted_keyed_effect_keeps_its_verdicts_only_with_its_key(
+async def test_fork_reuses_effect_verdicts_only_with_same_keys(
     new_keys: bool, expected: str
 ) -> None:
     shop = Shop()
@@ -635,7 +636,7 @@ async def test_fork_of_an_interrupted_keyed_effect_keeps_its_verdicts_only_with_
         assert (await coordinator.client.audit(again)).problems == ()
 
 
-async def test_changed_rules_apply_after_a_resume_and_not_to_a_forks_receipts() -> None:
+async def test_changed_rules_apply_only_to_effects_not_yet_run() -> None:
     shop, store = Shop(), InMemoryCheckpointStore()
 
     async def support(ctx: StepContext) -> list[str]:

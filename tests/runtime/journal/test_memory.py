@@ -1,4 +1,4 @@
-"""A process keeps nothing of the calls of a finished run."""
+"""Tests that a process releases all memory for the calls of a finished run."""
 
 from __future__ import annotations
 

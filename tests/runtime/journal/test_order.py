@@ -1,4 +1,4 @@
-"""Cancellations, outages and retries do not change the order in which a replay delivers outcomes."""
+"""Tests that cancellations, outages and retries do not change the order of replayed outcomes."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ async def test_replay_waits_for_a_timer_that_covers_several_calls() -> None:
     assert starts == ["slow", "last"]
 
 
-async def test_outage_keeps_a_handled_failure() -> None:
+async def test_handled_failure_is_replayed_after_outage() -> None:
     service = Service(card=[ValueError("declined")], model=[HttpError(429)])
 
     async def step(ctx: StepContext) -> list[str]:
@@ -156,7 +156,7 @@ async def test_outage_after_parallel_inner_calls_keeps_their_order() -> None:
     assert orders == [["fast", "slow"]] * 2
 
 
-async def test_retry_replays_an_overtaken_effect_at_its_new_position() -> None:
+async def test_retry_replays_reordered_effect_at_its_new_position() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> list[str]:

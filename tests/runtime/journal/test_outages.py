@@ -1,6 +1,4 @@
-"""An outage is not an outcome, some errors are final, and errors that affect every run open the
-breaker.
-"""
+"""Tests of outages, non-retryable errors, and errors that open a step's breaker."""
 
 from __future__ import annotations
 
@@ -126,7 +124,7 @@ async def test_on_outage_raise_records_the_error() -> None:
     ).output == "fallback 2 after 429 yes"
 
 
-async def test_outage_that_escapes_the_step_is_forgotten() -> None:
+async def test_outage_raised_by_step_is_not_replayed() -> None:
     service = Service(model=[HttpError(429)])
 
     async def step(ctx: StepContext) -> str:
@@ -202,7 +200,7 @@ async def test_misconfiguration_makes_the_run_wait(error: Exception, in_call: bo
         aws_error("GetObject", 403, "AccessDenied", "Access Denied"),
     ],
 )
-async def test_error_of_one_row_fails_only_that_run(error: Exception) -> None:
+async def test_input_specific_error_fails_run_instead_of_waiting(error: Exception) -> None:
     service = Service(fetch=[error])
     result = await run_with_answers(
         coordinator_for(lambda ctx: ctx.call(service, "fetch", name="fetch"), max_retries=0)

@@ -1,4 +1,4 @@
-"""A journal outlives its process, and a suspended step does not end an isolated one."""
+"""Tests of journals across process restarts and in isolated workers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ def buy(ctx):
     try:
         ctx.call(charge)
     except CallFailed as failed:
-        return f"{price}, declined: {isinstance(failed.__cause__, Declined)}, {ctx.ask('What now?')}"
+        is_declined = isinstance(failed.__cause__, Declined)
+        return f"{price}, declined: {is_declined}, {ctx.ask('What now?')}"
 
 async def main():
     async with wrap(Pipeline([buy]), store=Path("store"), verifier=RulesVerifier()) as coordinator:
@@ -58,7 +59,7 @@ asyncio.run(main())
 """
 
 
-def test_run_of_a_script_is_resumed_by_importing_it(tmp_path: Path) -> None:
+def test_run_started_by_script_resumes_when_script_is_imported(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     env = os.environ | {"PYTHONPATH": str(Path(agentraft_ray.__file__).parent.parent)}
 

@@ -1,4 +1,4 @@
-"""An interrupted step receives the same outcomes in the same order, and repeats no completed call."""
+"""Tests that an interrupted step replays its outcomes in order and repeats no completed call."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.runtime.journal.helpers import (
 )
 
 
-async def test_equal_inner_calls_belong_to_their_outer_call() -> None:
+async def test_identical_inner_calls_are_scoped_to_their_outer_call() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> list[str]:
@@ -171,7 +171,7 @@ async def test_rejection_without_an_effect_replays_nothing() -> None:
     assert result.output == "plan 2 final"
 
 
-async def test_rejection_keeps_the_calls_up_to_and_beside_the_last_effect() -> None:
+async def test_rejection_keeps_calls_before_or_parallel_to_last_effect() -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:
@@ -224,7 +224,9 @@ async def test_retry_without_a_live_call_waits_for_a_human() -> None:
     ("fresh", "calls"),
     [(False, ["plan", "pay", "reply", "reply"]), (True, ["plan", "pay", "reply", "plan", "reply"])],
 )
-async def test_manual_retry(fresh: bool, calls: list[str]) -> None:
+async def test_manual_retry_replays_up_to_last_effect_unless_fresh(
+    fresh: bool, calls: list[str]
+) -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:

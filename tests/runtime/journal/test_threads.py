@@ -1,4 +1,4 @@
-"""Calls behave the same in threads and on other event loops as on the host's event loop."""
+"""Tests that calls behave the same in threads and other event loops as on the host's loop."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_effect_outlives_the_event_loop_of_its_step() -> None:
     assert (result.output, payments) == ("receipt", ["paid"])
 
 
-async def test_suspension_is_not_the_failure_of_a_sync_effect() -> None:
+async def test_suspension_does_not_fail_sync_effect() -> None:
     async def step(ctx: Any) -> str:
         return await ctx.once(
             "pay", lambda idempotency_key: f"paid to {ctx.ask('To whom?')}", keyed=True

@@ -1,4 +1,4 @@
-"""Verifiers, readers and results see the calls of a step as its coordinator recorded them."""
+"""Tests that verifiers, clients and results see a step's calls as they were recorded."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ REJECTION = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Finish it.")
 
 
 class Recording(Verifier):
-    """Keeps its requests, and rejects those for which `rejects` returns True."""
+    """A verifier that stores its requests, and rejects those for which `rejects` is True."""
 
     def __init__(
         self,
@@ -164,7 +164,7 @@ async def test_generated_results_are_not_sources() -> None:
     ]
 
 
-async def test_trace_of_each_attempt() -> None:
+async def test_each_attempt_has_its_own_trace() -> None:
     verifier, store, service = (
         Recording(),
         InMemoryCheckpointStore(),
@@ -210,7 +210,7 @@ async def test_client_reads_the_latest_attempt_of_a_failed_or_waiting_run() -> N
     ]
 
 
-async def test_suspect_is_verified_with_its_trace_and_effects_stand_after_a_rollback() -> None:
+async def test_blamed_step_keeps_its_trace_and_effects_through_rollback() -> None:
     requests: list[VerifyInput] = []
 
     class Blaming(Verifier):
@@ -339,11 +339,11 @@ async def test_fold_rejects_a_commit_whose_calls_were_altered() -> None:
         else one
         for one in records
     ]
-    with pytest.raises(LogCorrupted, match="other calls"):
+    with pytest.raises(LogCorrupted, match="trace does not match the calls"):
         fold(TASK.id, map(encode_record, altered))
 
 
-async def test_large_arguments_are_encrypted_blobs_that_forks_and_audits_keep() -> None:
+async def test_large_arguments_are_encrypted_and_kept_by_forks() -> None:
     store, key, text = InMemoryCheckpointStore(), bytes(32), "secret " * 20_000
 
     async def measure(ctx: StepContext) -> int:
@@ -454,7 +454,7 @@ def test_arguments_that_cannot_be_stored_are_replaced() -> None:
     }
 
 
-def test_view_does_not_store_the_text_of_its_result_again() -> None:
+def test_result_view_does_not_duplicate_result_text() -> None:
     text = "A long response. " * 100
     output, view = (
         encode_output({"parts": [{"kind": "text", "content": text}]}),
@@ -530,7 +530,7 @@ async def test_cached_verdict_depends_on_the_trace() -> None:
         {"kind": "tool", "name": "a", "arguments": []},
     ],
 )
-def test_invalid_call_in_a_file_is_rejected(data: Any) -> None:
+def test_traced_call_from_dict_rejects_invalid_data(data: Any) -> None:
     with pytest.raises((TypeError, ValueError)):
         TracedCall.from_dict(data)
 

@@ -1,6 +1,4 @@
-"""The guard of a simulation's effects, and the checks of invariant 10 from the simulation's own
-account of its verdicts.
-"""
+"""The guard for simulated effects, and the checks of invariant 10 against its real verdicts."""
 
 from __future__ import annotations
 
@@ -26,8 +24,9 @@ _MAX_OBJECTIONS = 6  # then the rule always passes, so that the run can succeed
 
 @dataclass(slots=True)
 class _Verdict:
-    """The latest verdict on an effect. `changes` counts the effects of the run that had ended
-    before the rule read the state.
+    """The latest verdict on an effect.
+
+    `changes` is the number of the run's effects that had ended before the rule read the state.
     """
 
     step: Interpreter
@@ -80,9 +79,7 @@ class Verdicts:
         await self._world.services.read(step, name)
 
     def answer(self, run: str, text: str) -> str | None:
-        """Return a human's answer to the question after an abstention, or None for any other
-        question.
-        """
+        """Answer the question that follows an abstention, or return None for other questions."""
         if not (found := _QUESTION.match(text)):
             return None
         answer = self._world.rng.choice(("yes", "yes", "no"))
@@ -90,7 +87,7 @@ class Verdicts:
         return answer
 
     def take(self, run: str, record: Record) -> None:
-        """Note a record of the log."""
+        """Process a record of the log."""
         if isinstance(record, RolledBack | RunReopened):
             self._refused = {key for key in self._refused if key[0] != run}
         if not isinstance(record, CallRecorded):
@@ -112,9 +109,7 @@ class Verdicts:
             self._world.seen["verdict refused"] += 1
 
     def starting(self, step: Interpreter, name: str, *, is_keyed: bool, running: list[str]) -> None:
-        """Check that an effect may send its request. A keyed effect that has started before resumes
-        with its verdict.
-        """
+        """Check that an effect may start. A keyed effect may resume with its earlier verdict."""
         run, fail = step.ctx.run_id, self._world.fail
         verdict = self._latest.get((run, name))
         if running:
@@ -137,5 +132,5 @@ class Verdicts:
             verdict.is_used = True
 
     def note_change(self, run: str) -> None:
-        """Note that an effect has ended, so that earlier reads are stale."""
+        """Record that an effect has ended, which makes earlier reads stale."""
         self._changes[run] += 1

@@ -1,8 +1,8 @@
-"""The simulation's own account of one step, and the checks of invariant 9 and of the table of what
-a retry replays.
+"""An independent model of one step's journal, which checks invariant 9 and the retry rules.
 
-It sees what step code requests and receives, which functions really run, and the records that end
-an attempt. It identifies an entry by a `Key` of its own, and never reads the product's journal.
+It sees the calls that step code requests, the outcomes that it receives, the functions that really
+run, and the records that end an attempt. It identifies entries by its own `Key`, and never reads
+the real journal.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ CANCELLED = "cancelled"
 
 @dataclass(slots=True)
 class Trace:
-    """One execution of the step. `requested` and `received` hold the tick at which that happened."""
+    """One execution of the step, with the tick at which each call was requested and received."""
 
     requested: dict[Key, int] = field(default_factory=dict)
     received: dict[Key, int] = field(default_factory=dict)
     effects: set[str] = field(default_factory=set)
     running: set[Key] = field(default_factory=set)
-    # Outcomes that may no longer be received, with the later one that was.
+    # Outcomes that must no longer be received, each with the later outcome that overtook it.
     overtaken: dict[Key, Key] = field(default_factory=dict)
     replayed_up_to: int = -1
     may_time_out: bool = False
@@ -49,8 +49,9 @@ class Trace:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A call of step code. `context` is its place in the program and a digest of everything that
-    the code has received before.
+    """A call made by step code.
+
+    `context` is its position in the program and a digest of all outcomes received before it.
     """
 
     trace: Trace
@@ -61,7 +62,7 @@ class Request:
 
     @property
     def runs_once(self) -> bool:
-        """Whether it is an effect or a child run."""
+        """Whether the call is an effect or a child run."""
         return self.kind in ("effect", "child", "approved", "declared")
 
 
@@ -100,7 +101,7 @@ class History:
         self._effects: dict[Key, str] = {}  # the name of each requested effect or child run
         self._performed: set[str] = set()
         # Effects from before a rollback or fresh retry, until they are requested again.
-        self._standing: set[str] = set()
+        self._earlier_effects: set[str] = set()
         self._hint = ""
         self._output: str | None = None
         self._last_error: str | None = None
@@ -109,18 +110,18 @@ class History:
     # --- step code ---
 
     def start(self) -> Trace:
-        """Begin an execution."""
+        """Start a new execution."""
         if self._is_final:
             self._fail("final errors are not retried", "the step runs again")
         self.trace = Trace()
         return self.trace
 
     def requested(self, request: Request, name: str) -> None:
-        """Note a call of step code."""
+        """Record a call that step code has requested."""
         request.trace.requested.setdefault(request.key, next(self._ticks))
         if request.runs_once:
             self._effects[request.key] = name
-            self._standing.discard(name)
+            self._earlier_effects.discard(name)
             request.trace.effects.add(name)
 
     def running(self, key: Key) -> None:
@@ -139,11 +140,9 @@ class History:
             )
 
     def prompting(self, messages: str) -> None:
-        """Check that a live model call of an agent knows the latest hint and the effects that
-        stand.
-        """
+        """Check that an agent's live model call includes the latest hint and earlier effects."""
         if missing := [
-            text for text in (self._hint, *sorted(self._standing)) if text not in messages
+            text for text in (self._hint, *sorted(self._earlier_effects)) if text not in messages
         ]:
             self._fail(
                 "an agent is told about hints and earlier effects",
@@ -151,11 +150,11 @@ class History:
             )
 
     def produced(self, key: Key, token: str) -> None:
-        """Note the result of a function."""
+        """Record the result of a function."""
         self._produced[key] = token
 
     def performed(self, name: str) -> None:
-        """Note that an effect has happened."""
+        """Record that an effect has happened."""
         self._performed.add(name)
 
     def received(self, request: Request, outcome: str) -> None:
@@ -239,10 +238,10 @@ class History:
                 self._failed(record)
             case RolledBack() | RunReopened(is_fresh=True):
                 self._retry(keep=lambda _: False, discard=lambda _: True)
-                self._effects, self._performed, self._standing = (
+                self._effects, self._performed, self._earlier_effects = (
                     {},
                     set(),
-                    self._standing | self._performed,
+                    self._earlier_effects | self._performed,
                 )
             case AttemptRejected() | RunReopened(steps=(_, *_)):
                 self._rewind()
@@ -335,9 +334,7 @@ class History:
         return True
 
     def _retry(self, keep: Callable[[_Entry], bool], discard: Callable[[_Entry], bool]) -> None:
-        """Start a retry. The rules leave open whether it replays the entries that pass neither
-        test.
-        """
+        """Start a retry. Entries that match neither `keep` nor `discard` may be replayed or not."""
         kept = {key: entry for key, entry in self._entries.items() if keep(entry)}
         for key, entry in self._entries.items():
             if (

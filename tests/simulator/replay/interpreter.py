@@ -1,5 +1,7 @@
-"""Runs a program as step code. The code is deterministic given its outcomes, and each function
-returns a new value whenever it runs.
+"""An interpreter that runs a random program as step code.
+
+The code is deterministic given its outcomes, and each function returns a new value whenever it
+runs.
 """
 
 from __future__ import annotations
@@ -53,8 +55,9 @@ def _describe(error: BaseException) -> str:
 
 
 class Interpreter:
-    """One execution of a step. Each method takes and returns `seen`, a digest of all outcomes that
-    the branch has received.
+    """One execution of a step.
+
+    Each method takes and returns `seen`, a digest of all outcomes that the branch has received.
     """
 
     def __init__(self, process: Process, ctx: StepContext) -> None:

@@ -1,5 +1,6 @@
-"""One planted bug for each rule of the journal. Each function takes the correct code and returns a
-broken version.
+"""Planted bugs for the replay simulation, one for each rule of the journal.
+
+Each function takes the correct code and returns a broken version.
 """
 
 from __future__ import annotations
@@ -173,14 +174,14 @@ def keeps_verdicts(start: Any) -> Any:
 
 
 def omits_verdicts(record: Any) -> Any:
-    return lambda run, step, lineage, number, made, cost: record(
-        run, step, lineage, number, replace(made, check=None), cost
+    return lambda run, step, lineage, number, inner, cost: record(
+        run, step, lineage, number, replace(inner, check=None), cost
     )
 
 
 def ignores_running_effects(held: Any) -> Any:
-    return lambda run, attempt, call, made, reply: held(
-        SimpleNamespace(running_effects={}), attempt, call, made, reply
+    return lambda run, attempt, call, inner, reply: held(
+        SimpleNamespace(running_effects={}), attempt, call, inner, reply
     )
 
 

@@ -155,7 +155,7 @@ class _Generator:
             return Node(
                 kind, number, "agent", tuple(self._turn(depth) for _ in range(rng.randint(1, 3)))
             )
-        # Its branches outlive a failure, which only the end of the step may tolerate.
+        # The branches of `gather` outlive a failure, which is allowed only at the top level.
         if kind == "gather" and depth:
             kind = "group"
         return Node(

@@ -1,6 +1,4 @@
-"""What step code calls: functions that take time and fail, effects that must happen once, and the
-human who answers questions.
-"""
+"""Simulated services for step code: slow and failing functions, effects, and a reviewer."""
 
 from __future__ import annotations
 
@@ -42,8 +40,9 @@ class Declined(Exception):
 
 @dataclass(slots=True)
 class _Effect:
-    """The latest execution of an effect. `is_certain` is False if a fault may have kept its outcome
-    from the log.
+    """The latest execution of an effect.
+
+    `is_certain` is False if a fault may have prevented its outcome from being recorded.
     """
 
     process: Process
@@ -55,11 +54,11 @@ class _Effect:
 
     @property
     def grace_s(self) -> float:
-        """How long its run waits for it after its attempt has ended."""
+        """The seconds that the run waits for the effect after its attempt has ended."""
         return _DRAIN_GRACE_S if self.process.is_draining else EFFECT_GRACE_S
 
     def is_awaited(self, process: Process | None, now: float) -> bool:
-        """Return True if it is running in `process`, and its run has certainly not given up on it."""
+        """Return True if the effect is running in `process` and is within its grace period."""
         return self.is_running and self.process is process and now - self.began < self.grace_s
 
 
@@ -78,9 +77,7 @@ class Services:
         return f"<{kind}{next(self._tokens)}>"
 
     async def work(self, step: Interpreter, key: Key, *, is_sequential: bool) -> str:
-        """Do the work of a plain call. Unless its inner calls are sequential, an outage suspends
-        the step.
-        """
+        """Run a plain call. An outage suspends the step unless its inner calls are sequential."""
         self._connect(step, key, is_retried_in_place=is_sequential)
         await self._take_time(step)
         token = self.token("v")

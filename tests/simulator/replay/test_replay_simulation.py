@@ -1,6 +1,4 @@
-"""The replay simulation: its rules hold on the smoke seeds, it is deterministic, and it catches a
-planted bug for each rule.
-"""
+"""Tests that the replay simulation passes, is deterministic and catches its planted bugs."""
 
 from __future__ import annotations
 
@@ -52,19 +50,19 @@ def smoke() -> list[Outcome]:
     return list(simulate_many(SMOKE_SEEDS, kind="replay"))
 
 
-def test_rules_hold_on_the_smoke_seeds(smoke: list[Outcome]) -> None:
+def test_replay_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     broken = [
         f"{outcome.what}\n  repeat it: {repeat_command(outcome.seed, kind='replay')}"
         for outcome in smoke
-        if outcome.law
+        if outcome.invariant
     ]
     assert not broken, "\n".join(broken)
 
 
 @pytest.mark.parametrize("seed", REGRESSIONS, ids=REGRESSIONS.values())
-def test_seed_that_found_a_bug(seed: int) -> None:
+def test_regression_seed_passes(seed: int) -> None:
     outcome = simulate(seed, kind="replay")
-    assert not outcome.law, outcome.what
+    assert not outcome.invariant, outcome.what
 
 
 def test_smoke_seeds_cover_all_faults_and_entries(smoke: list[Outcome]) -> None:
@@ -110,7 +108,7 @@ def test_seed_is_reproducible_in_another_process(smoke: list[Outcome]) -> None:
     assert found.stdout.strip() == str([outcome.digest for outcome in smoke[10:35]])
 
 
-def test_command_line_selects_the_simulation_of_a_bug(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bug_option_selects_the_matching_simulation(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "3", "--bug", "outcome_seen_before_it_is_recorded"]) == 1
     printed = capsys.readouterr().out
     assert "replay: 3 seeds" in printed
@@ -125,7 +123,7 @@ def test_planted_bug_is_caught(bug: str) -> None:
         (
             outcome
             for outcome in (simulate(seed, bug, kind="replay") for seed in seeds)
-            if outcome.law
+            if outcome.invariant
         ),
         None,
     )
@@ -134,5 +132,5 @@ def test_planted_bug_is_caught(bug: str) -> None:
     assert not any(name in outcome.what for name in ("AttributeError", "TypeError")), (
         f"the bug no longer fits the code: {outcome.what}"
     )
-    assert not simulate(outcome.seed, kind="replay").law
+    assert not simulate(outcome.seed, kind="replay").invariant
     assert simulate(outcome.seed, bug, kind="replay").what == outcome.what

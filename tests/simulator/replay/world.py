@@ -1,8 +1,7 @@
-"""One seed of the replay simulation: a real coordinator runs a random program through random
-interruptions.
+"""The replay simulation: a real coordinator runs a random program with random interruptions.
 
 Each simulated process has its own event loop and coordinator. A crash stops that loop and
-disconnects it from the store, so nothing is drained. After a few faults the world heals, and the
+disconnects it from the store, so nothing is drained. After a few faults, injection stops and the
 run must succeed.
 """
 
@@ -63,7 +62,7 @@ _COOLDOWN_S = 20.0  # less than the default
 
 
 class World:
-    """One seed. `run()` raises Violation; `seen` counts what happened."""
+    """The replay simulation of one seed. `run()` may raise Violation, and `seen` counts events."""
 
     def __init__(self, seed: int, tell: Callable[[str], None] | None = None) -> None:
         self.seed = seed
@@ -150,9 +149,7 @@ class World:
         return self._histories[run]
 
     def excuse_parent(self, step: Interpreter) -> None:
-        """Allow timeouts after an outage in a child run. Its parent's clock keeps running until the
-        child is suspended.
-        """
+        """Allow timeouts after a child's outage, which the parent's clock runs through at first."""
         self.has_hung |= step.ctx.run_id != _RUN
 
     def appended(self, run: str, records: Sequence[bytes]) -> None:
@@ -208,7 +205,7 @@ class _Store(InMemoryCheckpointStore):
         self._process = process
 
     async def append(self, entry: AppendEntry) -> Answer:
-        await self._travel()
+        await self._network_delay()
         self._process.maybe_interrupt()
         row = self.table.runs.get(entry.run_id)
         before = 0 if row is None else len(row.records)
@@ -216,21 +213,21 @@ class _Store(InMemoryCheckpointStore):
         if row is not None and self._process.is_alive:
             self._process.world.appended(entry.run_id, row.records[before:])
             self._process.appended(entry.run_id, row.records[before:])
-        await self._travel()
+        await self._network_delay()
         return answer
 
     async def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
-        await self._travel()
+        await self._network_delay()
         return await super().read(run_id, start, count)
 
-    async def _travel(self) -> None:
+    async def _network_delay(self) -> None:
         world = self._process.world
         if world.latency_s and self._process.is_alive:
             await asyncio.sleep(world.latency_s * world.rng.random())
 
 
-class _Judge(Verifier):
-    """Rejects outputs at random, and sometimes blames the first step."""
+class _RandomVerifier(Verifier):
+    """A verifier that rejects outputs at random, and sometimes blames the first step."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -313,7 +310,7 @@ class Process:
     # --- the pipeline ---
 
     def _wrap(self, steps: list[Step], failure_threshold: int = 1_000) -> Coordinator:
-        verifier = _Judge(self.world)
+        verifier = _RandomVerifier(self.world)
         return wrap(
             Pipeline(steps),
             verifier=verifier,
@@ -397,9 +394,7 @@ class Process:
                 )
 
     async def _check_breaker(self) -> None:
-        """Check that an invalid key opens the step's breaker, so that later runs wait for its
-        cooldown before they call the model.
-        """
+        """Check that an invalid key opens the step's breaker, so that later runs wait for it."""
         requests = []
 
         async def request() -> None:
