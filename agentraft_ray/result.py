@@ -20,7 +20,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
     Wait,
     WaitKind,
-    in_words,
+    describe_waits,
 )
 from agentraft_ray._protocol.state import REOPENED, RunState
 from agentraft_ray._protocol.totals import RunTotals
@@ -493,7 +493,7 @@ def status_result_of(state: RunState) -> RunResult:
         more = "" if state.parked == REOPENED else ". Resume it when that is resolved."
         result.error = (
             f"{result.error_kind}: the run has been waiting since {since} for "
-            f"{in_words(result.waiting_for)}{more}"
+            f"{describe_waits(result.waiting_for)}{more}"
         )
     elif not result.success:
         result.status = "cancelled" if finished.outcome == "cancelled" else "failed"
@@ -551,7 +551,7 @@ def _step_run(
             step,
             name,
             "committed",
-            history.made + 1,
+            history.attempts_ended + 1,
             partial(verdict_of, certificate),
             cost.seconds * 1000.0,
             cost,
@@ -564,15 +564,15 @@ def _step_run(
             ErrorType(history.error_type),
             hint=history.hint,
             reasoning=history.message,
-            verifier=history.judge,
+            verifier=history.rejected_by,
             evidence=history.evidence,
         )
     if proposal is not None and proposal.certificate is not None:
         load_verdict = partial(verdict_of, proposal.certificate)
     ending = state.finished.error if state.finished is not None else None
     ended_here = ending is not None and ending.fields.get("step") == name
-    status = "failed" if history.made or ended_here else "pending"
-    made = history.made + (proposal is not None)
+    status = "failed" if history.attempts_ended or ended_here else "pending"
+    made = history.attempts_ended + (proposal is not None)
     return StepRun(
         step,
         name,
@@ -589,7 +589,11 @@ def last_error(history: StepHistory) -> str:
 
     The text is the error type and reason of a rejection, or the exception and its location.
     """
-    return ": ".join(filter(None, [history.error_type, history.message])) if history.made else ""
+    return (
+        ": ".join(filter(None, [history.error_type, history.message]))
+        if history.attempts_ended
+        else ""
+    )
 
 
 class _LoggedSteps(Sequence[StepRun]):

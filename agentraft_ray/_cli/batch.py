@@ -234,7 +234,7 @@ def run(
 @click.option(
     "--fresh",
     is_flag=True,
-    help="Replay no recorded call of the failed step. Its effects still do not run again.",
+    help="Do not replay the failed step's recorded calls. Its effects still do not run again.",
 )
 @by_option
 @_execution_options
@@ -550,7 +550,7 @@ def list_command(printer: Printer, deployment: ClusterSettings) -> int:
 @json_option
 @store_options
 def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterSettings) -> int:
-    """Show the progress and cost of a batch, and why rows have failed or wait.
+    """Show the progress and cost of a batch, and why rows have failed or are waiting.
 
     \b
     Examples:

@@ -46,7 +46,7 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
 @click.option(
     "--cases",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Add the labels to a file of cases, for calibration.",
+    help="Add the labels to a cases file, for calibration.",
 )
 @click.option(
     "--redraw", is_flag=True, help="Draw the sample again, to include rows that have run since."
@@ -149,10 +149,12 @@ def _ask(printer: Printer, item: AuditItem) -> Judgment | None:
 def _save_cases(printer: Printer, path: Path, cases: Sequence[LabelledCase]) -> None:
     from agentraft_ray.verifier.calibration._cases import read_cases, write_cases  # noqa: PLC0415
 
-    places = {case.place for case in cases}
+    places = {case.output_key for case in cases}
     try:
         others = (
-            [case for case in read_cases(path) if case.place not in places] if path.exists() else []
+            [case for case in read_cases(path) if case.output_key not in places]
+            if path.exists()
+            else []
         )
         write_cases(path, [*others, *cases])
     except OSError as error:

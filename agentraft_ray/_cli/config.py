@@ -86,12 +86,12 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
       agentraft config show --json | jq .serve.port
     """  # noqa: D301
     from agentraft_ray.cluster._settings import explain  # noqa: PLC0415
-    from agentraft_ray.cluster._stores import explain_here  # noqa: PLC0415
+    from agentraft_ray.cluster._stores import explain_local_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
     if file is not None:
         os.environ["AGENTRAFT_CONFIG"] = file
-    found = {"store and cluster": explain_here(), "serve": explain(ServeSettings)}
+    found = {"store and cluster": explain_local_settings(), "serve": explain(ServeSettings)}
     if printer.as_json:
         names = {"store and cluster": "cluster", "serve": "serve"}
         document = {

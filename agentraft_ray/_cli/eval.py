@@ -498,7 +498,7 @@ def _tasks_of(file: Path) -> list[Task]:
             continue
         try:
             entry = json.loads(line)
-            goal, inputs = entry["goal"], parts.get("inputs", {})
+            goal, inputs = entry["goal"], entry.get("inputs", {})
             unknown = set(entry) - {"goal", "inputs", "id"}
         except (json.JSONDecodeError, KeyError, TypeError, AttributeError) as error:
             raise click.UsageError(

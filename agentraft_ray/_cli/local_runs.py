@@ -173,10 +173,10 @@ class LocalDriver:
 
 def _configured_pipelines() -> Iterator[PipelineReference]:
     """Yield the pipelines under [serve.pipelines] that can be imported in this process."""
-    from agentraft_ray.cluster._settings import made  # noqa: PLC0415
+    from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
 
-    for name, one in made(ServeSettings).pipelines.items():
+    for name, one in load_settings(ServeSettings).pipelines.items():
         try:
             yield load_reference(one.path, one.verifier, one.run_settings())
         except AgentRaftError as error:

@@ -64,13 +64,13 @@ def store_options(command: Command) -> Command:
     )
     @functools.wraps(command)
     def with_deployment(*args: Any, config: str | None, **kwargs: Any) -> Any:
-        from agentraft_ray.cluster._stores import settings_here  # noqa: PLC0415 - slow import
+        from agentraft_ray.cluster._stores import local_settings  # noqa: PLC0415 - slow import
 
         if config is not None:
             os.environ["AGENTRAFT_CONFIG"] = config
         given = {name: value for name in _STORE_OPTIONS if (value := kwargs.pop(name)) is not None}
         _reject_password(given.get("store", ""))
-        return command(*args, deployment=settings_here(**given), **kwargs)
+        return command(*args, deployment=local_settings(**given), **kwargs)
 
     return with_deployment
 
@@ -272,12 +272,12 @@ async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> As
     from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
     from agentraft_ray.client import Client  # noqa: PLC0415
-    from agentraft_ray.cluster._stores import LOOK_S, cipher_of, store_of  # noqa: PLC0415
+    from agentraft_ray.cluster._stores import READ_WAIT_S, cipher_of, store_of  # noqa: PLC0415
 
     has_runs = deployment.store != "embedded" or data_directory(deployment.directory).is_dir()
     # A read-only command must not create the data directory.
     store = (
-        store_of(deployment, wait_s=None if follows else LOOK_S)
+        store_of(deployment, wait_s=None if follows else READ_WAIT_S)
         if has_runs
         else InMemoryCheckpointStore()
     )

@@ -199,7 +199,7 @@ def resume(
 @click.option(
     "--fresh",
     is_flag=True,
-    help="Replay no recorded call of the failed step. Its effects still do not run again.",
+    help="Do not replay the failed step's recorded calls. Its effects still do not run again.",
 )
 @by_option
 @click.option(
@@ -293,10 +293,10 @@ def resolve_invocation(
         InvalidConfig: `pipeline` is neither an import path nor a configured name.
     """
     from agentraft_ray._runtime.compiled_pipeline import RunSettings  # noqa: PLC0415
-    from agentraft_ray.cluster._settings import made  # noqa: PLC0415
+    from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
 
-    known = made(ServeSettings).pipelines if pipeline else {}
+    known = load_settings(ServeSettings).pipelines if pipeline else {}
     found = (
         [known[pipeline]]
         if pipeline in known

@@ -107,7 +107,7 @@ def serve(
     sys.path.insert(0, str(Path.cwd()))
     extras = ["ray-serve"] if ray_serve else ["cluster", "serve"] if cluster else ["serve"]
     require_extra("The HTTP server", *extras)
-    from agentraft_ray.cluster._settings import made  # noqa: PLC0415
+    from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
     given: dict[str, Any] = {
@@ -117,8 +117,10 @@ def serve(
         "allowed_hosts": hosts or None,
     }
     given = {name: value for name, value in given.items() if value is not None}
-    listed = {name: one.model_dump() for name, one in made(ServeSettings).pipelines.items()}
-    settings = made(
+    listed = {
+        name: one.model_dump() for name, one in load_settings(ServeSettings).pipelines.items()
+    }
+    settings = load_settings(
         ServeSettings, **given, pipelines={**listed, **{path: {"path": path} for path in pipelines}}
     )
     if cluster or ray_serve:
@@ -170,7 +172,7 @@ def monitor(port: int, opens: bool, printer: Printer, deployment: ClusterSetting
       agentraft monitor --store redis://localhost:6379/0 --port 8701 --no-open
     """  # noqa: D301
     require_extra("The monitor", "serve")
-    from agentraft_ray.cluster._settings import made  # noqa: PLC0415
+    from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve._server import run  # noqa: PLC0415
     from agentraft_ray.serve._services import local_services  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
@@ -183,7 +185,9 @@ def monitor(port: int, opens: bool, printer: Printer, deployment: ClusterSetting
         "proxy_token": "",
         "approvers": 1,
     }
-    settings = made(ServeSettings, host="127.0.0.1", port=port).model_copy(update=overrides)
+    settings = load_settings(ServeSettings, host="127.0.0.1", port=port).model_copy(
+        update=overrides
+    )
 
     with TemporaryDirectory(prefix="agentraft-") as private:
 

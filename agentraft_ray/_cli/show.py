@@ -24,7 +24,7 @@ from agentraft_ray._cli.output import (
     echo,
 )
 from agentraft_ray._cli.transcript import highlighted, print_transcript, print_value
-from agentraft_ray._protocol.records import abbreviated, in_words
+from agentraft_ray._protocol.records import abbreviated, describe_waits
 
 if TYPE_CHECKING:
     from agentraft_ray.client import (
@@ -344,7 +344,7 @@ def event_line(event: Event) -> str:
         "step_retry": f"retry {event.detail}".rstrip(),
         "step_waiting": "waiting",
         "step_call": event.detail,
-        "run_parked": f"waiting for {in_words([event.detail])}",
+        "run_parked": f"waiting for {describe_waits([event.detail])}",
         "command_taken": _without_id(event.detail),
         "action_blocked": event.detail,
         "suspect_cleared": f"kept, {event.detail}",
@@ -484,7 +484,7 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         reasons = [
             abbreviated(one) if one.startswith("answer:") else one for one in view.waiting_for
         ]
-        printer.line(f"waits for {in_words(reasons)}{since}".replace("\n", " "))
+        printer.line(f"waits for {describe_waits(reasons)}{since}".replace("\n", " "))
     if view.status == "running" and not view.owner_alive:
         printer.line(
             "owner     none; a server or cluster that serves this pipeline will resume the run"

@@ -41,19 +41,19 @@ Scoped breakers ignore "error" (the code raised) and "released". The plain break
 class BreakerPolicy:
     """The rules for when a scope's breaker opens, and for how long.
 
-    A breaker opens if either condition holds, and the failures come from at least `runs_min`
+    A breaker opens if either condition holds, and the failures come from at least `min_runs`
     different runs:
 
     - There were `failure_threshold` consecutive failures.
     - At least `failure_share` of the last `window` outcomes are failures, and there are at least
-      `samples_min` outcomes. This keeps occasional successes from hiding a cascade. With the
+      `min_samples` outcomes. This keeps occasional successes from hiding a cascade. With the
       defaults, that is half of the last 20 to 40 outcomes.
 
     Attributes:
         failure_threshold: The number of consecutive failures that opens the breaker. `window` and
-            `samples_min` scale with it, so raising it relaxes both conditions.
+            `min_samples` scale with it, so raising it relaxes both conditions.
         cooldown_s: How long the breaker stays open, in seconds.
-        runs_min: The minimum number of different runs that must have failed. A single run can open
+        min_runs: The minimum number of different runs that must have failed. A single run can open
             the breaker only if this is 1.
         failure_share: The share of failures in the window that opens the breaker.
         permit_ttl_s: How long a permit is valid, in seconds.
@@ -64,7 +64,7 @@ class BreakerPolicy:
 
     failure_threshold: int = 5
     cooldown_s: float = 30.0
-    runs_min: int = 3
+    min_runs: int = 3
     failure_share: float = 0.5
     # Longer than any reasonable step. It only bounds the memory that lost permits occupy.
     permit_ttl_s: float = 3600.0
@@ -76,7 +76,7 @@ class BreakerPolicy:
     def __post_init__(self) -> None:
         minimums = {
             "failure_threshold": 1,
-            "runs_min": 1,
+            "min_runs": 1,
             "max_scopes": 1,
             "max_counted": 1,
             "cooldown_s": 0,
@@ -103,7 +103,7 @@ class BreakerPolicy:
         return 8 * self.failure_threshold
 
     @property
-    def samples_min(self) -> int:
+    def min_samples(self) -> int:
         """The minimum number of outcomes before the failure share can open the breaker."""
         return 4 * self.failure_threshold
 
@@ -115,7 +115,7 @@ def provider_policy(limits: ProviderLimits) -> BreakerPolicy:
     """
     probe_ttl_s = min(_PROBE_TTL_IN_CALLS * limits.call_timeout_s, BreakerPolicy().permit_ttl_s)
     return BreakerPolicy(
-        limits.failure_threshold, limits.cooldown_s, runs_min=1, probe_ttl_s=probe_ttl_s
+        limits.failure_threshold, limits.cooldown_s, min_runs=1, probe_ttl_s=probe_ttl_s
     )
 
 
@@ -175,7 +175,7 @@ class Window:
     """The consecutive failures and recent outcomes of a closed scope."""
 
     in_a_row: int = 0
-    runs_in_a_row: set[str] = field(default_factory=set)  # Holds at most runs_min runs.
+    runs_in_a_row: set[str] = field(default_factory=set)  # Holds at most min_runs runs.
     outcomes: deque[tuple[str, bool]] = field(default_factory=deque)  # (run, failed), oldest first
     failures_by_run: Counter[str] = field(default_factory=Counter)
 
@@ -183,7 +183,7 @@ class Window:
         self.outcomes.append((run_id, failed))
         if failed:
             self.in_a_row += 1
-            if len(self.runs_in_a_row) < policy.runs_min:
+            if len(self.runs_in_a_row) < policy.min_runs:
                 self.runs_in_a_row.add(run_id)
             self.failures_by_run[run_id] += 1
         elif self.in_a_row:
@@ -197,10 +197,10 @@ class Window:
                     del self.failures_by_run[oldest]
 
     def is_cascade(self, policy: BreakerPolicy) -> bool:
-        if self.in_a_row >= policy.failure_threshold and len(self.runs_in_a_row) >= policy.runs_min:
+        if self.in_a_row >= policy.failure_threshold and len(self.runs_in_a_row) >= policy.min_runs:
             return True
         samples = len(self.outcomes)
-        if samples < policy.samples_min or len(self.failures_by_run) < policy.runs_min:
+        if samples < policy.min_samples or len(self.failures_by_run) < policy.min_runs:
             return False
         return self.failures_by_run.total() >= policy.failure_share * samples
 

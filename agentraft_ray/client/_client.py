@@ -38,7 +38,7 @@ from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.log_watcher import LogWatcher
 from agentraft_ray._runtime.observers import logged_events
 from agentraft_ray._runtime.outputs import RunOutputs, types_in_log
-from agentraft_ray._runtime.recovery import changed_pipeline, refuse_unreadable
+from agentraft_ray._runtime.recovery import changed_pipeline, check_outputs_readable
 from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
 from agentraft_ray.batch._batch import AsyncBatch, list_batches
@@ -199,7 +199,7 @@ class Client:
         if admitted.fingerprint != compiled.plan.fingerprint:
             error = changed_pipeline(admitted, compiled.plan)
             raise FingerprintMismatch(f"run {run_id}: {error}", run_id=run_id, **error.fields)
-        await refuse_unreadable(self.logs, run_id, compiled)
+        await check_outputs_readable(self.logs, run_id, compiled)
 
     async def summaries(self, run_ids: Sequence[str]) -> list[RunSummary]:
         """Return the summaries of several runs, omitting unknown and expired runs."""

@@ -17,12 +17,12 @@ from typing import Any, TypeVar
 from agentraft_ray._in_evaluation import reject_in_evaluation
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import needs_people
+from agentraft_ray._protocol.records import needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import end_unattended
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
 from agentraft_ray._runtime.definitions import DefinitionRecorder
-from agentraft_ray._runtime.event_loop import lasting_loop
+from agentraft_ray._runtime.event_loop import run_sync_loop
 from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
@@ -246,7 +246,7 @@ class _Caller:
             self._end_waiting(run)
             return False
         stop = (
-            partial(self._stop_following, run) if needs_people(waits, run.machine.wake_at) else None
+            partial(self._stop_following, run) if needs_human(waits, run.machine.wake_at) else None
         )
         self._on_waiting(RunWait(waits, run.machine.wake_at, stop))
         return True
@@ -258,7 +258,7 @@ class _Caller:
             self._outcome is None
             and is_idle
             and run.state.parked is not None
-            and needs_people(run.state.parked, run.machine.wake_at)
+            and needs_human(run.state.parked, run.machine.wake_at)
         ):
             self._end_waiting(run)
             self._host.manager.unfollow(self._run_id, self)
@@ -438,7 +438,7 @@ class LocalConnection:
                     "run_sync() must not be called inside a running event loop. Use `await "
                     "coordinator.run(task)`."
                 )
-        return lasting_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
+        return run_sync_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
 
     async def _close_after(self, work: Coroutine[Any, Any, T]) -> T:
         state = self._state()

@@ -30,7 +30,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.checkpoint._codec import Kept, decode_output, taken_apart
+from agentraft_ray.checkpoint._codec import Kept, decode_output, decode_raw
 from agentraft_ray.client._views import OutputView, json_value, verdict_view
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from agentraft_ray.verifier._quoting import MAX_QUOTED_CHARS, offending_values
@@ -62,7 +62,7 @@ def display_text(data: bytes, start: int = 0, count: int | None = None) -> Displ
 
     Raises LogCorrupted if the value cannot be decoded.
     """
-    value = taken_apart(data)
+    value = decode_raw(data)
     is_text = isinstance(value, str) and value.replace("\r\n", "\n") == written_out(
         value.replace("\r\n", "\n"), _escaped
     )

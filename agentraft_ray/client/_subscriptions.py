@@ -20,7 +20,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.log_watcher import LogWatcher
-from agentraft_ray._runtime.observers import events_behind, location_of, rewound_before
+from agentraft_ray._runtime.observers import events_after, location_of, rewound_before
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import LogRewound, RunExpired, RunNotFound
@@ -180,7 +180,7 @@ async def follow(
     is_first = True
     while True:
         async for state, record in fold.advance():
-            for event in events_behind(state, record, location):
+            for event in events_after(state, record, location):
                 yield event
         state = fold.state
         if is_first and location[0] >= state.index:

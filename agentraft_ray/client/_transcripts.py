@@ -23,7 +23,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.traces import CallReader, TracePlace, trace_order, traced_call
+from agentraft_ray._runtime.traces import CallReader, TracePosition, trace_order, traced_call
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.client._traces import Attempts, read_attempts
 from agentraft_ray.client._views import CostView, VerdictView, cost_view, verdict_view
@@ -289,7 +289,7 @@ async def transcript(
 def _call_view(
     record: CallRecorded,
     check: GuardCheck | None,
-    entry: TracePlace,
+    entry: TracePosition,
     status: AttemptStatus,
     max_chars: int | None,
     where: dict[str, Any],

@@ -37,7 +37,7 @@ from agentraft_ray._protocol.records import (
     SuspectCleared,
     abbreviated,
     decode_record,
-    in_words,
+    describe_waits,
     verdict_in,
 )
 from agentraft_ray._protocol.state import RunState
@@ -431,7 +431,7 @@ def run_view(
     finished_attempts = (
         state.committed
         + len(state.proposed)
-        + sum(history.made for history in state.histories.values())
+        + sum(history.attempts_ended for history in state.histories.values())
     )
     return RunView(
         run_id=state.run_id,
@@ -566,7 +566,11 @@ def _status(
     if state.plan.name(step) in waiting:
         return "waiting"
     if state.finished is not None:
-        return "failed" if state.history(step).made and run_result.status == "failed" else "pending"
+        return (
+            "failed"
+            if state.history(step).attempts_ended and run_result.status == "failed"
+            else "pending"
+        )
     if step not in state.ready:
         return "pending"
     return "running" if run_result.status == "running" else "waiting"
@@ -588,7 +592,7 @@ def _step(fold: RunFold, run_result: RunResult, waiting: frozenset[str], step: i
             kind="reject",
             error_type=history.error_type,
             confidence=1.0,
-            verifier=history.judge,
+            verifier=history.rejected_by,
             hint=history.hint or "",
             reasoning=history.message,
             evidence=history.evidence,
@@ -597,7 +601,7 @@ def _step(fold: RunFold, run_result: RunResult, waiting: frozenset[str], step: i
         index=step,
         name=state.plan.name(step),
         status=status,
-        attempts=history.made
+        attempts=history.attempts_ended
         + is_committed
         + (proposal is not None)
         + _has_open_attempt(fold, step),
@@ -813,7 +817,7 @@ def _parked(_: Plan, record: RunParked) -> dict[str, Any]:
         if record.since
         else ""
     )
-    return {"detail": in_words(map(abbreviated, record.reasons)) + since}
+    return {"detail": describe_waits(map(abbreviated, record.reasons)) + since}
 
 
 def _finished(_: Plan, record: RunFinished) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from agentraft_ray.verifier.calibration._cases import (
     LabelledCase,
     cases_in,
     is_in_doubt,
-    keep_label,
+    save_label,
 )
 from agentraft_ray.verifier.calibration._measurement import Proportion
 
@@ -158,7 +158,7 @@ def _page(file: Path, start: int, limit: int) -> CasePage:
 
 
 def _view(case: LabelledCase) -> CaseView:
-    run, step, attempt = case.place
+    run, step, attempt = case.output_key
     given, output = request_text(case.request), compact(case.request.output)
     return CaseView(
         run_id=run,
@@ -188,7 +188,7 @@ async def label(file: Path | None, run_id: str, posted: Label) -> None:
         raise missing
     try:
         await runtime_threads.run(
-            keep_label, file, run_id, posted.step, posted.label, posted.attempt
+            save_label, file, run_id, posted.step, posted.label, posted.attempt
         )
     except FileNotFoundError:
         raise missing from None

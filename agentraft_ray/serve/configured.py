@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from agentraft_ray.cluster._settings import made
-from agentraft_ray.cluster._stores import settings_here
+from agentraft_ray.cluster._settings import load_settings
+from agentraft_ray.cluster._stores import local_settings
 from agentraft_ray.serve._ray_serve import deployment
 from agentraft_ray.serve.settings import ServeSettings, reject_settings
 
@@ -25,6 +25,6 @@ def application(arguments: dict[str, str]) -> Any:
     Raises:
         InvalidConfig: A setting is invalid.
     """
-    settings = made(ServeSettings, **arguments)
+    settings = load_settings(ServeSettings, **arguments)
     reject_settings(settings, "a Ray Serve configuration", "port")
-    return deployment(settings, settings_here())
+    return deployment(settings, local_settings())

@@ -1,6 +1,4 @@
-"""The names, defaults and return shapes that users of the `agentraft` SDK know, and its quickstart
-with only the import changed.
-"""
+"""Compatibility with the `agentraft` SDK: its names, defaults, return types and quickstart."""
 
 from __future__ import annotations
 
@@ -51,9 +49,10 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import CallableVerifier
 
 SDK_NAMES = """
-wrap Pipeline Step step Task StepContext Criticality Coordinator RunResult StepRun AgentRaftConfig CircuitBreaker BreakerState
-RetryPolicy Checkpoint CheckpointStore InMemoryCheckpointStore RedisCheckpointStore ErrorType Event EventType Verifier VerifyInput
-VerificationResult RulesVerifier MockVerifier TieredVerifier LLMVerifier AgentRaftError CircuitBreakerOpen MaxRetriesExceeded
+wrap Pipeline Step step Task StepContext Criticality Coordinator RunResult StepRun AgentRaftConfig
+CircuitBreaker BreakerState RetryPolicy Checkpoint CheckpointStore InMemoryCheckpointStore
+RedisCheckpointStore ErrorType Event EventType Verifier VerifyInput VerificationResult RulesVerifier
+MockVerifier TieredVerifier LLMVerifier AgentRaftError CircuitBreakerOpen MaxRetriesExceeded
 VerifierUnavailable CORRECTION_HINTS __version__
 """.split()
 
@@ -71,15 +70,15 @@ def _no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def _required(function: Any) -> dict[str, Any]:
+def _parameter_defaults(function: Any) -> dict[str, Any]:
     return {name: one.default for name, one in inspect.signature(function).parameters.items()}
 
 
-# --- names ---
+# Names.
 
 
 @pytest.mark.parametrize("name", SDK_NAMES)
-def test_the_sdks_names_are_importable_and_public(name: str) -> None:
+def test_sdk_names_are_importable_and_public(name: str) -> None:
     assert getattr(agentraft_ray, name) is not None
     assert name in agentraft_ray.__all__
 
@@ -112,14 +111,14 @@ def test_the_sdks_names_are_importable_and_public(name: str) -> None:
         ("verifier.llm", "LLMVerifier DEFAULT_MODELS"),
     ],
 )
-def test_the_sdks_submodules_re_export_their_public_names(module: str, names: str) -> None:
+def test_sdk_submodules_export_their_names(module: str, names: str) -> None:
     found = importlib.import_module(f"agentraft_ray.{module}")
     missing = [name for name in names.split() if getattr(found, name, None) is None]
     assert not missing
     assert set(names.split()) <= set(found.__all__)
 
 
-def test_importing_the_library_imports_no_heavy_package() -> None:
+def test_import_does_not_load_heavy_packages() -> None:
     program = (
         "import sys, agentraft_ray, agentraft_ray.coordinator, agentraft_ray.verifier, "
         "agentraft_ray.checkpoint\n"
@@ -133,10 +132,10 @@ def test_importing_the_library_imports_no_heavy_package() -> None:
     assert done.stdout.strip() == "[]"
 
 
-# --- shapes ---
+# Signatures and defaults.
 
 
-def test_a_task_has_a_goal_inputs_and_a_random_id_of_12_hex_digits() -> None:
+def test_task_defaults_to_empty_inputs_and_random_id() -> None:
     first, second = Task("goal"), Task(goal="goal")
     assert (first.goal, first.inputs) == ("goal", {})
     assert len(first.id) == 12
@@ -144,10 +143,10 @@ def test_a_task_has_a_goal_inputs_and_a_random_id_of_12_hex_digits() -> None:
     assert first.id != second.id
 
 
-def test_a_step_takes_name_fn_goal_criticality_and_retries_in_this_order() -> None:
+def test_step_positional_argument_order() -> None:
     fn = lambda ctx: 1
-    made = Step("name", fn, "goal", Criticality.HIGH, 1)
-    assert (made.name, made.fn, made.goal, made.criticality, made.max_retries) == (
+    created = Step("name", fn, "goal", Criticality.HIGH, 1)
+    assert (created.name, created.fn, created.goal, created.criticality, created.max_retries) == (
         "name",
         fn,
         "goal",
@@ -158,15 +157,15 @@ def test_a_step_takes_name_fn_goal_criticality_and_retries_in_this_order() -> No
     assert (plain.goal, plain.criticality, plain.max_retries) == (None, Criticality.MEDIUM, None)
 
 
-def test_our_own_step_keywords_exist() -> None:
+def test_step_accepts_additional_keywords() -> None:
     wanted = (
         "after timeout_s max_errors needs_approval approve_before vote version isolate num_cpus "
         "num_gpus resources"
     )
-    assert set(wanted.split()) <= set(_required(Step))
+    assert set(wanted.split()) <= set(_parameter_defaults(Step))
 
 
-def test_the_decorator_works_bare_and_called() -> None:
+def test_step_decorator_works_with_and_without_arguments() -> None:
     @agentraft_ray.step
     def bare(ctx: StepContext) -> str:
         return "x"
@@ -183,7 +182,7 @@ def test_the_decorator_works_bare_and_called() -> None:
     assert (called.goal, called.criticality, called.max_retries) == ("g", Criticality.LOW, 0)
 
 
-def test_a_pipeline_accepts_bare_callables_and_refuses_none_and_duplicates() -> None:
+def test_pipeline_rejects_empty_or_duplicate_steps() -> None:
     def one(ctx: StepContext) -> int:
         return 1
 
@@ -195,7 +194,7 @@ def test_a_pipeline_accepts_bare_callables_and_refuses_none_and_duplicates() -> 
         Pipeline([one, one])
 
 
-def test_a_first_attempt_has_number_0_no_hint_and_is_no_retry() -> None:
+def test_first_attempt_is_number_zero_without_hint() -> None:
     seen: list[tuple[int, str | None, bool]] = []
 
     def look(ctx: StepContext) -> str:
@@ -211,19 +210,19 @@ def test_a_first_attempt_has_number_0_no_hint_and_is_no_retry() -> None:
     assert "missing" in hint
 
 
-def test_wrap_has_the_sdks_keywords_and_defaults() -> None:
+def test_wrap_accepts_sdk_keywords() -> None:
     wanted = (
         "verifier store max_retries failure_threshold cooldown_seconds rollback_on_failure "
         "on_event config"
     )
-    assert set(wanted.split()) <= set(_required(wrap))
+    assert set(wanted.split()) <= set(_parameter_defaults(wrap))
     assert isinstance(wrap(Pipeline([Step("a", lambda ctx: 1)])), Coordinator)
     assert set("durability on_breaker_open budget require_model max_rollback_depth".split()) <= set(
-        _required(wrap)
+        _parameter_defaults(wrap)
     )
 
 
-def test_wrap_takes_the_settings_of_its_readme() -> None:
+def test_wrap_accepts_settings_from_sdk_readme() -> None:
     from agentraft_ray.verifier import LLMVerifier
 
     coordinator = wrap(
@@ -237,14 +236,14 @@ def test_wrap_takes_the_settings_of_its_readme() -> None:
     assert coordinator.run_sync(Task("t")).success
 
 
-def test_the_config_has_the_sdks_fields_in_order() -> None:
+def test_config_fields_match_sdk_order() -> None:
     wanted = ["verifier", "store", "retry", "breaker", "on_event", "rollback_on_failure"]
-    assert list(_required(AgentRaftConfig))[: len(wanted)] == wanted
+    assert list(_parameter_defaults(AgentRaftConfig))[: len(wanted)] == wanted
     assert AgentRaftConfig().retry == RetryPolicy()
     assert AgentRaftConfig().rollback_on_failure is True
 
 
-def test_the_config_is_used_and_a_keyword_beside_it_wins() -> None:
+def test_keyword_overrides_config() -> None:
     def always_bad(**options: Any) -> RunResult:
         pipeline = Pipeline([Step("a", lambda ctx: f"try {ctx.attempt}")])
         return wrap(pipeline, **options).run_sync(Task("t"))
@@ -258,7 +257,7 @@ def test_the_config_is_used_and_a_keyword_beside_it_wins() -> None:
     assert always_bad(config=config, rollback_on_failure=False).rollbacks == 0
 
 
-def test_a_breaker_keyword_beside_a_configured_breaker_keeps_its_other_setting() -> None:
+def test_breaker_keyword_overrides_only_its_own_setting() -> None:
     given = CircuitBreaker(failure_threshold=2, cooldown_seconds=60)
     config = AgentRaftConfig(
         verifier=MockVerifier(default=ErrorType.GOAL_DRIFT),
@@ -275,7 +274,7 @@ def test_a_breaker_keyword_beside_a_configured_breaker_keeps_its_other_setting()
     assert 50 < opened.error_fields["retry_after_s"] <= 60
 
 
-def test_settings_that_cannot_be_are_refused_and_none_is_ignored() -> None:
+def test_wrap_rejects_invalid_settings() -> None:
     pipeline = Pipeline([Step("a", lambda ctx: 1)])
     bad: list[dict[str, Any]] = [
         {"max_retries": -1},
@@ -300,12 +299,12 @@ def test_settings_that_cannot_be_are_refused_and_none_is_ignored() -> None:
         wrap([Step("a", lambda ctx: 1)])  # type: ignore[arg-type]
 
 
-def test_high_steps_without_a_model_warn_once_and_require_model_refuses() -> None:
+def test_high_criticality_without_model_warns_or_raises() -> None:
     from agentraft_ray._runtime import compiled_pipeline
 
     compiled_pipeline._warned.clear()
     pipeline = Pipeline([Step("a", lambda ctx: "x", criticality=Criticality.HIGH)])
-    with pytest.warns(UserWarning, match="judged by rules alone"):
+    with pytest.warns(UserWarning, match="verified only by rules"):
         wrap(pipeline)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -314,7 +313,7 @@ def test_high_steps_without_a_model_warn_once_and_require_model_refuses() -> Non
         wrap(pipeline, require_model=True)
 
 
-def test_a_forced_provider_whose_package_is_missing_is_refused_at_wrap(
+def test_wrap_raises_if_selected_provider_is_not_installed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "openai", None)
@@ -324,11 +323,11 @@ def test_a_forced_provider_whose_package_is_missing_is_refused_at_wrap(
         wrap(Pipeline([Step("a", lambda ctx: "x")]))
 
 
-# --- results ---
+# Results.
 
 
-def test_the_quickstart_with_only_its_import_changed() -> None:
-    """The quickstart of the SDK, character by character but for its import."""
+def test_sdk_quickstart_runs_with_only_import_changed() -> None:
+    """The SDK's quickstart runs unchanged, except for its import."""
     quickstart = """
 import asyncio
 from agentraft_ray import wrap, Pipeline, Step, Task, Criticality
@@ -356,7 +355,7 @@ asyncio.run(main())
     assert names["result"].output == "Reviewed and approved."
 
 
-def test_a_result_has_the_sdks_fields_and_summary() -> None:
+def test_result_has_sdk_fields_and_summary() -> None:
     task = Task("t")
     result = wrap(Pipeline([Step("a", lambda ctx: "one"), Step("b", lambda ctx: "two")])).run_sync(
         task
@@ -396,7 +395,7 @@ def test_a_result_has_the_sdks_fields_and_summary() -> None:
     assert first.verification.verifier == "rules-l1"
 
 
-def test_a_failed_result_names_the_error_class_and_the_step() -> None:
+def test_failed_result_names_error_class_and_step() -> None:
     pipeline = Pipeline(
         [Step("a", lambda ctx: "fine"), Step("b", lambda ctx: ""), Step("c", lambda ctx: "never")]
     )
@@ -417,7 +416,7 @@ def test_a_failed_result_names_the_error_class_and_the_step() -> None:
     assert result.steps[1].verification.error_type is ErrorType.INCOMPLETE
 
 
-def test_rollbacks_count_the_rejected_outputs_that_were_discarded() -> None:
+def test_rollbacks_count_rejected_outputs() -> None:
     verifier = MockVerifier({"b": [ErrorType.GOAL_DRIFT, ErrorType.HALLUCINATION, ErrorType.NONE]})
     pipeline = Pipeline(
         [Step("a", lambda ctx: "fine"), Step("b", lambda ctx: f"try {ctx.attempt}")]
@@ -426,7 +425,7 @@ def test_rollbacks_count_the_rejected_outputs_that_were_discarded() -> None:
     assert (result.success, result.rollbacks, result.steps[1].attempts) == (True, 2, 3)
 
 
-async def test_run_or_raise_gives_the_output_or_the_error_with_its_fields() -> None:
+async def test_run_or_raise_returns_output_or_raises() -> None:
     assert await wrap(Pipeline([Step("a", lambda ctx: {"x": 1})])).run_or_raise(Task("t")) == {
         "x": 1
     }
@@ -452,22 +451,22 @@ async def test_run_or_raise_gives_the_output_or_the_error_with_its_fields() -> N
 
 
 @pytest.mark.parametrize("bad", ["", "a b", "ö", "x" * 129, "a/b", "{a}"])
-async def test_a_run_id_outside_its_alphabet_is_refused(bad: str) -> None:
+async def test_invalid_run_id_is_rejected(bad: str) -> None:
     with pytest.raises(InvalidConfig, match="run id"):
         await wrap(Pipeline([Step("a", lambda ctx: 1)])).run(Task("t", id=bad))
 
 
-# --- stores, breaker, retry, events ---
+# Stores, breakers, retries and events.
 
 
-def test_a_checkpoint_goes_to_a_dict_and_back() -> None:
-    made = Checkpoint("t", 0, "a", {"x": 1}, 2)
-    assert made.verification == {}
-    assert made.created_at > 0
-    assert Checkpoint.from_dict(made.to_dict()) == made
+def test_checkpoint_dict_round_trip() -> None:
+    created = Checkpoint("t", 0, "a", {"x": 1}, 2)
+    assert created.verification == {}
+    assert created.created_at > 0
+    assert Checkpoint.from_dict(created.to_dict()) == created
 
 
-async def test_the_sdks_store_calls_work_by_hand() -> None:
+async def test_sdk_store_methods_work_without_a_run() -> None:
     store: CheckpointStore = InMemoryCheckpointStore()
     for index, name in enumerate(["a", "b", "c"]):
         await store.save(Checkpoint("t", index, name, name.upper(), 0))
@@ -482,7 +481,7 @@ async def test_the_sdks_store_calls_work_by_hand() -> None:
     assert await store.history("t") == []
 
 
-async def test_the_sdks_store_calls_see_the_log_of_a_run() -> None:
+async def test_sdk_store_methods_read_run_log() -> None:
     store = InMemoryCheckpointStore()
     task = Task("t")
     await wrap(
@@ -495,7 +494,7 @@ async def test_the_sdks_store_calls_see_the_log_of_a_run() -> None:
     assert latest.verification["passed"] is True
 
 
-def test_the_breaker_keeps_its_meaning() -> None:
+def test_breaker_behaves_as_in_sdk() -> None:
     breaker = CircuitBreaker(failure_threshold=2, cooldown_seconds=30.0)
     assert breaker.state is BreakerState.CLOSED
     breaker.record_failure()
@@ -511,7 +510,7 @@ def test_the_breaker_keeps_its_meaning() -> None:
     assert at_once.state is BreakerState.HALF_OPEN
 
 
-def test_the_retry_policy_doubles_up_to_its_cap() -> None:
+def test_retry_delay_doubles_up_to_maximum() -> None:
     assert (RetryPolicy().max_retries, RetryPolicy().base_delay, RetryPolicy().max_delay) == (
         2,
         0.0,
@@ -521,7 +520,7 @@ def test_the_retry_policy_doubles_up_to_its_cap() -> None:
     assert [policy.delay_for(attempt) for attempt in range(5)] == [0.0, 1.0, 2.0, 4.0, 5.0]
 
 
-def test_event_types_have_lower_snake_case_values_and_events_the_sdks_fields() -> None:
+def test_events_match_sdk_types_and_fields() -> None:
     types = (
         "RUN_START STEP_START STEP_VERIFYING STEP_COMMITTED STEP_FAILED STEP_ROLLBACK STEP_RETRY "
         "RUN_SUCCESS RUN_FAILED BREAKER_OPEN"
@@ -535,7 +534,7 @@ def test_event_types_have_lower_snake_case_values_and_events_the_sdks_fields() -
         assert hasattr(event, name), name
 
 
-def test_error_types_and_verdicts_have_the_sdks_shape() -> None:
+def test_error_types_and_verdicts_match_sdk() -> None:
     assert all(one.value == one.name for one in ErrorType)
     assert set("NONE GOAL_DRIFT CONTRADICTION HALLUCINATION INCOMPLETE SCOPE_CREEP".split()) <= set(
         ErrorType.__members__
@@ -554,7 +553,7 @@ def test_error_types_and_verdicts_have_the_sdks_shape() -> None:
     )
 
 
-async def test_events_begin_with_run_start_and_end_with_the_outcome() -> None:
+async def test_events_start_with_run_start_and_end_with_outcome() -> None:
     events: list[Event] = []
     verifier = MockVerifier({"b": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     task = Task("t")
@@ -580,15 +579,15 @@ async def test_events_begin_with_run_start_and_end_with_the_outcome() -> None:
     assert failed.verification.error_type is ErrorType.GOAL_DRIFT
 
 
-def test_a_coordinator_made_by_hand_says_what_to_write() -> None:
+def test_coordinator_constructor_error_suggests_wrap() -> None:
     with pytest.raises(InvalidConfig, match=r"wrap\(pipeline, config=config\)"):
         Coordinator(Pipeline([lambda ctx: 1]), AgentRaftConfig())  # type: ignore[arg-type]
 
 
-# --- verifiers of one's own ---
+# Custom verifiers.
 
 
-class NamedWhenMade(agentraft_ray.Verifier):
+class NamedInConstructor(agentraft_ray.Verifier):
     def __init__(self, name: str = "mine") -> None:
         self.name = name
 
@@ -596,7 +595,7 @@ class NamedWhenMade(agentraft_ray.Verifier):
         return VerificationResult.ok()
 
 
-class NamedByItsClass(NamedWhenMade):
+class NamedByItsClass(NamedInConstructor):
     name = "mine"
 
     def __init__(self) -> None:
@@ -627,7 +626,7 @@ class RenamedRules(RulesVerifier):
 @pytest.mark.parametrize(
     "verifier",
     [
-        NamedWhenMade(),
+        NamedInConstructor(),
         NamedByItsClass(),
         NamedByAProperty(),
         NamedByAField("mine", 0.5),
@@ -635,7 +634,9 @@ class RenamedRules(RulesVerifier):
     ],
     ids=lambda verifier: type(verifier).__name__,
 )
-async def test_a_verifier_has_its_name_wherever_it_is_set(verifier: agentraft_ray.Verifier) -> None:
+async def test_verifier_name_can_be_attribute_property_or_field(
+    verifier: agentraft_ray.Verifier,
+) -> None:
     result = await wrap(
         Pipeline([lambda ctx: "The tide is high."]), store="memory", verifier=verifier
     ).run(Task("t"))
@@ -644,7 +645,7 @@ async def test_a_verifier_has_its_name_wherever_it_is_set(verifier: agentraft_ra
     assert result.steps[0].verification.verifier == "mine"
 
 
-async def test_the_error_of_a_run_names_step_attempts_and_last_verdict() -> None:
+async def test_max_retries_error_has_step_attempts_and_verdict() -> None:
     coordinator = wrap(
         Pipeline([Step("draft", lambda ctx: f"{ctx.attempt}")]),
         store="memory",
@@ -659,7 +660,7 @@ async def test_the_error_of_a_run_names_step_attempts_and_last_verdict() -> None
 
 
 class Historian(Verifier):
-    """Writes what came before into a prompt, as verifiers for `agentraft` do."""
+    """A verifier that serializes its history into a prompt, as `agentraft` verifiers do."""
 
     def __init__(self) -> None:
         self.prompts: list[str] = []
@@ -673,11 +674,11 @@ class Historian(Verifier):
         return VerificationResult.ok()
 
 
-async def test_the_history_of_a_verifier_is_a_list() -> None:
+async def test_verifier_history_is_a_list() -> None:
     historian, seen = Historian(), []
 
     def judge(request: VerifyInput) -> bool:
-        seen.append(request.history + [("more", 1)])  # type: ignore[operator]  # noqa: RUF005 - a list can do it
+        seen.append(request.history + [("more", 1)])  # type: ignore[operator]  # noqa: RUF005 - tests list addition
         return True
 
     pipeline = Pipeline(

@@ -1,6 +1,4 @@
-"""What is given to `wrap` and `run` by mistake is refused with words that say what to write
-instead.
-"""
+"""Invalid arguments to `wrap`, `run` and `Step` raise errors that suggest a fix."""
 
 from __future__ import annotations
 
@@ -15,57 +13,57 @@ PIPELINE = Pipeline([lambda ctx: "done"])
 
 
 @pytest.mark.parametrize(
-    ("settings", "words"),
+    ("settings", "message"),
     [
-        ({"verifier": RulesVerifier}, r"write RulesVerifier\(\)"),
-        ({"verifier": lambda request: True}, "CallableVerifier makes one of a function"),
-        ({"budget": 20}, "budget must be a Budget, not 20"),
-        ({"max_retries": "3"}, "numbers from 0 up, not .*'3'"),
+        ({"verifier": RulesVerifier}, r"Use RulesVerifier\(\)"),
+        ({"verifier": lambda request: True}, "Wrap a function in CallableVerifier"),
+        ({"budget": 20}, "budget must be a Budget, got 20"),
+        ({"max_retries": "3"}, "non-negative numbers, got .*'3'"),
     ],
     ids=["class", "function", "budget", "retries"],
 )
-def test_a_setting_of_the_wrong_kind(settings: dict[str, Any], words: str) -> None:
-    with pytest.raises(InvalidConfig, match=words):
+def test_wrap_rejects_setting_of_wrong_type(settings: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidConfig, match=message):
         wrap(PIPELINE, store="memory", **settings)
 
 
 @pytest.mark.parametrize(
-    ("task", "words"),
+    ("task", "message"),
     [
         ("Sell it", r"write Task\('Sell it'\)"),
         ({"goal": "Sell it"}, "not dict"),
         (None, "not NoneType"),
     ],
 )
-async def test_a_run_of_something_that_is_no_task(task: Any, words: str) -> None:
+async def test_run_rejects_argument_that_is_not_a_task(task: Any, message: str) -> None:
     async with wrap(PIPELINE, store="memory") as coordinator:
-        with pytest.raises(InvalidConfig, match=words):
+        with pytest.raises(InvalidConfig, match=message):
             await coordinator.run(task)
-        with pytest.raises(InvalidConfig, match=words):
+        with pytest.raises(InvalidConfig, match=message):
             await coordinator.submit(task)
-        with pytest.raises(InvalidConfig, match=words):
+        with pytest.raises(InvalidConfig, match=message):
             [event async for event in coordinator.stream(task)]
 
 
 @pytest.mark.parametrize(
     "fn", [lambda: 1, lambda ctx, other: 1, lambda ctx, *, key: 1], ids=["none", "two", "keyword"]
 )
-def test_a_step_whose_function_does_not_take_the_context_alone(fn: Any) -> None:
+def test_step_rejects_function_with_wrong_signature(fn: Any) -> None:
     with pytest.raises(
         InvalidPipeline,
-        match="step 'count': its function is called with one argument, the step context",
+        match="step 'count': fn must be callable with one argument, the step context",
     ):
         Step("count", fn)
 
 
-def test_a_step_takes_whatever_can_be_called_with_the_context() -> None:
+def test_step_accepts_any_one_argument_callable() -> None:
     for fn in (lambda ctx, other=1: 1, lambda *every: 1, str, dict.fromkeys, print):
         assert Step("count", fn).fn is fn
 
 
-def test_a_step_with_name_and_function_the_wrong_way_round() -> None:
+def test_step_rejects_swapped_name_and_function() -> None:
     def count(ctx: Any) -> int:
         return 1
 
-    with pytest.raises(InvalidPipeline, match=r"write Step\('count', count\)"):
+    with pytest.raises(InvalidPipeline, match=r"Use Step\('count', count\)"):
         Step(count, "count")  # type: ignore[arg-type]

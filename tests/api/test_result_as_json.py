@@ -1,4 +1,4 @@
-"""`RunResult.to_dict`: JSON can hold it, whatever a step returned."""
+"""`RunResult.to_dict` is JSON-serializable for every type of output."""
 
 from __future__ import annotations
 
@@ -74,27 +74,27 @@ def struct(ctx: Any) -> Struct:
     ],
     ids=["dataclass", "pydantic", "struct", "mixed", "undeclared", "nothing"],
 )
-async def test_json_holds_the_result_whatever_the_output_is(step: Any, expected: Any) -> None:
+async def test_result_is_json_serializable_for_any_output(step: Any, expected: Any) -> None:
     result = await wrap(Pipeline([Step("make", step)]), store="memory", verifier=None).run(
         Task("t", id="r")
     )
-    told = json.loads(json.dumps(result.to_dict(), allow_nan=False))
-    assert (told["run_id"], told["steps"][0]["name"]) == ("r", "make")
+    data = json.loads(json.dumps(result.to_dict(), allow_nan=False))
+    assert (data["run_id"], data["steps"][0]["name"]) == ("r", "make")
     if result.success:
-        assert told["output"] == expected or expected is None
+        assert data["output"] == expected or expected is None
 
 
-async def test_a_failed_run_says_in_json_where_and_why() -> None:
+async def test_json_of_failed_run_has_step_and_error() -> None:
     def breaks(ctx: Any) -> str:
         raise KeyError("total")
 
     result = await wrap(Pipeline([Step("sum", breaks)]), store="memory", max_retries=0).run(
         Task("t")
     )
-    told = json.loads(json.dumps(result.to_dict()))
-    assert (told["status"], told["failed_step"], told["output"]) == ("failed", "sum", None)
-    assert "KeyError: 'total'" in told["steps"][0]["error"]
-    assert "in breaks" in told["steps"][0]["traceback"]
+    data = json.loads(json.dumps(result.to_dict()))
+    assert (data["status"], data["failed_step"], data["output"]) == ("failed", "sum", None)
+    assert "KeyError: 'total'" in data["steps"][0]["error"]
+    assert "in breaks" in data["steps"][0]["traceback"]
 
 
 @pytest.mark.parametrize("status", ["failed", "waiting"])
@@ -116,13 +116,13 @@ async def test_json_of_unfinished_run_has_committed_outputs(status: str) -> None
     [copy.deepcopy, lambda result: pickle.loads(pickle.dumps(result))],
     ids=["copy", "another process"],
 )
-async def test_a_result_can_be_copied_and_sent_to_another_process(copied: Any) -> None:
+async def test_result_can_be_copied_and_pickled(copied: Any) -> None:
     def breaks(ctx: Any) -> str:
         raise KeyError("total")
 
     async with wrap(Pipeline([invoice, breaks]), store="memory", max_retries=0) as coordinator:
         result = await coordinator.run(Task("t"))
-        there = copied(result)
-    assert there.steps[0].output == Invoice(ID, [LINE])
-    assert there.steps[0].verification == result.steps[0].verification
-    assert there.to_dict() == result.to_dict()
+        clone = copied(result)
+    assert clone.steps[0].output == Invoice(ID, [LINE])
+    assert clone.steps[0].verification == result.steps[0].verification
+    assert clone.to_dict() == result.to_dict()

@@ -1,4 +1,4 @@
-"""The breakers: the plain one, the scoped one by example, and its laws under random use."""
+"""Example-based and property-based tests for the plain and scoped circuit breakers."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ class Clock:
         return self.now_s
 
 
-# --- the plain breaker ---
+# The plain breaker.
 
 
-def test_the_plain_breaker_opens_at_the_threshold_and_says_when_to_come_back() -> None:
+def test_plain_breaker_opens_at_threshold_with_retry_after() -> None:
     clock = Clock()
     breaker = CircuitBreaker(failure_threshold=3, cooldown_seconds=30.0, clock=clock)
     for _ in range(2):
@@ -53,7 +53,7 @@ def test_the_plain_breaker_opens_at_the_threshold_and_says_when_to_come_back() -
     assert caught.value.retry_after_s == pytest.approx(20.0)
 
 
-def test_a_success_resets_the_count_of_the_plain_breaker() -> None:
+def test_success_resets_plain_breaker_count() -> None:
     breaker = CircuitBreaker(failure_threshold=2)
     breaker.record_failure()
     breaker.record_success()
@@ -62,7 +62,7 @@ def test_a_success_resets_the_count_of_the_plain_breaker() -> None:
 
 
 @pytest.mark.parametrize("good", [True, False])
-def test_the_plain_breaker_is_half_open_after_the_cooldown_and_one_outcome_decides(
+def test_half_open_plain_breaker_follows_next_outcome(
     good: bool,
 ) -> None:
     clock = Clock()
@@ -75,7 +75,7 @@ def test_the_plain_breaker_is_half_open_after_the_cooldown_and_one_outcome_decid
     assert breaker.state is (CLOSED if good else OPEN)
 
 
-def test_a_cooldown_of_zero_is_half_open_at_the_next_read() -> None:
+def test_zero_cooldown_is_immediately_half_open() -> None:
     breaker = CircuitBreaker(failure_threshold=1, cooldown_seconds=0)
     breaker.record_failure()
     assert breaker.state is HALF_OPEN
@@ -83,12 +83,12 @@ def test_a_cooldown_of_zero_is_half_open_at_the_next_read() -> None:
 
 
 @pytest.mark.parametrize("bad", [{"failure_threshold": 0}, {"cooldown_seconds": -1}])
-def test_the_plain_breaker_refuses_limits_that_mean_nothing(bad: dict[str, int]) -> None:
+def test_plain_breaker_rejects_invalid_limits(bad: dict[str, int]) -> None:
     with pytest.raises(InvalidConfig, match=next(iter(bad))):
         CircuitBreaker(**bad)  # type: ignore[arg-type]
 
 
-def test_the_retry_policy_is_importable_from_where_the_seed_had_it() -> None:
+def test_retry_policy_is_importable_from_breaker_module() -> None:
     assert [RetryPolicy(base_delay=1.0, max_delay=3.0).delay_for(n) for n in range(4)] == [
         0.0,
         1.0,
@@ -97,11 +97,11 @@ def test_the_retry_policy_is_importable_from_where_the_seed_had_it() -> None:
     ]
 
 
-# --- the scoped breaker ---
+# Scoped breakers.
 
 
 class Host:
-    """Drives one scope by hand: attempts get ids of their own unless one is given."""
+    """A test driver for one scope. Each attempt gets a new id unless one is given."""
 
     def __init__(self, policy: BreakerPolicy | None = None) -> None:
         self.breakers = ScopedBreakers(policy)
@@ -144,7 +144,7 @@ class Host:
         return self.breakers.state(SCOPE, self.now_s)
 
 
-def test_failures_in_a_row_from_three_runs_open_a_scope_at_the_threshold() -> None:
+def test_consecutive_failures_from_three_runs_open_breaker() -> None:
     host = Host()
     assert [host.report(run, "failure") for run in ("a", "b", "c", "a")] == [None] * 4
     assert host.report("b", "failure") is OPEN
@@ -152,7 +152,7 @@ def test_failures_in_a_row_from_three_runs_open_a_scope_at_the_threshold() -> No
     assert host.breakers.state("report/review", host.now_s) is CLOSED
 
 
-def test_one_run_or_two_never_open_a_scope_alone_and_the_third_does() -> None:
+def test_breaker_needs_failures_from_three_runs() -> None:
     host = Host()
     for n in range(200):
         host.report(f"run{n % 2}", "failure")
@@ -160,17 +160,17 @@ def test_one_run_or_two_never_open_a_scope_alone_and_the_third_does() -> None:
     assert host.report("third", "failure") is OPEN
 
 
-def test_a_cascade_is_seen_through_interleaved_successes() -> None:
+def test_high_failure_rate_opens_breaker_despite_successes() -> None:
     host = Host()
     moved = [
         host.report(f"run{n % 7}", "failure" if n % 2 else "success")
-        for n in range(host.breakers.policy.samples_min)
+        for n in range(host.breakers.policy.min_samples)
     ]
     assert len(moved) == 20
     assert moved == [None] * 19 + [OPEN]
 
 
-def test_a_low_failure_share_never_opens_a_scope() -> None:
+def test_low_failure_rate_keeps_breaker_closed() -> None:
     host = Host()
     for n in range(1000):
         host.report(f"run{n % 7}", "failure" if n % 5 < 2 else "success")
@@ -181,11 +181,11 @@ def test_a_low_failure_share_never_opens_a_scope() -> None:
     ("share", "least", "most"),
     [(0.1, 5_000, 5_000), (0.3, 100, 1_500), (0.5, 15, 60), (0.8, 5, 15)],
 )
-def test_independent_rejections_open_a_scope_rarely_unless_they_are_many(
-    share: float, least: int, most: int
-) -> None:
-    """The figures in docs/concepts/architecture.md: outcomes until a scope opens, median of 21 seeded trials
-    of up to 5,000.
+def test_time_to_open_depends_on_rejection_rate(share: float, least: int, most: int) -> None:
+    """Check the numbers in docs/concepts/architecture.md.
+
+    They are the median number of outcomes until a scope opens, over 21 seeded trials of up to 5,000
+    outcomes.
     """
 
     def outcomes_until_open(seed: int) -> int:
@@ -214,7 +214,7 @@ def test_old_outcomes_leave_the_window() -> None:
     assert host.state is CLOSED
 
 
-def test_an_open_scope_denies_until_its_cooldown_is_over() -> None:
+def test_open_breaker_denies_permits_during_cooldown() -> None:
     host = Host()
     host.trip()
     assert host.ask() == Denied(SCOPE, host.now_s + 30.0)
@@ -225,7 +225,7 @@ def test_an_open_scope_denies_until_its_cooldown_is_over() -> None:
     assert host.permit().probe
 
 
-def test_half_open_lets_one_probe_through_and_its_success_closes_the_scope() -> None:
+def test_half_open_allows_one_probe_and_closes_on_success() -> None:
     host = Host()
     host.trip()
     host.now_s += 30
@@ -237,7 +237,7 @@ def test_half_open_lets_one_probe_through_and_its_success_closes_the_scope() -> 
     assert not host.permit().probe
 
 
-def test_a_failed_probe_starts_the_cooldown_anew() -> None:
+def test_failed_probe_restarts_cooldown() -> None:
     host = Host()
     host.trip()
     host.now_s += 31
@@ -245,7 +245,7 @@ def test_a_failed_probe_starts_the_cooldown_anew() -> None:
     assert host.ask() == Denied(SCOPE, host.now_s + 30)
 
 
-def test_a_released_probe_frees_the_slot_at_once_and_decides_nothing() -> None:
+def test_released_probe_frees_slot_and_stays_half_open() -> None:
     host = Host()
     host.trip()
     host.now_s += 30
@@ -259,7 +259,7 @@ def test_a_released_probe_frees_the_slot_at_once_and_decides_nothing() -> None:
     assert host.state is HALF_OPEN
 
 
-def test_a_lost_probe_frees_the_slot_and_its_late_outcome_is_ignored() -> None:
+def test_expired_probe_frees_slot_and_is_ignored() -> None:
     host = Host()
     host.trip()
     host.now_s += 30
@@ -274,7 +274,7 @@ def test_a_lost_probe_frees_the_slot_and_its_late_outcome_is_ignored() -> None:
     assert host.state is CLOSED
 
 
-def test_a_step_slower_than_the_probe_is_waited_for_is_heard_in_the_end() -> None:
+def test_slow_probe_eventually_closes_breaker() -> None:
     host = Host()
     host.trip()
     host.now_s += 30
@@ -287,7 +287,7 @@ def test_a_step_slower_than_the_probe_is_waited_for_is_heard_in_the_end() -> Non
     pytest.fail("the scope never closed")
 
 
-def test_a_lost_probe_is_never_waited_for_longer_than_a_permit() -> None:
+def test_probe_ttl_is_capped_at_permit_ttl() -> None:
     host = Host()
     host.trip()
     host.now_s += 30
@@ -297,7 +297,7 @@ def test_a_lost_probe_is_never_waited_for_longer_than_a_permit() -> None:
         host.now_s = probe.expires_at_s
 
 
-def test_outcomes_of_permits_from_before_the_scope_opened_count_for_nothing() -> None:
+def test_permits_from_before_opening_are_ignored() -> None:
     host = Host()
     early = [host.permit(f"run{n}") for n in range(4)]
     host.trip()
@@ -312,8 +312,8 @@ def test_outcomes_of_permits_from_before_the_scope_opened_count_for_nothing() ->
     assert host.end(early[2], "failure") is None
 
 
-def test_an_attempt_counts_once_however_often_it_asks_and_reports() -> None:
-    host = Host(BreakerPolicy(failure_threshold=3, runs_min=1))
+def test_repeated_reports_of_an_attempt_count_once() -> None:
+    host = Host(BreakerPolicy(failure_threshold=3, min_runs=1))
     permit = host.permit(attempt="a")
     for _ in range(5):
         host.end(permit, "failure")
@@ -324,29 +324,29 @@ def test_an_attempt_counts_once_however_often_it_asks_and_reports() -> None:
     assert host.report("run", "failure") is OPEN
 
 
-def test_a_released_permit_does_not_use_up_the_attempt() -> None:
-    host = Host(BreakerPolicy(failure_threshold=1, runs_min=1))
+def test_attempt_still_counts_after_released_permit() -> None:
+    host = Host(BreakerPolicy(failure_threshold=1, min_runs=1))
     assert host.end(host.permit(attempt="a"), "released") is None
     assert host.end(host.permit(attempt="a"), "failure") is OPEN
 
 
-def test_a_new_owner_of_an_attempt_voids_the_permit_of_the_old_one() -> None:
-    host = Host(BreakerPolicy(failure_threshold=1, runs_min=1))
+def test_new_owner_invalidates_old_permit() -> None:
+    host = Host(BreakerPolicy(failure_threshold=1, min_runs=1))
     old = host.permit(attempt="a", owner="old")
     new = host.permit(attempt="a", owner="new")
     assert host.end(old, "failure") is None
     assert host.end(new, "failure") is OPEN
 
 
-def test_an_expired_permit_of_a_closed_scope_counts_for_nothing() -> None:
-    host = Host(BreakerPolicy(failure_threshold=1, runs_min=1))
+def test_expired_permit_is_ignored() -> None:
+    host = Host(BreakerPolicy(failure_threshold=1, min_runs=1))
     permit = host.permit()
     host.now_s = permit.expires_at_s
     assert host.end(permit, "failure") is None
     assert host.state is CLOSED
 
 
-def test_a_clock_that_goes_back_delays_by_one_cooldown_at_most() -> None:
+def test_backward_clock_jump_delays_at_most_one_cooldown() -> None:
     host = Host()
     host.trip()
     host.now_s -= 900
@@ -359,7 +359,7 @@ def test_a_clock_that_goes_back_delays_by_one_cooldown_at_most() -> None:
     assert host.permit().generation != probe.generation
 
 
-def test_scopes_are_bounded_and_the_open_ones_are_kept() -> None:
+def test_scope_eviction_keeps_open_breakers() -> None:
     host = Host(BreakerPolicy(max_scopes=3))
     early = host.permit()
     host.trip()
@@ -370,14 +370,14 @@ def test_scopes_are_bounded_and_the_open_ones_are_kept() -> None:
     assert host.end(early, "failure") is None
 
 
-def test_the_memory_of_counted_attempts_is_bounded() -> None:
+def test_number_of_remembered_attempts_is_bounded() -> None:
     host = Host(BreakerPolicy(max_counted=10))
     for _ in range(100):
         host.report("run", "success")
     assert len(host.breakers.snapshot()["counted"]) == 10
 
 
-def test_a_snapshot_of_another_version_is_refused() -> None:
+def test_snapshot_with_unknown_version_is_rejected() -> None:
     with pytest.raises(InvalidConfig, match="version 99"):
         ScopedBreakers().restore({"version": 99})
 
@@ -386,7 +386,7 @@ def test_a_snapshot_of_another_version_is_refused() -> None:
     "bad",
     [
         {"failure_threshold": 0},
-        {"runs_min": 0},
+        {"min_runs": 0},
         {"cooldown_s": -1.0},
         {"failure_share": 0.0},
         {"failure_share": 1.5},
@@ -394,12 +394,12 @@ def test_a_snapshot_of_another_version_is_refused() -> None:
         {"probe_ttl_s": 7200.0},
     ],
 )
-def test_a_policy_refuses_numbers_that_mean_nothing(bad: dict[str, float]) -> None:
+def test_breaker_policy_rejects_invalid_values(bad: dict[str, float]) -> None:
     with pytest.raises(InvalidConfig, match=next(iter(bad))):
         BreakerPolicy(**bad)  # type: ignore[arg-type]
 
 
-# --- leave that another host gave ---
+# Permits issued by a remote host.
 
 
 def observe(
@@ -414,7 +414,7 @@ def observe(
 
 
 @given(outcomes=st.lists(st.tuples(st.sampled_from("abcd"), st.booleans()), max_size=60))
-def test_outcomes_of_leave_given_elsewhere_open_a_scope_exactly_when_those_under_permits_do(
+def test_remote_and_local_outcomes_open_breaker_alike(
     outcomes: list[tuple[str, bool]],
 ) -> None:
     host, remote = Host(), ScopedBreakers()
@@ -430,22 +430,22 @@ def test_outcomes_of_leave_given_elsewhere_open_a_scope_exactly_when_those_under
         assert remote.state(SCOPE, host.now_s) is host.state
 
 
-def test_an_outcome_of_leave_given_elsewhere_counts_once_and_only_in_its_generation() -> None:
-    breakers = ScopedBreakers(BreakerPolicy(failure_threshold=2, runs_min=1))
-    now = breakers.standing(SCOPE, 1000.0)
+def test_remote_outcome_counts_once_in_its_generation() -> None:
+    breakers = ScopedBreakers(BreakerPolicy(failure_threshold=2, min_runs=1))
+    now = breakers.status(SCOPE, 1000.0)
     assert (now.state, now.generation) == (CLOSED, breakers.first_generation)
     assert [observe(breakers, now.generation, "a", "r", True) for _ in range(5)] == [None] * 5
     assert observe(breakers, now.generation + 1, "b", "r", True) is None
     assert observe(breakers, now.generation, "b", "r", True) is OPEN
-    opened = breakers.standing(SCOPE, 1000.0)
+    opened = breakers.status(SCOPE, 1000.0)
     assert (opened.state, opened.retry_at_s) == (OPEN, 1030.0)
     assert observe(breakers, opened.generation, "c", "r", True) is None
     probe = breakers.acquire(SCOPE, "p", "o", "r", 1030.0)
     assert isinstance(probe, Permit)
-    trying = breakers.standing(SCOPE, 1030.0)
+    trying = breakers.status(SCOPE, 1030.0)
     assert (trying.state, trying.retry_at_s) == (HALF_OPEN, probe.expires_at_s)
     assert observe(breakers, trying.generation, "c", "r", True, 1030.0) is None
-    assert breakers.standing(SCOPE, probe.expires_at_s).retry_at_s == probe.expires_at_s
+    assert breakers.status(SCOPE, probe.expires_at_s).retry_at_s == probe.expires_at_s
     assert breakers.settle(probe, "success", 1031.0) is CLOSED
     assert [observe(breakers, now.generation, f"late{n}", "r", True) for n in range(5)] == [
         None
@@ -453,20 +453,18 @@ def test_an_outcome_of_leave_given_elsewhere_counts_once_and_only_in_its_generat
     assert breakers.state(SCOPE, 1031.0) is CLOSED
 
 
-def test_what_began_before_a_scope_was_forgotten_does_not_count_in_its_next_life() -> None:
-    breakers = ScopedBreakers(BreakerPolicy(failure_threshold=1, runs_min=1, max_scopes=1))
-    before = breakers.standing(SCOPE, 0.0)
+def test_outcome_from_before_scope_eviction_is_ignored() -> None:
+    breakers = ScopedBreakers(BreakerPolicy(failure_threshold=1, min_runs=1, max_scopes=1))
+    before = breakers.status(SCOPE, 0.0)
     assert breakers.observe(SCOPE, before.generation, "a", "r", False, 0.0) is None
-    other = breakers.standing("other", 0.0)
+    other = breakers.status("other", 0.0)
     breakers.observe("other", other.generation, "a", "r", False, 0.0)
     assert breakers.observe(SCOPE, before.generation, "b", "r", True, 0.0) is None
-    assert breakers.standing(SCOPE, 0.0).generation > before.generation
+    assert breakers.status(SCOPE, 0.0).generation > before.generation
 
 
-def test_a_host_that_found_its_snapshot_late_keeps_what_has_opened_since_and_uses_no_generation_twice() -> (
-    None
-):
-    policy = BreakerPolicy(failure_threshold=1, runs_min=1)
+def test_late_snapshot_merge_keeps_newer_open_breakers() -> None:
+    policy = BreakerPolicy(failure_threshold=1, min_runs=1)
     earlier, later = ScopedBreakers(policy), ScopedBreakers(policy, after_generation=1_000)
     earlier.observe("old", 0, "a", "r", True, 0.0)
     earlier.observe("both", 0, "b", "r", False, 0.0)
@@ -479,25 +477,26 @@ def test_a_host_that_found_its_snapshot_late_keeps_what_has_opened_since_and_use
     assert permit.generation > 1_000
 
 
-# --- laws under random use ---
+# Invariants under random operations.
 
 
-class BreakerLaws(RuleBasedStateMachine):
-    """Random owners, losses, duplicates and restarts; the model knows only the permits that went
-    out and what was settled.
+class BreakerInvariants(RuleBasedStateMachine):
+    """A state machine with random owners, lost permits, duplicate reports and restarts.
+
+    Its model tracks only which permits were issued and settled.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.breakers = ScopedBreakers(
             BreakerPolicy(
-                failure_threshold=2, runs_min=2, cooldown_s=5.0, probe_ttl_s=4.0, permit_ttl_s=16
+                failure_threshold=2, min_runs=2, cooldown_s=5.0, probe_ttl_s=4.0, permit_ttl_s=16
             )
         )
         self.now_s = 0.0
         self.attempts = 0
         self.permits: list[Permit] = []
-        self.over: set[int] = set()  # numbers of permits that were settled or replaced
+        self.over: set[int] = set()  # The numbers of settled or replaced permits.
 
     @rule(
         scope=st.sampled_from("xy"),
@@ -544,7 +543,7 @@ class BreakerLaws(RuleBasedStateMachine):
         moved = self.breakers.settle(permit, outcome, self.now_s)
         if dead:
             after = self.breakers.snapshot()
-            # Forgetting an expired permit is no change that anybody can see.
+            # Dropping an expired permit is not an observable change.
             for one in (before, after):
                 for plain in one["scopes"].values():
                     plain["granted"] = [
@@ -578,8 +577,8 @@ class BreakerLaws(RuleBasedStateMachine):
         )
 
 
-class OneRunAlone(RuleBasedStateMachine):
-    """Whatever one or two runs do, a breaker that wants three stays closed."""
+class TooFewRuns(RuleBasedStateMachine):
+    """A state machine that checks that two runs cannot open a breaker that requires three."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -596,25 +595,23 @@ class OneRunAlone(RuleBasedStateMachine):
         assert self.host.end(permit, outcome) is None
 
 
-TestBreakerLaws = BreakerLaws.TestCase
-TestBreakerLaws.settings = settings(max_examples=60, stateful_step_count=40)
-TestOneRunAlone = OneRunAlone.TestCase
-TestOneRunAlone.settings = settings(max_examples=15, stateful_step_count=60)
+TestBreakerInvariants = BreakerInvariants.TestCase
+TestBreakerInvariants.settings = settings(max_examples=60, stateful_step_count=40)
+TestTooFewRunsKeepBreakerClosed = TooFewRuns.TestCase
+TestTooFewRunsKeepBreakerClosed.settings = settings(max_examples=15, stateful_step_count=60)
 
 
-# --- what an operator says about a scope ---
+# Breakers that are opened explicitly.
 
 
-def test_a_scope_that_is_shut_is_open_for_so_long_whatever_its_cooldown_and_then_one_may_try() -> (
-    None
-):
-    breakers = ScopedBreakers(BreakerPolicy(cooldown_s=30.0, runs_min=1))
+def test_open_for_overrides_cooldown_then_allows_probe() -> None:
+    breakers = ScopedBreakers(BreakerPolicy(cooldown_s=30.0, min_runs=1))
     permit = breakers.acquire(SCOPE, "a1", "o", "r", 0.0)
-    breakers.shut(SCOPE, 3600.0, 10.0)
+    breakers.open_for(SCOPE, 3600.0, 10.0)
     assert breakers.acquire(SCOPE, "a2", "o", "r", 3609.0) == Denied(SCOPE, 3610.0)
-    assert breakers.standing(SCOPE, 100.0).retry_at_s == 3610.0
+    assert breakers.status(SCOPE, 100.0).retry_at_s == 3610.0
     assert isinstance(permit, Permit)
-    # From before: it says nothing about now.
+    # A permit from before the breaker opened is ignored.
     assert breakers.settle(permit, "success", 20.0) is None
     assert breakers.state(SCOPE, 3600.0) is OPEN
     assert breakers.state(SCOPE, 3610.0) is HALF_OPEN
@@ -622,22 +619,23 @@ def test_a_scope_that_is_shut_is_open_for_so_long_whatever_its_cooldown_and_then
     assert isinstance(probe, Permit)
     assert isinstance(breakers.acquire(SCOPE, "a4", "o", "r", 3611.0), Denied)
     assert breakers.settle(probe, "failure", 3612.0) is OPEN
-    assert breakers.standing(SCOPE, 3612.0).retry_at_s == 3642.0  # by the policy again
+    # The policy's cooldown applies again.
+    assert breakers.status(SCOPE, 3612.0).retry_at_s == 3642.0
 
 
-def test_the_longer_word_about_a_scope_holds_and_survives_a_snapshot() -> None:
+def test_longest_open_for_wins_and_survives_snapshot() -> None:
     breakers = ScopedBreakers(BreakerPolicy(cooldown_s=30.0))
-    breakers.shut(SCOPE, 600.0, 0.0)
-    breakers.shut(SCOPE, 60.0, 1.0)
+    breakers.open_for(SCOPE, 600.0, 0.0)
+    breakers.open_for(SCOPE, 60.0, 1.0)
     restored = ScopedBreakers(BreakerPolicy(cooldown_s=30.0))
     restored.restore(json.loads(json.dumps(breakers.snapshot())))
-    assert restored.standing(SCOPE, 2.0).retry_at_s == 600.0
-    breakers.shut(SCOPE, 900.0, 2.0)
-    assert breakers.standing(SCOPE, 2.0).retry_at_s == 902.0
+    assert restored.status(SCOPE, 2.0).retry_at_s == 600.0
+    breakers.open_for(SCOPE, 900.0, 2.0)
+    assert breakers.status(SCOPE, 2.0).retry_at_s == 902.0
 
 
-def test_a_clock_that_goes_back_does_not_keep_a_scope_shut_for_longer_than_was_said() -> None:
+def test_backward_clock_jump_does_not_extend_open_for() -> None:
     breakers = ScopedBreakers(BreakerPolicy(cooldown_s=30.0))
-    breakers.shut(SCOPE, 600.0, 10_000.0)
+    breakers.open_for(SCOPE, 600.0, 10_000.0)
     assert isinstance(breakers.acquire(SCOPE, "a", "o", "r", 5_000.0), Denied)
     assert breakers.state(SCOPE, 5_601.0) is HALF_OPEN

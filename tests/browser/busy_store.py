@@ -1,5 +1,6 @@
-"""A server over a store in memory that holds many runs, in which further ones move at a given pace.
-Its first line is the link.
+"""A server whose in-memory store holds many runs and starts more at a given rate.
+
+The first line that it prints is the monitor's link.
 """
 
 from __future__ import annotations
@@ -24,42 +25,42 @@ from agentraft_ray._runtime.compiled_pipeline import RunSettings, plan_of_pipeli
 from agentraft_ray._runtime.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
-from agentraft_ray.cluster._settings import made
+from agentraft_ray.cluster._settings import load_settings
 from agentraft_ray.limits import Limits
 from agentraft_ray.serve._server import serving
 from agentraft_ray.serve._services import ReadOnlyHost, Services
 from agentraft_ray.serve.settings import ServeSettings
 
 STEPS = 7
-RECORDS = STEPS + 3  # admitted, claimed, finished
+RECORDS = STEPS + 3  # Plus the admitted, claimed and finished records.
 TICK_S = 0.05
 
-# On a machine that does not keep up, which then shows in `records_per_s` instead of starving the
+# Limit the concurrent runs, so that a slow machine lowers `records_per_s` instead of starving the
 # server.
-UNDER_WAY_MAX = 40
+MAX_IN_FLIGHT = 40
 
 
-async def _made(ctx: StepContext) -> str:
+async def _work(ctx: StepContext) -> str:
     return f"made by {ctx.step_name}"
 
 
-moving = Pipeline([Step(f"step-{number}", _made) for number in range(STEPS)], name="moving")
+moving = Pipeline([Step(f"step-{number}", _work) for number in range(STEPS)], name="moving")
 
 
 def main() -> None:
-    """The program; ends by a signal."""
+    """Run the server until it receives a signal."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=int, required=True)
     parser.add_argument("--records-per-s", type=float, required=True)
-    asked = parser.parse_args()
-    asyncio.run(_serve(asked.runs, asked.records_per_s))
+    arguments = parser.parse_args()
+    asyncio.run(_serve(arguments.runs, arguments.records_per_s))
 
 
 async def _serve(runs: int, records_per_s: float) -> None:
     store = InMemoryCheckpointStore()
     client = Client(store)
     await _admit(store, runs)
-    settings = made(ServeSettings, requests_per_s=100_000)
+    settings = load_settings(ServeSettings, requests_per_s=100_000)
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
@@ -67,11 +68,11 @@ async def _serve(runs: int, records_per_s: float) -> None:
 
     async with serving(settings, opening) as address:
         print(address.link, flush=True)
-        await _move(store, client, records_per_s)
+        await _generate_load(store, client, records_per_s)
 
 
 async def _admit(store: InMemoryCheckpointStore, runs: int) -> None:
-    """Runs that stand in the store and that nobody drives."""
+    """Store runs that have no owner."""
     logs, plan = (
         RunLogs(store, NoCipher()),
         plan_of_pipeline(moving, RulesVerifier(), RunSettings()),
@@ -84,8 +85,10 @@ async def _admit(store: InMemoryCheckpointStore, runs: int) -> None:
         await store.admit(run_id, digest, stored, state.head)
 
 
-async def _move(store: InMemoryCheckpointStore, client: Client, records_per_s: float) -> None:
-    """Run after run, as many as write so many records a second."""
+async def _generate_load(
+    store: InMemoryCheckpointStore, client: Client, records_per_s: float
+) -> None:
+    """Keep starting runs, so that `records_per_s` records are written each second."""
 
     def note(event: Event) -> None:
         if event.position >= 0:
@@ -100,7 +103,7 @@ async def _move(store: InMemoryCheckpointStore, client: Client, records_per_s: f
             now = time.monotonic()
             due, last = (
                 min(
-                    UNDER_WAY_MAX - (await coordinator.connection.manager()).held,
+                    MAX_IN_FLIGHT - (await coordinator.connection.manager()).held,
                     due + (now - last) * records_per_s / RECORDS,
                 ),
                 now,

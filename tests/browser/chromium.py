@@ -10,7 +10,7 @@ from pathlib import Path
 from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
 
-__all__ = ["chromium", "is_here"]
+__all__ = ["chromium", "is_installed"]
 
 _FLAGS = (
     "--headless",
@@ -23,23 +23,21 @@ _FLAGS = (
     "--disable-dev-shm-usage",
     "--disable-sync",
     "--hide-scrollbars",
-    "--force-prefers-reduced-motion",  # else the CPU draws every running step 60 times a second
-    # Pages of the browser's own.
+    "--force-prefers-reduced-motion",  # Avoids animating at 60 frames per second on the CPU.
+    # Do not preload the browser's internal pages.
     "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI",
     "--enable-precise-memory-info",
 )
 
 
-def is_here() -> bool:
-    """Whether the browser and its driver are installed."""
+def is_installed() -> bool:
+    """Return True if Chromium and its driver are installed."""
     return shutil.which("chromium") is not None and shutil.which("chromedriver") is not None
 
 
 @contextmanager
 def chromium(profile: Path) -> Iterator[webdriver.Chrome]:
-    """A browser that keeps its profile in a folder of its own and its console's messages. Ends it
-    at the end.
-    """
+    """Yield a headless browser that records console messages and keeps its data in `profile`."""
     options = webdriver.ChromeOptions()
     options.binary_location = shutil.which("chromium") or ""
     for flag in (*_FLAGS, f"--user-data-dir={profile}"):

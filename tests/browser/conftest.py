@@ -1,6 +1,4 @@
-"""Debian's Chromium, driven headless, and a server with its monitor in a thread. Without the
-browser the tests are skipped.
-"""
+"""Fixtures for headless Chromium and a server in a thread. Tests are skipped without Chromium."""
 
 from __future__ import annotations
 
@@ -26,80 +24,81 @@ _SIZES = {"wide": {"width": 1280, "height": 860}, "narrow": {"width": 390, "heig
 
 
 class Page:
-    """The browser with the monitor in it."""
+    """A browser tab that shows the monitor."""
 
     def __init__(self, driver: Any) -> None:
         self.driver = driver
 
-    def js(self, script: str, *words: Any) -> Any:
-        """What a script in the page returns."""
-        return self.driver.execute_script(script, *words)
+    def js(self, script: str, *args: Any) -> Any:
+        """Run a script in the page, and return its result."""
+        return self.driver.execute_script(script, *args)
 
-    def until(self, script: str, *words: Any) -> Any:
-        """What the script returns, once that is something."""
+    def until(self, script: str, *args: Any) -> Any:
+        """Poll a script until its result is truthy, and return that result."""
         deadline = time.monotonic() + WAIT_S
         while time.monotonic() < deadline:
-            found = self.js(script, *words)
+            found = self.js(script, *args)
             if found:
                 return found
             time.sleep(0.05)
         raise AssertionError(
-            f"after {WAIT_S:.0f} s still not: {script} {words}\n"
+            f"Timed out after {WAIT_S:.0f} s waiting for: {script} {args}\n"
             f"{self.js('return document.body.innerText')}"
         )
 
     def click(self, selector: str) -> None:
-        """Click what the selector finds, once it is there."""
+        """Wait for an element that matches a selector, and click it."""
         self.until(
             "const found = document.querySelector(arguments[0]); found?.click(); return "
             "Boolean(found)",
             selector,
         )
 
-    def says(self, text: str) -> None:
-        """Wait for a text in the page."""
+    def wait_for_text(self, text: str) -> None:
+        """Wait until the page contains a text."""
         self.until("return document.body.innerText.includes(arguments[0])", text)
 
-    def look(self, *, dark: bool, width: int, height: int) -> None:
-        """A screen of this size, light or dark."""
+    def emulate(self, *, dark: bool, width: int, height: int) -> None:
+        """Emulate a screen size and a light or dark colour scheme."""
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
         features = [{"name": "prefers-color-scheme", "value": "dark" if dark else "light"}]
         self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
 
-    def shoot(self, name: str) -> None:
-        """Draw the page dark and narrow, too. With SCREENSHOTS=1 in the environment, save it in
-        `SHOTS` in both themes and both sizes.
+    def screenshot(self, name: str) -> None:
+        """Render the page in the dark theme at phone size.
+
+        With SCREENSHOTS=1, also save screenshots of both themes and both sizes in `SHOTS`.
         """
         SHOTS.mkdir(parents=True, exist_ok=True)
         saves = bool(os.environ.get("SCREENSHOTS"))
         for dark, form in itertools.product((False, True), _SIZES) if saves else [(True, "narrow")]:
-            self.look(dark=dark, **_SIZES[form])
+            self.emulate(dark=dark, **_SIZES[form])
             self.js(
                 "return new Promise(done => requestAnimationFrame(() => "
                 "requestAnimationFrame(done)))"
             )
             if saves:
-                # The list draws anew after its size has changed, in a frame of its own.
+                # The list is redrawn in a later frame after a resize.
                 time.sleep(0.15)
                 self.driver.save_screenshot(
                     str(SHOTS / f"{name}-{'dark' if dark else 'light'}-{form}.png")
                 )
-        self.look(dark=False, **_SIZES["wide"])
+        self.emulate(dark=False, **_SIZES["wide"])
 
 
 class Threaded:
     """A server on an event loop in a thread."""
 
-    def __init__(self, **words: Any) -> None:
-        self._words = words
+    def __init__(self, **settings: Any) -> None:
+        self._settings = settings
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="server", daemon=True)
         self.server: Served
 
     def __enter__(self) -> Threaded:
         self._thread.start()
-        self._context = served(**self._words)
+        self._context = served(**self._settings)
         self.server = self.run(self._context.__aenter__())
         return self
 
@@ -110,21 +109,21 @@ class Threaded:
         self._loop.close()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result of work on the server's loop."""
-        return self.begin(work).result(WAIT_S)
+        """Run a coroutine on the server's event loop, and return its result."""
+        return self.start(work).result(WAIT_S)
 
-    def begin(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Begin work there; the caller may cancel it."""
+    def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+        """Start a coroutine on the server's event loop, and return its future."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
 
 @pytest.fixture(scope="session")
 def driver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """One browser for all tests."""
+    """Yield one browser for the whole test session."""
     pytest.importorskip("selenium")
-    from tests.browser.chromium import chromium, is_here
+    from tests.browser.chromium import chromium, is_installed
 
-    if not is_here():
+    if not is_installed():
         pytest.skip("Chromium is not installed: apt-get install chromium chromium-driver")
     with chromium(tmp_path_factory.mktemp("chromium")) as found:
         yield found
@@ -132,23 +131,24 @@ def driver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 @pytest.fixture
 def serve() -> Iterator[Callable[..., Threaded]]:
-    """Starts servers, and ends them."""
-    begun: list[Threaded] = []
+    """Yield a function that starts servers, and stop them after the test."""
+    servers: list[Threaded] = []
 
-    def start(**words: Any) -> Threaded:
-        made = Threaded(**words).__enter__()
-        begun.append(made)
-        return made
+    def start(**settings: Any) -> Threaded:
+        threaded = Threaded(**settings).__enter__()
+        servers.append(threaded)
+        return threaded
 
     yield start
-    for one in begun:
+    for one in servers:
         one.__exit__()
 
 
 @pytest.fixture
 def page(driver: Any, serve: Callable[..., Threaded]) -> Iterator[Page]:
-    """The browser, empty; at the end nothing may stand in its console. It leaves before the servers
-    do.
+    """Yield a blank page, and fail the test if errors were logged to the browser's console.
+
+    It depends on `serve`, so that the page is closed before the servers stop.
     """
     driver.get_log("browser")
     yield (shown := Page(driver))

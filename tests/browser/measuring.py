@@ -1,6 +1,4 @@
-"""What a browser feels while the monitor shows a busy store: frames, long tasks, and how soon a key
-has its effect.
-"""
+"""Measurement of the monitor's frame rate, long tasks and key latency on a busy store."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from typing import Any
 
 from selenium import webdriver
 
-__all__ = ["busy_server", "felt", "shows"]
+__all__ = ["busy_server", "measure_responsiveness", "wait_for_runs"]
 
 ROOT = Path(__file__).resolve().parents[2]
 _STOP_S = 20.0
@@ -22,7 +20,9 @@ _SHOWN_S = 120.0
 
 _BEGIN = """
 const felt = (window.felt = { gaps: [], long: [], keys: [], records: [], ends: false });
-new PerformanceObserver((list) => felt.long.push(...list.getEntries().map((one) => one.duration))).observe({ type: "longtask" });
+new PerformanceObserver((list) =>
+  felt.long.push(...list.getEntries().map((one) => one.duration)))
+  .observe({ type: "longtask" });
 let last = null;
 (function tick(now) {
   if (last !== null) felt.gaps.push(now - last);
@@ -34,26 +34,27 @@ list.focus();
 felt.timer = setInterval(() => {
   const began = performance.now();
   const key = felt.keys.length % 40 < 20 ? "j" : "k";
-  (document.activeElement.closest("#runs") ?? list).dispatchEvent(new KeyboardEvent("keydown", { key, bubbles: true }));
+  (document.activeElement.closest("#runs") ?? list)
+    .dispatchEvent(new KeyboardEvent("keydown", { key, bubbles: true }));
   requestAnimationFrame(() => setTimeout(() => felt.keys.push(performance.now() - began)));
 }, 250);
-import("/static/changes.js").then((changes) => changes.onUpdate((update) => felt.records.push(update.records_per_s)));
+import("/static/changes.js").then((changes) =>
+  changes.onUpdate((update) => felt.records.push(update.records_per_s)));
 felt.heap = performance.memory.usedJSHeapSize;
 """
 _HAS_FELT = "return felt.keys.length > 0 && felt.records.some(Boolean)"
 _END = """
 clearInterval(felt.timer);
 felt.ends = true;
-return { ...felt, heap_end: performance.memory.usedJSHeapSize, rows: document.querySelectorAll(".run").length };
+const rows = document.querySelectorAll(".run").length;
+return { ...felt, heap_end: performance.memory.usedJSHeapSize, rows };
 """
 
 
 @contextmanager
 def busy_server(runs: int, records_per_s: float) -> Iterator[str]:
-    """The URL of a server in a process of its own, in whose store `records_per_s` records are
-    written beside `runs` runs.
-    """
-    words = [
+    """Start a server process with `runs` stored runs and a steady write load, and yield its URL."""
+    argv = [
         sys.executable,
         "-m",
         "tests.browser.busy_store",
@@ -62,13 +63,13 @@ def busy_server(runs: int, records_per_s: float) -> Iterator[str]:
         "--records-per-s",
         str(records_per_s),
     ]
-    with subprocess.Popen(words, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(argv, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
             url = process.stdout.readline().strip()
             if not url:
                 raise RuntimeError(
-                    f"the server did not start: it ended with {process.wait(_STOP_S)}"
+                    f"The server did not start, and exited with code {process.wait(_STOP_S)}."
                 )
             yield url
         finally:
@@ -79,10 +80,8 @@ def busy_server(runs: int, records_per_s: float) -> Iterator[str]:
                 process.kill()
 
 
-def shows(driver: webdriver.Chrome, runs: int) -> float:
-    """Wait until the page counts so many running runs and has listed some; seconds since it was
-    asked for.
-    """
+def wait_for_runs(driver: webdriver.Chrome, runs: int) -> float:
+    """Wait until the page counts `runs` running runs and lists some. Return the time taken."""
     script = (
         "const count = Number(document.querySelectorAll('.count "
         "dd')[0]?.textContent.replace(/\\D/g, '') ?? 0);return count >= arguments[0] && "
@@ -96,9 +95,10 @@ def shows(driver: webdriver.Chrome, runs: int) -> float:
     raise RuntimeError(f"the page does not show {runs:,} runs after {_SHOWN_S:.0f} s")
 
 
-def felt(driver: webdriver.Chrome, seconds: float) -> dict[str, Any]:
-    """Work with the list by its keys for so long, and until a key and an update have come through;
-    say what that was like.
+def measure_responsiveness(driver: webdriver.Chrome, seconds: float) -> dict[str, Any]:
+    """Navigate the list with the keyboard for `seconds`, and return responsiveness metrics.
+
+    The measurement continues until at least one key press and one update have been handled.
     """
     driver.execute_script(_BEGIN)
     started = time.monotonic()
@@ -112,9 +112,9 @@ def felt(driver: webdriver.Chrome, seconds: float) -> dict[str, Any]:
         "records_per_s": round(sum(found["records"]) / max(1, len(found["records"])), 1),
         "frames_per_s": round(len(gaps) / seconds, 1),
         "frame_ms_p99": _quantile(gaps, 0.99),
-        "frame_ms_max": _quantile(gaps, 1.0),
+        "max_frame_ms": _quantile(gaps, 1.0),
         "long_tasks": len(long),
-        "long_task_ms_max": _quantile(long, 1.0),
+        "max_long_task_ms": _quantile(long, 1.0),
         "keys": len(keys),
         "key_ms_p99": _quantile(keys, 0.99),
         "rows_in_document": found["rows"],

@@ -1,4 +1,4 @@
-"""The pages of batches, in a real browser."""
+"""Browser tests for the monitor's batch pages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ FIRST_ROW_IS = "return document.querySelector('.rows tbody tr')?.dataset.positio
 CONFIRM = "dialog button[type=submit]"
 
 
-def test_rows_are_sorted_filtered_and_decided(page: Page, serve: Callable[..., Threaded]) -> None:
+def test_batch_rows_are_sorted_filtered_and_reviewed(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
     threaded = serve(
         pipelines={
             "orders": {
@@ -32,42 +34,42 @@ def test_rows_are_sorted_filtered_and_decided(page: Page, serve: Callable[..., T
     batch = threaded.run(run_orders(client, reviewed, 11, "november"))
     page.driver.get(threaded.server.address.link)
     page.click("nav a[data-page=batches]")
-    page.says("paused")
-    page.shoot("batches")
+    page.wait_for_text("paused")
+    page.screenshot("batches")
     page.click("a[data-key=november]")
-    page.says("<img src=x onerror=alert(1)> [U+202E]")
+    page.wait_for_text("<img src=x onerror=alert(1)> [U+202E]")
     assert page.js("return document.querySelectorAll('main img').length") == 0
     page.click("#sort-cost")
     page.until(FIRST_ROW_IS, "7")
     for position in (7, 4, 1):
         page.click(f"#select-{position}")
-    page.says("Why rows have not succeeded")
-    page.shoot("batch")
+    page.wait_for_text("Why rows have not succeeded")
+    page.screenshot("batch")
     page.click("#approve")
-    page.says("Approve 2 rows?")
+    page.wait_for_text("Approve 2 rows?")
     page.click(CONFIRM)
-    page.says("0 selected")
-    page.says("2 succeeded")
+    page.wait_for_text("0 selected")
+    page.wait_for_text("2 succeeded")
 
     page.click(".cause[data-key='failed NonRetryableError:draft']")
-    page.says("1 to 3 of 3")
+    page.wait_for_text("1 to 3 of 3")
     page.click("#select-1")
     page.click("#select-all")
     page.click("#retry")
     page.click(CONFIRM)
-    page.says("0 selected")
-    page.says("no process is running this batch")
+    page.wait_for_text("0 selected")
+    page.wait_for_text("no process is running this batch")
     page.click(".chip[data-key=waiting]")
-    page.says("1 to 5 of 5")
+    page.wait_for_text("1 to 5 of 5")
     page.click("#select-page")
     page.click("#cancel")
     page.click(CONFIRM)
-    page.says("5 cancelled")
+    page.wait_for_text("5 cancelled")
     status = threaded.run(batch.status())
     assert (status.succeeded, status.pending, status.cancelled, status.failed) == (2, 3, 5, 1)
 
 
-def test_reader_pages_through_rows_without_actions(
+def test_read_only_user_sees_rows_but_no_actions(
     page: Page, serve: Callable[..., Threaded]
 ) -> None:
     threaded = serve(drives=False, tokens=TOKENS)
@@ -77,13 +79,13 @@ def test_reader_pages_through_rows_without_actions(
     page.click("nav a[data-page=batches]")
     page.click("a[data-key=orders]")
     page.click("#next")
-    page.says("51 to 63 of 63")
+    page.wait_for_text("51 to 63 of 63")
     assert page.js(
         "return document.querySelector('.selection').hidden && "
         "!document.querySelector('input[type=checkbox]')"
     )
     page.driver.find_element("id", "search").send_keys("2\n")
-    page.says("No rows match")
+    page.wait_for_text("No rows match")
     page.driver.find_element("id", "search").send_keys("\b0\n")
     page.click(".rows tbody a")
     page.until(

@@ -1,4 +1,4 @@
-"""The HTML report of an evaluation and the audit page of the monitor, in a real browser."""
+"""Browser tests for the HTML report of an evaluation and the monitor's audit page."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def test_report_is_self_contained_and_fits_a_phone(page: Page, tmp_path: Path) -
         trials=(*records.trials, trial(0, "reply", "custom", "silent", text=ATTACK + "x" * 200)),
     )
     EvaluationReport(records, evaluation("recovered")).save(tmp_path / "report.html")
-    page.look(dark=True, width=390, height=844)
+    page.emulate(dark=True, width=390, height=844)
     page.driver.get((tmp_path / "report.html").as_uri())
-    page.says("The weakest step is reply")
-    page.says(ATTACK)
+    page.wait_for_text("The weakest step is reply")
+    page.wait_for_text(ATTACK)
     assert page.js(
         "return [document.images.length, performance.getEntriesByType('resource').length]"
     ) == [0, 0]
     assert page.js("return document.documentElement.scrollWidth") == 390
-    page.shoot("evaluation-report")
+    page.screenshot("evaluation-report")
 
 
 def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Threaded]) -> None:
@@ -54,22 +54,22 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
     page.driver.get(f"{server.url}/#token={BOSS}")
     page.until("return location.hash === '#/'")
     page.js("location.hash = '#/batch/tickets'")
-    page.says("Audit the outputs")
-    page.shoot("audit-link")
+    page.wait_for_text("Audit the outputs")
+    page.screenshot("audit-link")
     page.click("#audit")
     page.click("[data-draw]")
-    page.says(ATTACK)
+    page.wait_for_text(ATTACK)
     assert "\u202e" not in page.js("return document.body.innerText")
-    page.shoot("audit")
+    page.screenshot("audit")
     page.click("[data-label=wrong]")
-    page.says("1 wrong")
-    # Is ignored.
+    page.wait_for_text("1 wrong")
+    # This click is ignored.
     page.js(
         "document.querySelector('[data-label=wrong]').dispatchEvent(new MouseEvent('click', "
         "{detail: 2}))"
     )
     page.click("[data-label=right]")
-    page.says("50.0 % (50.0 to 50.0) of 2 outputs are wrong.")
+    page.wait_for_text("50.0 % (50.0 to 50.0) of 2 outputs are wrong.")
 
     with httpx.Client(
         base_url=f"{server.url}/v1/batches",

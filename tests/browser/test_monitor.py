@@ -1,6 +1,4 @@
-"""The monitor in a real browser: runs are submitted over HTTP, watched live, approved, cancelled
-and forked from the page.
-"""
+"""Browser tests for watching, approving, cancelling and forking runs in the monitor."""
 
 from __future__ import annotations
 
@@ -16,26 +14,26 @@ from agentraft_ray import ErrorType
 from agentraft_ray.verifier import LabelledCase, read_cases
 from agentraft_ray.verifier.calibration._cases import write_cases
 from tests.browser.conftest import SHOTS, Page, Threaded
-from tests.browser.measuring import busy_server, felt, shows
+from tests.browser.measuring import busy_server, measure_responsiveness, wait_for_runs
 from tests.serve.served import BOSS, READER, TOKENS, gate
 
 pytestmark = pytest.mark.slow
 RUNS = 10_000
 
 
-def test_runs_are_watched_live_and_decided_about_from_the_page(
+def test_monitor_shows_live_runs_and_accepts_decisions(
     page: Page, serve: Callable[..., Threaded]
 ) -> None:
     threaded = serve()
     server = threaded.server
     page.driver.get(server.address.link)
-    page.says("No such runs.")
+    page.wait_for_text("No matching runs.")
     page.until("return document.getElementById('link').textContent === 'live'")
     assert server.address.token not in page.driver.current_url
     first = page.driver.current_window_handle
     page.driver.switch_to.new_window("tab")
     page.driver.get(server.url)
-    page.says("No such runs.")  # the other tab has told it the token
+    page.wait_for_text("No matching runs.")  # The token comes from the other tab.
     page.driver.close()
     page.driver.switch_to.window(first)
     threaded.run(
@@ -52,31 +50,31 @@ def test_runs_are_watched_live_and_decided_about_from_the_page(
     page.until(row, "memo-1", "waiting")
     page.until(row, "slow-1", "running")
     page.until(row, "shaky-1", "succeeded")
-    page.shoot("runs")
+    page.screenshot("runs")
 
     page.click("a[data-run='memo-1']")
-    page.says("publish waits for your approval")
-    page.says("published 0")
+    page.wait_for_text("publish is waiting for your approval")
+    page.wait_for_text("published 0")
     page.until("return document.querySelector('.node.is-waiting')?.dataset.step === 'publish'")
-    page.shoot("run-waiting")
+    page.screenshot("run-waiting")
     page.click(".wait .approve")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
     )
     page.until("return document.querySelectorAll('.node.is-committed').length === 3")
-    page.says("approve by local")
-    page.shoot("run-succeeded")
+    page.wait_for_text("approve by local")
+    page.screenshot("run-succeeded")
 
     page.driver.get(f"{server.url}/#/run/slow-1")
     page.until("return document.querySelector('.node.is-running')?.dataset.step === 'wait'")
-    page.shoot("run-running")
+    page.screenshot("run-running")
     page.click("#cancel")
     page.click("dialog button[value=yes]")
     page.until("return document.querySelector('h1 + .badge.is-cancelled')")
 
     page.click("#fork")
     page.until("return document.querySelector('dialog select')")
-    page.shoot("dialog")
+    page.screenshot("dialog")
     page.js(
         "document.querySelector('dialog select').value = 'wait'; document.querySelector('dialog "
         "input').value = 'slow-2';document.querySelector('dialog button[value=yes]').click()"
@@ -89,42 +87,40 @@ def test_runs_are_watched_live_and_decided_about_from_the_page(
 
     threaded.run(server.submit("letters", run_id="letters-1"))
     page.driver.get(f"{server.url}/#/run/letters-1")
-    page.says("pay waits for your approval")
+    page.wait_for_text("pay is waiting for your approval")
     for why in (
         "over 10,000 a person decides",
         "compare it with the order",
         "no interest was agreed",
         "KeyError: 'total'",
     ):
-        page.says(why)
+        page.wait_for_text(why)
     page.click(".is-rejected button")
-    page.says("We pay 5% interest.")
-    page.shoot("rejected-output")
+    page.wait_for_text("We pay 5% interest.")
+    page.screenshot("rejected-output")
     page.click("dialog button[value=yes]")
 
     page.driver.get(f"{server.url}/#/verifiers")
-    page.says("HALLUCINATION")
-    page.shoot("verifiers")
+    page.wait_for_text("HALLUCINATION")
+    page.screenshot("verifiers")
     page.driver.get(f"{server.url}/#/breakers")
-    page.says("shaky/say")
-    page.shoot("breakers")
+    page.wait_for_text("shaky/say")
+    page.screenshot("breakers")
 
 
-def test_a_question_of_a_step_is_answered_from_the_page(
-    page: Page, serve: Callable[..., Threaded]
-) -> None:
+def test_question_is_answered_in_monitor(page: Page, serve: Callable[..., Threaded]) -> None:
     threaded = serve()
     threaded.run(threaded.server.submit("tickets", run_id="trip", goal="Go to Berlin"))
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='trip']")
-    page.says("book asks")
-    page.says("Book it for 900 EUR?")
-    page.says(", since ")
-    page.says("asked a human: Book it")
+    page.wait_for_text("book asks")
+    page.wait_for_text("Book it for 900 EUR?")
+    page.wait_for_text(", since ")
+    page.wait_for_text("asked a human: Book it")
     assert page.js(
         "return [...document.querySelectorAll('.wait .answer')].map((one) => one.innerText)"
     ) == ["book", "wait"]
-    page.shoot("run-asking")
+    page.screenshot("run-asking")
     page.click(".wait .answer")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
@@ -138,7 +134,7 @@ def test_question_of_child_is_answered_on_parent_page(
     threaded.run(threaded.server.submit("trips", run_id="trip"))
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='trip']")
-    page.says("In child run trip.1.")
+    page.wait_for_text("In child run trip.1.")
     page.click(".wait .answer")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
@@ -154,29 +150,27 @@ def test_long_question_is_shown_in_full(page: Page, serve: Callable[..., Threade
     )
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='long']")
-    page.says("ask asks")
+    page.wait_for_text("ask asks")
     assert (
         page.js("return document.querySelector('.question').innerText")
         == "line[U+202E][U+3164]\n" * 2_000 + " The end?"
     )
 
 
-def test_an_answer_of_several_parts_is_filled_in(
-    page: Page, serve: Callable[..., Threaded]
-) -> None:
+def test_structured_answer_is_entered_in_form(page: Page, serve: Callable[..., Threaded]) -> None:
     threaded = serve()
     threaded.run(threaded.server.submit("parcels", run_id="parcel"))
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='parcel']")
-    page.says("Where to?")
+    page.wait_for_text("Where to?")
     fill = (
         "for (const [name, value] of Object.entries(arguments[0])) document.querySelector(`.wait "
         "[aria-label=${name}]`).value = value"
     )
     page.js(fill, {"street": "Main street 5", "copies": "", "express": "true"})
     page.click(".wait .answer")
-    page.says("copies: Field required")
-    page.shoot("run-asking-for-parts")
+    page.wait_for_text("copies: Field required")
+    page.screenshot("run-asking-for-parts")
     page.js(fill, {"street": "Main street 5", "copies": "3", "express": "true"})
     page.click(".wait .answer")
     page.until(
@@ -184,7 +178,7 @@ def test_an_answer_of_several_parts_is_filled_in(
     )
 
 
-def test_outputs_in_doubt_are_labelled_from_the_page(
+def test_doubtful_outputs_are_labelled_in_monitor(
     page: Page, serve: Callable[..., Threaded], tmp_path: Path
 ) -> None:
     file = tmp_path / "cases.jsonl"
@@ -204,18 +198,18 @@ def test_outputs_in_doubt_are_labelled_from_the_page(
     server = serve(tokens=TOKENS, token=BOSS, cases=file).server
     page.driver.get(f"{server.url}/#token={BOSS}")
     page.click("nav a[data-page=review]")
-    page.says("22 outputs to look at")
-    page.says(text)
+    page.wait_for_text("22 outputs to review")
+    page.wait_for_text(text)
     labels = page.js(
         "return [...document.querySelector('.case').querySelectorAll('[data-label]')].map((one) "
         "=> one.dataset.label)"
     )
     assert labels == [kind.value for kind in ErrorType]
-    page.shoot("review")
+    page.screenshot("review")
     page.click(".case [data-label=HALLUCINATION]")
-    page.says("21 outputs to look at")
+    page.wait_for_text("21 outputs to review")
     page.click(".case [data-label=NONE]")
-    page.says("20 outputs to look at")
+    page.wait_for_text("20 outputs to review")
     page.click(".more")
     page.until(
         "return document.querySelectorAll('.case').length === 20 && "
@@ -225,21 +219,21 @@ def test_outputs_in_doubt_are_labelled_from_the_page(
         ("HALLUCINATION", "person"), ("NONE", "person"), ("NONE", "log:committed")
     ]  # fmt: skip
     page.js("sessionStorage.setItem('agentraft-token', arguments[0]); location.reload()", READER)
-    page.says("20 outputs to look at")
+    page.wait_for_text("20 outputs to review")
     assert page.js("return document.querySelectorAll('[data-label]').length") == 0
 
 
-def test_an_output_is_read_to_its_end_and_hides_nothing_before_it_is_approved(
+def test_output_is_shown_in_full_and_escaped_for_approval(
     page: Page, serve: Callable[..., Threaded]
 ) -> None:
     threaded = serve()
     threaded.run(threaded.server.submit("odd", run_id="odd-1", goal="Pay \u202e19"))
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='odd-1']")
-    page.says('"total": "\\u202e19"')
-    page.says("Pay [U+202E]19")
-    page.says("Only the first 65,536 characters are shown")
-    # Twice is once.
+    page.wait_for_text('"total": "\\u202e19"')
+    page.wait_for_text("Pay [U+202E]19")
+    page.wait_for_text("Only the first 65,536 characters are shown")
+    # A double click counts only once.
     page.js("const more = document.querySelector('.wait .more'); more.click(); more.click()")
     page.until("return !document.querySelector('.wait .more')")
     assert (
@@ -250,17 +244,22 @@ def test_an_output_is_read_to_its_end_and_hides_nothing_before_it_is_approved(
     page.until("return document.querySelector('.badge.is-succeeded')")
 
 
-def test_ten_thousand_runs_and_a_thousand_events_a_second_leave_the_page_at_work(
+def test_monitor_stays_responsive_under_load(
     page: Page,
 ) -> None:
-    """It keeps up, draws what is in sight, and obeys keys. How quick it was is printed: on a shared
-    machine that is no matter of a test.
+    """The page keeps up, renders only the visible rows and responds to keys.
+
+    Timings are printed but not asserted, because the machine may be busy.
     """
     with busy_server(RUNS, 1_000.0) as url:
         page.driver.get(url)
-        shown_s = shows(page.driver, RUNS)
-        figures = {"runs": RUNS, "shown_after_s": round(shown_s, 2), **felt(page.driver, 2.0)}
-        page.shoot("many-runs")
+        shown_s = wait_for_runs(page.driver, RUNS)
+        metrics = {
+            "runs": RUNS,
+            "shown_after_s": round(shown_s, 2),
+            **measure_responsiveness(page.driver, 2.0),
+        }
+        page.screenshot("many-runs")
         page.until(
             "document.querySelector('#runs').scrollTop = 1e9; return "
             "document.querySelector('#runs').scrollTop > 40 * 600"
@@ -272,33 +271,33 @@ def test_ten_thousand_runs_and_a_thousand_events_a_second_leave_the_page_at_work
             "document.querySelector('.news').hidden"
         )
         page.driver.get("about:blank")
-    print(json.dumps(figures))
-    (SHOTS / "many-runs.json").write_text(json.dumps(figures, indent=1))
-    assert figures["rows_in_document"] < 120, "only what is in sight is in the document"
-    assert figures["records_per_s"] > 0
-    assert figures["keys"] > 0
+    print(json.dumps(metrics))
+    (SHOTS / "many-runs.json").write_text(json.dumps(metrics, indent=1))
+    assert metrics["rows_in_document"] < 120, "only visible rows are rendered"
+    assert metrics["records_per_s"] > 0
+    assert metrics["keys"] > 0
 
 
-def test_the_page_asks_for_a_token_and_shows_only_what_it_may(
+def test_monitor_requires_token_and_respects_scopes(
     page: Page, serve: Callable[..., Threaded]
 ) -> None:
     threaded = serve(tokens=TOKENS, token=BOSS)
     threaded.run(threaded.server.submit("memo", run_id="memo-1"))
     page.driver.get(threaded.server.url)
-    page.says("This server needs a token")
-    page.shoot("token")
+    page.wait_for_text("This server needs a token")
+    page.screenshot("token")
     page.driver.switch_to.active_element.send_keys("wrong\ue007")
     page.until("return document.querySelector('dialog input')?.value === ''")
     page.driver.switch_to.active_element.send_keys(f"{READER}\ue007")
     page.click("a[data-run='memo-1']")
-    page.says("publish waits for your approval")
+    page.wait_for_text("publish is waiting for your approval")
     assert page.js("return document.querySelectorAll('#cancel, #fork, .approve').length") == 0
     page.js("sessionStorage.setItem('agentraft-token', arguments[0]); location.reload()", BOSS)
     page.click(".wait .deny")
     page.until("return document.querySelector('.wait .output')?.textContent === 'published 1'")
 
 
-def test_a_run_is_submitted_from_the_page_with_keys_alone(
+def test_run_can_be_submitted_with_keyboard_only(
     page: Page, serve: Callable[..., Threaded]
 ) -> None:
     threaded = serve()
@@ -312,11 +311,11 @@ def test_a_run_is_submitted_from_the_page_with_keys_alone(
     page.js("document.querySelector('dialog [name=inputs]').value = '{\"n\": 1}'")
     page.click("dialog button[value=yes]")
     page.until("return document.querySelector('h1 + .badge.is-succeeded')")
-    page.says("from the page")
+    page.wait_for_text("from the page")
     body = page.driver.find_element("tag name", "body")
     body.send_keys("?")
-    page.says("move in the list")
-    page.shoot("keys")
+    page.wait_for_text("move in the list")
+    page.screenshot("keys")
     page.driver.switch_to.active_element.send_keys("\ue00c")
     page.until("return !document.querySelector('dialog')")
     body.send_keys("g")

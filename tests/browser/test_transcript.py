@@ -1,4 +1,4 @@
-"""The first screen of a run and its transcript, in a real browser."""
+"""Browser tests for a run's overview and transcript."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ pytestmark = pytest.mark.slow
 CONTAINS = "return document.querySelector(arguments[0])?.innerText.includes(arguments[1])"
 
 
-def test_blocked_call_and_rejected_attempt(page: Page, serve: Callable[..., Threaded]) -> None:
+def test_transcript_shows_blocked_call_and_rejected_attempt(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
     threaded = serve(pipelines=PIPELINES)
     threaded.run(threaded.server.submit("desk", run_id="a", inputs={"order": "A-17"}))
     threaded.run(threaded.server.submit("forgetful", run_id="b"))
@@ -37,7 +39,7 @@ def test_blocked_call_and_rejected_attempt(page: Page, serve: Callable[..., Thre
         CONTAINS, "[data-label=Assistant]", "<img src=x onerror=alert(1)> [U+001B][2J[U+202E]"
     )
     assert page.js("return document.querySelectorAll('main img, main b').length") == 0
-    page.shoot("transcript")
+    page.screenshot("transcript")
     page.driver.find_element("css selector", ".transcript input").send_keys("teapot")
     page.until("return document.querySelectorAll('.call').length === 1")
     page.click("#timing")

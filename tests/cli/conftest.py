@@ -1,6 +1,4 @@
-"""A project made by `agentraft init`, with a store that stays up between commands, and a way to
-call commands in this process.
-"""
+"""Fixtures for an `agentraft init` project with a running store, and for calling commands."""
 
 from __future__ import annotations
 
@@ -32,17 +30,26 @@ billing = Pipeline([bill], name="billing")
 lenient = MockVerifier()
 out = Step("publish", lambda ctx: f"out {ctx.attempt}", needs_approval=True)
 gated = Pipeline([Step("draft", lambda ctx: f"draft {ctx.attempt}"), out], name="gated")
-asking = Pipeline([Step("pay", lambda ctx: "paid: " + ctx.ask("Pay 12,000?", ("yes", "no")))], name="asking")
-dating = Pipeline([Step("pay", lambda ctx: f"due in {ctx.ask('Until when?', schema=Bill).due.year}")], name="dating")
-broken = Pipeline([Step("fine", lambda ctx: 1), Step("bad", lambda ctx: 1 // 0, max_retries=0)], name="broken")
+asking = Pipeline(
+    [Step("pay", lambda ctx: "paid: " + ctx.ask("Pay 12,000?", ("yes", "no")))], name="asking"
+)
+dating = Pipeline(
+    [Step("pay", lambda ctx: f"due in {ctx.ask('Until when?', schema=Bill).due.year}")],
+    name="dating",
+)
+broken = Pipeline(
+    [Step("fine", lambda ctx: 1), Step("bad", lambda ctx: 1 // 0, max_retries=0)], name="broken"
+)
 hostile = Pipeline([Step("say", lambda ctx: "\\x1b[31mred\\x07 " + ctx.task.goal)], name="hostile")
 alone = Pipeline([Step("alone", lambda ctx: 1, isolate="process")], name="alone")
-dear = Pipeline([Step(f"s{n}", lambda ctx: (ctx.spend(tokens=60), "x")[1]) for n in range(3)], name="dear")
+dear = Pipeline(
+    [Step(f"s{n}", lambda ctx: (ctx.spend(tokens=60), "x")[1]) for n in range(3)], name="dear"
+)
 """
 
 
-class Said(NamedTuple):
-    """What a command said and ended with."""
+class CommandResult(NamedTuple):
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -55,7 +62,7 @@ class Said(NamedTuple):
 
 @pytest.fixture(scope="session")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A project directory with one more module, and its embedded store up."""
+    """Yield a project directory with an extra module and a running embedded store."""
     root = tmp_path_factory.mktemp("cli")
     with pytest.raises(SystemExit) as ended:
         main(["init", str(root / "demo")])
@@ -68,23 +75,23 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 @pytest.fixture
 def agentraft(
     project: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> Iterator[Callable[..., Said]]:
-    """Calls a command inside the project."""
+) -> Iterator[Callable[..., CommandResult]]:
+    """Yield a function that runs a command in the project, in this process."""
     monkeypatch.chdir(project)
     monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")
     for name in ("REDIS_URL", "RAY_ADDRESS", "AGENTRAFT_CONFIG"):
         monkeypatch.delenv(name, raising=False)
     path = list(sys.path)
 
-    def call(*words: object, code: int | None = 0) -> Said:
+    def call(*arguments: object, code: int | None = 0) -> CommandResult:
         capsys.readouterr()
         with pytest.raises(SystemExit) as ended:
-            main([str(word) for word in words])
-        told = capsys.readouterr()
-        said = Said(int(ended.value.code or 0), told.out, told.err)
-        assert code is None or said.code == code, said
-        return said
+            main([str(argument) for argument in arguments])
+        captured = capsys.readouterr()
+        result = CommandResult(int(ended.value.code or 0), captured.out, captured.err)
+        assert code is None or result.code == code, result
+        return result
 
     yield call
     sys.path[:] = path
-    sys.modules.pop("letters", None)  # two tests write a module of this name
+    sys.modules.pop("letters", None)  # Two tests write a module with this name.

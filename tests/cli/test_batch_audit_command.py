@@ -1,4 +1,4 @@
-"""`agentraft batch audit`."""
+"""Tests for `agentraft batch audit`."""
 
 from __future__ import annotations
 

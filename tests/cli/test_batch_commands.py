@@ -1,4 +1,4 @@
-"""`agentraft batch`."""
+"""Tests for the `agentraft batch` commands."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ import pytest
 
 from agentraft_ray import Budget, Price, RateLimit, wrap
 from agentraft_ray._cli import batch as commands
-from tests.cli.conftest import Said
+from tests.cli.conftest import CommandResult
 
 pytestmark = pytest.mark.server
 
-Agentraft = Callable[..., Said]
+Agentraft = Callable[..., CommandResult]
 
 ORDERS = """
 import asyncio
@@ -66,13 +66,13 @@ def run_command(
 
 def test_run_retry_and_export(agentraft: Agentraft, project: Path) -> None:
     (project / "broken-a1").touch()
-    said = agentraft(*run_command(project, "a", 3), "-o", "a.jsonl", code=1)
-    assert said.out.startswith(
+    outcome = agentraft(*run_command(project, "a", 3), "-o", "a.jsonl", code=1)
+    assert outcome.out.startswith(
         "Batch a is finished: 2 succeeded, 1 failed\nCost: $0.0300, 300 tokens\n"
     )
-    assert re.search(r"1 +NonRetryableError:ship", said.out)
-    assert "[############] 3/3 rows, 1 failed, $0.0300" in said.err
-    assert "agentraft batch retry a" in said.err
+    assert re.search(r"1 +NonRetryableError:ship", outcome.out)
+    assert "[############] 3/3 rows, 1 failed, $0.0300" in outcome.err
+    assert "agentraft batch retry a" in outcome.err
     assert len((project / "a.jsonl").read_text().splitlines()) == 3
     listed = agentraft("batch", "rows", "a", "--status", "failed").out
     assert "no address" in listed
@@ -86,7 +86,7 @@ def test_run_retry_and_export(agentraft: Agentraft, project: Path) -> None:
     status = agentraft("batch", "retry", "a", "--json").document
     assert (status["succeeded"], status["cost"]["tokens"]) == (3, 400)
     agentraft("batch", "retry", "a", "--id", "a0", "--pipeline", "orders:other")
-    # With the pipeline that ran last.
+    # The retry uses the pipeline that ran last.
     agentraft("batch", "retry", "a", "--id", "a2", "--step", "ship")
     assert agentraft("batch", "export", "a", "a.jsonl").out == "Exported 3 rows.\n"
     outputs = [
@@ -99,7 +99,7 @@ def test_run_retry_and_export(agentraft: Agentraft, project: Path) -> None:
 def test_failing_rows_do_not_flood_the_terminal(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Pytest has installed its own.
+    # Pytest installs its own log handlers.
     monkeypatch.setattr(logging.getLogger("agentraft_ray"), "hasHandlers", lambda: False)
     for number in range(6):
         (project / f"broken-f{number}").touch()
@@ -109,7 +109,7 @@ def test_failing_rows_do_not_flood_the_terminal(
     assert "\x1b" not in errors
 
 
-def test_batch_of_a_script_keeps_its_verifier_and_limits(
+def test_cli_keeps_verifier_and_limits_of_scripted_batch(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_command(project, "g", 1)
@@ -209,7 +209,7 @@ def test_rate_limits_and_prices_from_file_and_options(
     assert "rpm" in agentraft(*command, code=2).err
 
 
-def test_output_must_not_become_input(agentraft: Agentraft, project: Path) -> None:
+def test_output_path_must_differ_from_input(agentraft: Agentraft, project: Path) -> None:
     assert (
         "outside the input" in agentraft(*run_command(project, "j", 1), "-o", "./j.csv", code=2).err
     )
@@ -224,9 +224,9 @@ def test_retry_by_cause_selects_waiting_rows(agentraft: Agentraft, project: Path
 
 def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "b", 5), "-o", "b.jsonl"]
-    said = agentraft(*command, "--budget", "tokens=250", code=4)
-    assert "200 of 250 tokens" in said.out
-    assert "b.jsonl was not written" in said.err
+    outcome = agentraft(*command, "--budget", "tokens=250", code=4)
+    assert "200 of 250 tokens" in outcome.out
+    assert "b.jsonl was not written" in outcome.err
     assert "has not finished" in agentraft("batch", "export", "b", "b.jsonl").err
     assert agentraft(*command, "--budget", "tokens=1000", "--json").document["succeeded"] == 5
 
@@ -270,7 +270,7 @@ def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> Non
         while not (project / "started").exists():
             assert process.poll() is None, process.communicate()
             time.sleep(0.02)
-        # Handled as Ctrl-C, which a background job would ignore.
+        # SIGTERM is handled like Ctrl-C. A background job would ignore SIGINT.
         process.send_signal(signal.SIGTERM)
         out, err = process.communicate(timeout=120)
     finally:

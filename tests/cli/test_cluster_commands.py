@@ -1,6 +1,4 @@
-"""The commands about a cluster, as processes: one keeps a deployment up in the background, others
-find it and its Ray, one ends it.
-"""
+"""Tests for the `agentraft cluster` commands, each run as a separate process."""
 
 from __future__ import annotations
 
@@ -27,40 +25,42 @@ WAIT_S = 180
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
-    """A short path: unix sockets live below it."""
-    made = Path(tempfile.mkdtemp(prefix="ac", dir="/tmp"))
-    yield made
-    shutil.rmtree(made, ignore_errors=True)
+def directory() -> Iterator[Path]:
+    """Yield a directory with a path short enough for Unix sockets."""
+    created = Path(tempfile.mkdtemp(prefix="ac", dir="/tmp"))
+    yield created
+    shutil.rmtree(created, ignore_errors=True)
 
 
-def environment_of(place: Path) -> dict[str, str]:
-    """Return the environment variables with which a process uses the Ray, the token and the store
-    of `place`.
-    """
+def environment_of(directory: Path) -> dict[str, str]:
+    """Return an environment whose Ray, token and store are isolated in `directory`."""
     kept = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith(("RAY_", "AGENTRAFT_"))
     }
-    own = {"HOME": str(place), "RAY_TMPDIR": str(place), "AGENTRAFT_VERIFIER_PROVIDER": "none"}
+    own = {
+        "HOME": str(directory),
+        "RAY_TMPDIR": str(directory),
+        "AGENTRAFT_VERIFIER_PROVIDER": "none",
+    }
     return {**kept, **own, **lean_ray(), "RAY_worker_niceness": "5"}
 
 
-def start(place: Path, *words: str) -> subprocess.Popen[str]:
-    """A command in `place`, whose Ray, token and store are its own."""
-    command = [sys.executable, "-m", "agentraft_ray", *words, "--json"]
+def start(directory: Path, *arguments: str) -> subprocess.Popen[str]:
+    """Start a command in `directory`, with an isolated Ray, token and store."""
+    command = [sys.executable, "-m", "agentraft_ray", *arguments, "--json"]
     return subprocess.Popen(
         command,
-        cwd=place,
-        env=environment_of(place),
+        cwd=directory,
+        env=environment_of(directory),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
     )
 
 
-def connect(place: Path, address: str, **variables: str) -> subprocess.CompletedProcess[str]:
+def connect(directory: Path, address: str, **variables: str) -> subprocess.CompletedProcess[str]:
     """Run a program in another directory that joins the cluster by its address."""
     command = [
         sys.executable,
@@ -70,36 +70,38 @@ def connect(place: Path, address: str, **variables: str) -> subprocess.Completed
             "print(cluster.name)"
         ),
     ]
-    env = {**environment_of(place), "RAY_ADDRESS": address, **variables}
+    env = {**environment_of(directory), "RAY_ADDRESS": address, **variables}
     return subprocess.run(
         command, cwd="/", env=env, capture_output=True, text=True, timeout=WAIT_S, check=False
     )
 
 
-def call(place: Path, *words: str, code: int = 0) -> Any:
-    """What a command says."""
-    with start(place, *words) as process:
+def call(directory: Path, *arguments: str, code: int = 0) -> Any:
+    """Run a command, check its exit code, and return its JSON output."""
+    with start(directory, *arguments) as process:
         out, err = process.communicate(timeout=WAIT_S)
     assert process.returncode == code, err
     return json.loads(out) if out else None
 
 
-def served(place: Path, run_id: str) -> None:
-    """A run is submitted to a server that lets the cluster drive it, and ends."""
-    with start(place, "serve", "--cluster", "--pipeline", "tiny:say", "--port", "0") as server:
+def run_through_server(directory: Path, run_id: str) -> None:
+    """Submit a run through `serve --cluster`, and wait until it succeeds."""
+    with start(directory, "serve", "--cluster", "--pipeline", "tiny:say", "--port", "0") as server:
         try:
             assert server.stdout is not None
-            said = json.loads(server.stdout.readline())
+            address_info = json.loads(server.stdout.readline())
             headers = {
                 "Content-Type": "application/json",
-                "Authorization": f"Bearer {said['token']}",
+                "Authorization": f"Bearer {address_info['token']}",
             }
             body = json.dumps({"pipeline": "tiny:say", "goal": "hello", "run_id": run_id}).encode()
             urllib.request.urlopen(
-                urllib.request.Request(f"{said['url']}/v1/runs", body, headers)
+                urllib.request.Request(f"{address_info['url']}/v1/runs", body, headers)
             ).close()
-            asked = urllib.request.Request(f"{said['url']}/v1/runs/{run_id}", headers=headers)
-            while json.load(urllib.request.urlopen(asked))["status"] != "succeeded":
+            status_request = urllib.request.Request(
+                f"{address_info['url']}/v1/runs/{run_id}", headers=headers
+            )
+            while json.load(urllib.request.urlopen(status_request))["status"] != "succeeded":
                 time.sleep(0.05)
         finally:
             server.terminate()
@@ -107,31 +109,34 @@ def served(place: Path, run_id: str) -> None:
 
 
 @pytest.mark.drill
-def test_a_cluster_is_kept_up_found_used_and_ended_by_commands(place: Path) -> None:
-    (place / "tiny.py").write_text(
+def test_cluster_up_status_run_and_down(directory: Path) -> None:
+    (directory / "tiny.py").write_text(
         "from agentraft_ray import Pipeline, Step\n\nsay = Pipeline([Step('say', lambda ctx: "
         "ctx.task.goal)])\n"
     )
-    up = call(place, "cluster", "up", "--detach", "--workers", "1")
+    up = call(directory, "cluster", "up", "--detach", "--workers", "1")
     try:
         assert up["is_ready"]
-        joined = connect(place, up["address"])
+        joined = connect(directory, up["address"])
         assert joined.stdout == "default\n", joined.stderr
         rejected = connect(
-            place, up["address"], RAY_AUTH_MODE="disabled", RAY_NUM_REDIS_GET_RETRIES="1"
+            directory, up["address"], RAY_AUTH_MODE="disabled", RAY_NUM_REDIS_GET_RETRIES="1"
         )
         assert "set RAY_AUTH_MODE=token" in rejected.stderr.splitlines()[-1]
         assert any(
-            name.startswith("default/worker") for name in call(place, "cluster", "status")["actors"]
+            name.startswith("default/worker")
+            for name in call(directory, "cluster", "status")["actors"]
         )
         assert (
-            call(place, "run", "tiny:say", "--goal", "hello", "--id", "one", "--cluster")["output"]
+            call(directory, "run", "tiny:say", "--goal", "hello", "--id", "one", "--cluster")[
+                "output"
+            ]
             == "hello"
         )
-        (place / "rows.csv").write_text("goal\nfirst\nsecond\n")
+        (directory / "rows.csv").write_text("goal\nfirst\nsecond\n")
         assert (
             call(
-                place,
+                directory,
                 "batch",
                 "run",
                 "tiny:say",
@@ -144,12 +149,12 @@ def test_a_cluster_is_kept_up_found_used_and_ended_by_commands(place: Path) -> N
             )["succeeded"]
             == 2
         )
-        assert call(place, "cluster", "up", code=2) is None, "there is one already"
+        assert call(directory, "cluster", "up", code=2) is None, "the cluster is already running"
         if find_spec("uvicorn") is not None:
-            served(place, "two")
-            assert call(place, "cluster", "status")["actors"], (
+            run_through_server(directory, "two")
+            assert call(directory, "cluster", "status")["actors"], (
                 "the server had joined it, and leaves it"
             )
     finally:
-        assert call(place, "cluster", "down")["is_down"]
-    assert "one" in [run["run_id"] for run in call(place, "ls")["runs"]]
+        assert call(directory, "cluster", "down")["is_down"]
+    assert "one" in [run["run_id"] for run in call(directory, "ls")["runs"]]

@@ -1,6 +1,4 @@
-"""The command line inside a project with an embedded store: every command, what it prints, and its
-exit codes.
-"""
+"""Tests for the output and exit codes of CLI commands, in a project with an embedded store."""
 
 from __future__ import annotations
 
@@ -32,22 +30,22 @@ from agentraft_ray._cli.output import worst
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig, RunNotFound
-from tests.cli.conftest import Said
+from tests.cli.conftest import CommandResult
 
-Agentraft = Callable[..., Said]
+Agentraft = Callable[..., CommandResult]
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.server
 
 
-def start(project: Path, *words: str, **environment: str) -> subprocess.Popen[str]:
-    """The command as a process of its own."""
+def start(project: Path, *argv: str, **environment: str) -> subprocess.Popen[str]:
+    """Start a command as a separate process."""
     settings = {
         **os.environ,
         "PYTHONPATH": str(ROOT),
         "AGENTRAFT_VERIFIER_PROVIDER": "none",
         **environment,
     }
-    command = [sys.executable, "-m", "agentraft_ray", *words]
+    command = [sys.executable, "-m", "agentraft_ray", *argv]
     return subprocess.Popen(
         command,
         cwd=project,
@@ -58,33 +56,33 @@ def start(project: Path, *words: str, **environment: str) -> subprocess.Popen[st
     )
 
 
-# --- run, resume ---
+# Running and resuming.
 
 
-def test_a_new_project_runs_and_its_run_can_be_looked_at(
-    agentraft: Agentraft, project: Path
-) -> None:
-    said = agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1")
+def test_new_project_runs_and_can_be_inspected(agentraft: Agentraft, project: Path) -> None:
+    outcome = agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1")
     assert (
-        said.out == "# rollbacks\n\n- the idea of rollbacks\n- why it matters\n- what to do next\n"
+        outcome.out
+        == "# rollbacks\n\n- the idea of rollbacks\n- why it matters\n- what to do next\n"
     )
-    assert "✗ draft INCOMPLETE  Mention 'what to do next' too." in said.err
-    assert "memo-1 succeeded: verified 3/3, 1 rollback" in said.err
+    assert "✗ draft INCOMPLETE  Mention 'what to do next' too." in outcome.err
+    assert "memo-1 succeeded: verified 3/3, 1 rollback" in outcome.err
     assert (
-        agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1", "--quiet").out == said.out
-    ), "answered from its log"
+        agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1", "--quiet").out
+        == outcome.out
+    ), "the stored result is returned"
     shown = agentraft("show", "memo-1", "--outputs")
     for part in (
         "memo-1  succeeded  memo  3/3 steps",
         "rejected",
-        "every_point_is_there: INCOMPLETE",
+        "mentions_every_point: INCOMPLETE",
         "--- draft (committed",
     ):
         assert part in shown.out, part
     document = agentraft("show", "memo-1", "--json", "--outputs").document
     assert (document["status"], document["outputs"]["publish"]["value"]) == (
         "succeeded",
-        said.out[:-1],
+        outcome.out[:-1],
     )
     assert [entry["kind"] for entry in document["log"]][:3] == ["admitted", "claimed", "committed"]
     tail = agentraft("tail", "memo-1", "--json").out.splitlines()
@@ -94,7 +92,7 @@ def test_a_new_project_runs_and_its_run_can_be_looked_at(
     assert [json.loads(line) for line in rest.out.splitlines()] == events[-1:]
     listed = agentraft("ls", "--pipeline", "memo")
     assert re.search(r"memo-1 +memo +succeeded +3/3", listed.out)
-    # The plugins here take seconds to load.
+    # The installed pytest plugins take seconds to load.
     settings = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     test = subprocess.run(
         [sys.executable, "-m", "pytest", "-q"], cwd=project, env=settings, check=False
@@ -102,8 +100,8 @@ def test_a_new_project_runs_and_its_run_can_be_looked_at(
     assert test.returncode == 0
 
 
-def test_inputs_are_json_or_text_and_the_result_is_one_document(agentraft: Agentraft) -> None:
-    said = agentraft(
+def test_run_parses_inputs_and_prints_one_json_document(agentraft: Agentraft) -> None:
+    outcome = agentraft(
         "run",
         "more:hostile",
         "--goal",
@@ -116,18 +114,18 @@ def test_inputs_are_json_or_text_and_the_result_is_one_document(agentraft: Agent
         "--id",
         "inputs",
     )
-    document = said.document
+    document = outcome.document
     assert (document["status"], document["verified"], document["output"]) == (
         "succeeded",
         "1/1",
         "\x1b[31mred\x07 g",
     )
-    assert said.err == ""
+    assert outcome.err == ""
     assert set(document["cost"]) == {"tokens", "usd", "seconds"}
     assert agentraft("show", "inputs", "--json").document["inputs"] == {"n": 3, "name": "Ann"}
 
 
-def test_an_output_of_any_class_is_printed_as_json(agentraft: Agentraft) -> None:
+def test_dataclass_output_is_printed_as_json(agentraft: Agentraft) -> None:
     assert agentraft("run", "more:billing", "--goal", "g", "--json").document["output"] == {
         "due": "2026-03-01"
     }
@@ -137,7 +135,7 @@ def test_an_output_of_any_class_is_printed_as_json(agentraft: Agentraft) -> None
     assert 'due=date("2026-03-01")' in agentraft("show", "bill", "--outputs").out
 
 
-def test_a_path_that_the_settings_name_has_the_verifier_that_stands_there(
+def test_import_path_uses_configured_verifier(
     agentraft: Agentraft,
 ) -> None:
     by_path = agentraft("run", "pipeline:pipeline", "--goal", "rollbacks", "--json").document
@@ -148,17 +146,17 @@ def test_a_path_that_the_settings_name_has_the_verifier_that_stands_there(
     assert (other["status"], other["rollbacks"]) == ("succeeded", 0)
 
 
-def test_no_control_character_of_an_output_reaches_a_terminal(agentraft: Agentraft) -> None:
-    for said in (
+def test_control_characters_are_escaped(agentraft: Agentraft) -> None:
+    for outcome in (
         agentraft("run", "more:hostile", "--goal", "\x1b]0;title\x07", "--id", "hostile"),
         agentraft("show", "hostile", "--outputs"),
         agentraft("ls"),
         agentraft("tail", "hostile"),
     ):
-        assert not re.search(r"[\x00-\x08\x0b-\x1f\x7f\x9b]", said.out + said.err)
+        assert not re.search(r"[\x00-\x08\x0b-\x1f\x7f\x9b]", outcome.out + outcome.err)
 
 
-def test_the_exit_code_says_how_a_run_ended(agentraft: Agentraft) -> None:
+def test_exit_code_reflects_run_outcome(agentraft: Agentraft) -> None:
     assert (
         "ZeroDivisionError"
         in agentraft("run", "more:broken", "--goal", "g", "--id", "broken", code=1).err
@@ -176,7 +174,7 @@ def test_the_exit_code_says_how_a_run_ended(agentraft: Agentraft) -> None:
     assert [worst(codes) for codes in ((0, 0), (0, 3), (3, 4, 0), (4, 1), ())] == [0, 3, 4, 1, 0]
 
 
-def test_a_run_waits_for_a_person_and_continues_after_the_decision(agentraft: Agentraft) -> None:
+def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
     agentraft("run", "more:gated", "--goal", "g", "--id", "asks", code=3)
     assert [
         run["run_id"]
@@ -185,10 +183,13 @@ def test_a_run_waits_for_a_person_and_continues_after_the_decision(agentraft: Ag
         ]
     ] == ["asks"]
     digest = agentraft("show", "asks", "--json").document["waits"][0]["digest"]
-    assert "another output" in agentraft("approve", "asks", "--digest", "0" * 64, code=1).err
+    assert (
+        "does not match the given digest"
+        in agentraft("approve", "asks", "--digest", "0" * 64, code=1).err
+    )
     denied = agentraft("deny", "asks", "--note", "too long", "--by", "ann")
     assert "agentraft resume asks" in denied.err
-    assert "decided   already; to resume: agentraft resume asks" in agentraft("show", "asks").out
+    assert "decision  recorded; to resume: agentraft resume asks" in agentraft("show", "asks").out
     agentraft("resume", "asks", "--quiet", code=3)
     assert "decided" not in agentraft("show", "asks").out
     approved = agentraft("approve", "asks", "publish", "--json", "--by", "ann").document
@@ -200,10 +201,10 @@ def test_a_run_waits_for_a_person_and_continues_after_the_decision(agentraft: Ag
         "approve by ann",
     ]
     assert digest
-    assert "waits for no decision" in agentraft("approve", "asks", code=2).err
+    assert "is not waiting for an approval" in agentraft("approve", "asks", code=2).err
 
 
-def test_a_question_of_a_step_is_answered_from_another_process(agentraft: Agentraft) -> None:
+def test_answer_command_answers_question(agentraft: Agentraft) -> None:
     assert (
         "agentraft answer question ANSWER"
         in agentraft("run", "more:asking", "--goal", "g", "--id", "question", code=3).err
@@ -226,16 +227,16 @@ def test_a_question_of_a_step_is_answered_from_another_process(agentraft: Agentr
     assert "asked a human: " in agentraft("show", "question", "--log").out
 
 
-def test_an_answer_of_a_type_is_described_where_it_is_asked_for(agentraft: Agentraft) -> None:
+def test_show_describes_answer_schema(agentraft: Agentraft) -> None:
     agentraft("run", "more:dating", "--goal", "g", "--id", "date", code=3)
-    assert 'the answer is {"due": date}' in agentraft("show", "date").out
+    assert 'the answer must be {"due": date}' in agentraft("show", "date").out
     agentraft("answer", "date", "tomorrow")
     assert "'tomorrow' is not valid" in agentraft("resume", "date", code=3).err
     agentraft("answer", "date", '{"due": "2026-03-01"}')
     assert agentraft("resume", "date").out == "due in 2026\n"
 
 
-def test_outputs_are_shown_whatever_the_run_waits_for(agentraft: Agentraft, project: Path) -> None:
+def test_show_outputs_while_waiting_to_start_step(agentraft: Agentraft, project: Path) -> None:
     steps = (
         'Step("look", lambda ctx: {"at": datetime(2025, 1, 2, tzinfo=UTC)}), Step("send", str, '
         "approve_before=True)"
@@ -249,7 +250,7 @@ def test_outputs_are_shown_whatever_the_run_waits_for(agentraft: Agentraft, proj
     assert agentraft("show", "timed", "--outputs", "--json").document["outputs"].keys() == {"look"}
 
 
-def test_what_steps_print_does_not_stand_in_the_result(project: Path) -> None:
+def test_step_prints_go_to_stderr(project: Path) -> None:
     lines = (
         "import subprocess",
         "from more import Pipeline",
@@ -269,16 +270,16 @@ def test_what_steps_print_does_not_stand_in_the_result(project: Path) -> None:
     assert {"module", "step", "child"} <= set(err.splitlines())
 
 
-def test_a_fork_shares_the_first_steps_and_is_resumed(agentraft: Agentraft) -> None:
+def test_fork_reuses_earlier_steps_and_resumes(agentraft: Agentraft) -> None:
     agentraft("run", "memo", "--goal", "g", "--id", "trunk", "--quiet")
-    made = agentraft("fork", "trunk", "--step", "draft", "--id", "branch")
-    assert made.out == "branch\n"
+    forked = agentraft("fork", "trunk", "--step", "draft", "--id", "branch")
+    assert forked.out == "branch\n"
     assert agentraft("resume", "branch", "--json").document["verified"] == "3/3"
     assert agentraft("show", "branch", "--json").document["forked_from"] == "trunk"
     assert "no step 'x'" in agentraft("fork", "trunk", "--step", "x", code=1).err
 
 
-def test_a_run_that_failed_is_tried_again_within_a_larger_budget(agentraft: Agentraft) -> None:
+def test_retry_with_larger_budget(agentraft: Agentraft) -> None:
     failed = agentraft(
         "run", "more:dear", "--goal", "g", "--budget", "tokens=100", "--id", "short", code=4
     )
@@ -299,7 +300,7 @@ def test_a_run_that_failed_is_tried_again_within_a_larger_budget(agentraft: Agen
     assert reopened[-1]["detail"] == "by ann, with another budget"
 
 
-def test_a_finished_run_is_answered_after_its_pipeline_has_changed(
+def test_finished_run_returns_result_after_pipeline_change(
     agentraft: Agentraft, project: Path
 ) -> None:
     def deploy(*names: str) -> None:
@@ -328,8 +329,9 @@ def test_a_finished_run_is_answered_after_its_pipeline_has_changed(
 
 
 def run_script(project: Path, name: str, arguments: str) -> None:
-    """Start the run `name` from a script. The step functions, the pipeline and the call of `wrap`
-    are in three different modules.
+    """Start the run `name` from a script.
+
+    The step functions, the pipeline and the call to `wrap` are in three different modules.
     """
     (project / f"{name}.py").write_text(
         "from agentraft_ray import RulesVerifier\nfrom more import Pipeline, gated\n"
@@ -411,9 +413,7 @@ def test_script_pipeline_without_import_path_must_be_named(
     agentraft("retry", "cancelled", code=3)
 
 
-def test_a_fork_takes_a_new_pipeline_and_passes_the_keys_on(
-    agentraft: Agentraft, project: Path
-) -> None:
+def test_fork_with_new_pipeline_keeps_idempotency_keys(agentraft: Agentraft, project: Path) -> None:
     (project / "keyed.py").write_text("""
 from agentraft_ray import Pipeline, Step
 pay = Step("pay", lambda ctx: ctx.idempotency_key)
@@ -424,10 +424,10 @@ second = Pipeline([pay, Step("tell", lambda ctx: f"paid with {ctx.outputs['pay']
     agentraft("fork", "keyed", "--step", "tell", "--pipeline", "keyed:second", "--id", "told")
     assert agentraft("resume", "told").out == f"paid with {key}"
     for options, is_same in (((), True), (("--new-keys",), False)):
-        made = agentraft("fork", "keyed", "--step", "pay", *options).out.strip()
-        assert (agentraft("resume", made).out == key) == is_same
+        forked = agentraft("fork", "keyed", "--step", "pay", *options).out.strip()
+        assert (agentraft("resume", forked).out == key) == is_same
     assert (
-        "go with --pipeline"
+        "require --pipeline"
         in agentraft("fork", "keyed", "--step", "pay", "--max-retries", "3", code=2).err
     )
 
@@ -443,17 +443,17 @@ def test_missing_run_does_not_stop_resume_of_others(agentraft: Agentraft) -> Non
     }
 
 
-def test_what_cannot_be_run_is_a_usage_error(agentraft: Agentraft, project: Path) -> None:
+def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path) -> None:
     (project / "unfinished.py").write_text("it = Pipeline(")
-    for words, text in (
-        (("run", "memo"), "give the task"),
-        (("resume", "some", "--budget", "attempts=9"), "go with --pipeline"),
-        (("resume", "some", "--verifier", "more:lenient"), "go with --pipeline"),
-        (("run", "nothing", "--goal", "g"), "neither module:variable nor a name in"),
+    for argv, text in (
+        (("run", "memo"), "--goal is required"),
+        (("resume", "some", "--budget", "attempts=9"), "require --pipeline"),
+        (("resume", "some", "--verifier", "more:lenient"), "require --pipeline"),
+        (("run", "nothing", "--goal", "g"), "must be module:variable or a name under"),
         (("run", "no.module:x", "--goal", "g"), "cannot be imported"),
         (("run", "more:nothing", "--goal", "g"), "has no 'nothing'"),
-        (("run", "more.py:gated", "--goal", "g"), "by their names: 'more:gated'"),
-        (("run", "/any/where/more.py:gated", "--goal", "g"), "by their names: 'more:gated'"),
+        (("run", "more.py:gated", "--goal", "g"), "Use 'more:gated'"),
+        (("run", "/any/where/more.py:gated", "--goal", "g"), "Use 'more:gated'"),
         (("run", "unfinished:it", "--goal", "g"), "SyntaxError: '(' was never closed"),
         (("run", "more:MORE", "--goal", "g"), "has no 'MORE'"),
         (
@@ -464,18 +464,18 @@ def test_what_cannot_be_run_is_a_usage_error(agentraft: Agentraft, project: Path
             ("run", "more:gated", "--goal", "g", "--verifier", "more:broken"),
             "'more:broken' names a Pipeline, not a Verifier",
         ),
-        (("run", "more:alone", "--goal", "g"), "isolate= needs worker processes"),
+        (("run", "more:alone", "--goal", "g"), "isolate must be left unset without a cluster"),
         (("run", "memo", "--goal", "g", "--id", "bad id"), "not allowed"),
         (("run", "memo", "--goal", "g", "--budget", "time=1"), "no limit 'time'"),
-        (("run", "memo", "--goal", "g", "--input", "x"), "no NAME=VALUE"),
+        (("run", "memo", "--goal", "g", "--input", "x"), "must be NAME=VALUE"),
         (("run", "memo", "--goal", "g", "--store", "mysql://x"), "is not one of"),
         (("ls", "--limit", "0"), "limit"),
-        (("prune", "--older-than", "soon"), "no duration"),
-        (("audit",), "name the runs"),
+        (("prune", "--older-than", "soon"), "must be a duration"),
+        (("audit",), "Pass exactly one of"),
         (("nothing",), "No such command"),
         (("show",), "Missing argument"),
     ):
-        assert text in agentraft(*words, code=2).err, words
+        assert text in agentraft(*argv, code=2).err, argv
     assert "RunNotFound" in agentraft("show", "nowhere", code=1).err
     assert "RunNotFound" in agentraft("resume", "nowhere", code=1).err
     agentraft("run", "more:gated", "--goal", "g", "--id", "changed", code=3)
@@ -484,7 +484,7 @@ def test_what_cannot_be_run_is_a_usage_error(agentraft: Agentraft, project: Path
     )
 
 
-def test_a_run_is_resumed_on_a_cluster_with_the_pipeline_that_is_named(
+def test_resume_on_cluster_uses_given_pipeline(
     agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = wrap(Pipeline([Step("say", lambda ctx: "said")])).run_sync(Task("t"))
@@ -509,7 +509,7 @@ def test_a_run_is_resumed_on_a_cluster_with_the_pipeline_that_is_named(
 
 
 def write_slow(project: Path) -> None:
-    """A pipeline whose second step waits for a file."""
+    """Write a pipeline whose second step waits until a file exists."""
     (project / "slow.py").write_text(
         "import asyncio, pathlib\n"
         "from agentraft_ray import Pipeline, Step\n"
@@ -522,7 +522,7 @@ def write_slow(project: Path) -> None:
     (project / "go").unlink(missing_ok=True)
 
 
-def test_ctrl_c_suspends_a_run_and_resume_continues_it(agentraft: Agentraft, project: Path) -> None:
+def test_ctrl_c_suspends_run_and_resume_continues(agentraft: Agentraft, project: Path) -> None:
     write_slow(project)
     process = start(project, "run", "slow:pipeline", "--goal", "g", "--id", "stopped")
     assert process.stderr is not None
@@ -533,7 +533,7 @@ def test_ctrl_c_suspends_a_run_and_resume_continues_it(agentraft: Agentraft, pro
     _, err = process.communicate(timeout=60)
     assert process.returncode == 130, err
     assert "agentraft resume stopped" in err
-    assert "drained" not in err, "a word of ours"
+    assert "drained" not in err, "internal jargon must not reach the user"
     shown = agentraft("show", "stopped").out
     assert "waits for a coordinator to resume it" in shown
     assert "agentraft resume stopped" in shown
@@ -557,13 +557,12 @@ def die(ctx):
 pipeline = Pipeline([die], name="dies")
 
 if __name__ == "__main__":
-    wrap(pipeline, store="embedded", limits=Limits(lease_ttl_s=0.3)).run_sync(Task("g", id="killed"))
+    coordinator = wrap(pipeline, store="embedded", limits=Limits(lease_ttl_s=0.3))
+    coordinator.run_sync(Task("g", id="killed"))
 """
 
 
-def test_a_run_whose_process_was_killed_is_shown_as_driven_by_nobody(
-    agentraft: Agentraft, project: Path
-) -> None:
+def test_show_reports_no_owner_after_process_is_killed(agentraft: Agentraft, project: Path) -> None:
     (project / "dies.py").write_text(DIES)
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
     assert (
@@ -578,9 +577,7 @@ def test_a_run_whose_process_was_killed_is_shown_as_driven_by_nobody(
     assert agentraft("resume", "killed", "--pipeline", "dies:pipeline").out == "lives\n"
 
 
-def test_tail_follows_a_run_that_another_process_drives(
-    agentraft: Agentraft, project: Path
-) -> None:
+def test_tail_follows_run_in_another_process(agentraft: Agentraft, project: Path) -> None:
     write_slow(project)
     process = start(project, "run", "slow:pipeline", "--goal", "g", "--id", "followed", "--quiet")
     while agentraft("show", "followed", "--json", code=None).code:
@@ -597,7 +594,7 @@ def test_tail_follows_a_run_that_another_process_drives(
     assert process.returncode == 0
 
 
-def test_a_reader_that_has_read_enough_is_no_failure(project: Path) -> None:
+def test_closed_pipe_is_not_an_error(project: Path) -> None:
     with start(project, "ls", "--json") as process:
         assert process.stdout is not None
         assert process.stderr is not None
@@ -605,9 +602,7 @@ def test_a_reader_that_has_read_enough_is_no_failure(project: Path) -> None:
         assert (process.stderr.read(), process.wait(timeout=60)) == ("", 0)
 
 
-def test_what_was_found_stands_in_the_exit_code_whoever_reads(
-    agentraft: Agentraft, project: Path
-) -> None:
+def test_closed_pipe_does_not_change_exit_code(agentraft: Agentraft, project: Path) -> None:
     agentraft("run", "memo", "--goal", "rollbacks", "--id", "read-by-nobody", "--quiet")
     agentraft("audit", "read-by-nobody", "--export", project / "broken.log")
     lines = (project / "broken.log").read_text().splitlines()
@@ -618,17 +613,17 @@ def test_what_was_found_stands_in_the_exit_code_whoever_reads(
         assert process.wait(timeout=60) == 1
 
 
-# --- care ---
+# Maintenance.
 
 
-def test_logs_are_audited_here_and_exported_ones_anywhere(
+def test_audit_checks_stored_and_exported_logs(
     agentraft: Agentraft, project: Path, tmp_path: Path
 ) -> None:
     agentraft("run", "memo", "--goal", "rollbacks", "--id", "audited", "--quiet")
     file = tmp_path / "audited.log"
-    said = agentraft("audit", "audited", "--export", file)
-    assert "ok   audited" in said.out
-    assert "3 commits (3 by every_point_is_there), 1 rejection, 1 rollback, " in said.out
+    outcome = agentraft("audit", "audited", "--export", file)
+    assert "ok   audited" in outcome.out
+    assert "3 commits (3 by mentions_every_point), 1 rejection, 1 rollback, " in outcome.out
     assert agentraft("audit", "--all", "--json").document["is_sound"] is True
     assert "1 log checked, all sound" in agentraft("audit", "--file", file).out
     lines = file.read_text().splitlines()
@@ -638,9 +633,7 @@ def test_logs_are_audited_here_and_exported_ones_anywhere(
     assert bad["reports"][0]["problems"]
 
 
-def test_finished_runs_are_pruned_and_leave_a_tombstone(
-    agentraft: Agentraft, project: Path
-) -> None:
+def test_prune_removes_runs_and_leaves_tombstones(agentraft: Agentraft, project: Path) -> None:
     agentraft("run", "memo", "--goal", "g", "--id", "old", "--quiet", "--prefix", "pruned")
     assert agentraft("prune", "--prefix", "pruned").out.startswith("0 runs removed")
     assert agentraft(
@@ -653,10 +646,10 @@ def test_finished_runs_are_pruned_and_leave_a_tombstone(
     assert f"no runs in {project / '.agentraft'} yet" in agentraft("ls", "--prefix", "pruned").err
 
 
-def test_the_doctor_finds_what_is_well_and_what_is_not(agentraft: Agentraft) -> None:
+def test_doctor_reports_passed_and_failed_checks(agentraft: Agentraft) -> None:
     found = agentraft("doctor", "--json").document
     states = {one["what"]: one["state"] for one in found["findings"]}
-    assert found["is_well"] is True
+    assert found["is_healthy"] is True
     assert {states[what] for what in ("store", "durability", "eviction", "clock", "versions")} == {
         "ok"
     }
@@ -669,12 +662,12 @@ def test_the_doctor_finds_what_is_well_and_what_is_not(agentraft: Agentraft) -> 
     assert "--store" in store["fix"]
 
 
-def test_the_bench_measures_this_store(agentraft: Agentraft) -> None:
-    figures = agentraft(
+def test_bench_measures_store_and_cleans_up(agentraft: Agentraft) -> None:
+    measurements = agentraft(
         "bench", "--runs", "4", "--steps", "2", "--concurrency", "2", "--json"
     ).document
-    assert figures["loads"][0]["steps"] == 8
-    assert figures["loads"][0]["steps_per_s"] > 0
+    assert measurements["loads"][0]["steps"] == 8
+    assert measurements["loads"][0]["steps_per_s"] > 0
     assert agentraft("ls", "--prefix", "agentraft-bench", "--json").document["runs"] == []
 
 
@@ -695,11 +688,11 @@ def test_settings_are_shown_with_their_sources(
     assert found["serve"]["pipelines"]["source"] == "agentraft.toml"
     assert found["serve"]["pipelines"]["value"]["memo"]["path"] == "pipeline:pipeline"
     monkeypatch.setenv("REDIS_URL", "redis://ann:hidden@elsewhere:1/0")
-    said = agentraft("config", "show", "--sources")
-    assert re.search(r"store +redis://ann:\*\*\*@elsewhere:1/0 +environment REDIS_URL", said.out)
+    outcome = agentraft("config", "show", "--sources")
+    assert re.search(r"store +redis://ann:\*\*\*@elsewhere:1/0 +environment REDIS_URL", outcome.out)
 
 
-def test_finished_runs_stay_for_as_long_as_the_setting_says(
+def test_retention_setting_expires_finished_runs(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def runs() -> set[str]:
@@ -708,7 +701,7 @@ def test_finished_runs_stay_for_as_long_as_the_setting_says(
         }
 
     def run_here(name: str) -> None:
-        """The same through `wrap`, in a script."""
+        """Run a pipeline through `wrap`, as a script would."""
         assert (
             wrap(Pipeline([Step("say", lambda ctx: 1)]), store=project / ".agentraft")
             .run_sync(Task("g", id=name))
@@ -735,7 +728,7 @@ def test_finished_runs_stay_for_as_long_as_the_setting_says(
         run_here("stays-not")
 
 
-def test_a_variable_that_cannot_be_is_a_usage_error(
+def test_invalid_environment_variable_is_usage_error(
     agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "nobody")
@@ -749,44 +742,40 @@ def test_a_variable_that_cannot_be_is_a_usage_error(
     assert "JSON" in refused
 
 
-def test_a_token_is_made_and_only_its_digest_is_kept(agentraft: Agentraft) -> None:
-    said = agentraft("serve", "--new-token", "ann", "--scope", "read")
-    secret = said.out.strip()
+def test_new_token_line_contains_only_digest(agentraft: Agentraft) -> None:
+    outcome = agentraft("serve", "--new-token", "ann", "--scope", "read")
+    secret = outcome.out.strip()
     assert secret.startswith("art_")
-    assert "ann read sha256:" in said.err
-    assert secret not in said.err
-    assert "make a token" in agentraft("serve", "--host", "0.0.0.0", code=2).err
+    assert "ann read sha256:" in outcome.err
+    assert secret not in outcome.err
+    assert "requires an access token" in agentraft("serve", "--host", "0.0.0.0", code=2).err
 
 
-@pytest.mark.parametrize(
-    "words", [("monitor", "--no-open"), ("serve",)], ids=lambda words: words[0]
-)
-def test_the_servers_start_in_a_new_project_and_end_in_good_order(
-    project: Path, words: tuple[str, ...]
-) -> None:
-    process = start(project, *words, "--port", "0", "--json")
+@pytest.mark.parametrize("argv", [("monitor", "--no-open"), ("serve",)], ids=lambda argv: argv[0])
+def test_servers_start_and_stop_cleanly(project: Path, argv: tuple[str, ...]) -> None:
+    process = start(project, *argv, "--port", "0", "--json")
     try:
         assert process.stdout is not None
-        said = json.loads(process.stdout.readline())
+        outcome = json.loads(process.stdout.readline())
 
         def ask(path: str) -> Any:
             request = urllib.request.Request(
-                said["url"] + path, headers={"Authorization": f"Bearer {said['token']}"}
+                outcome["url"] + path, headers={"Authorization": f"Bearer {outcome['token']}"}
             )
             with urllib.request.urlopen(request) as answer:
                 return json.load(answer)
 
         assert [one["name"] for one in ask("/v1/pipelines")] == (
-            ["memo"] if words == ("serve",) else []
+            ["memo"] if argv == ("serve",) else []
         )
         assert "runs" in ask("/v1/runs")
     finally:
         process.send_signal(signal.SIGINT)
-        _, said = process.communicate(timeout=60)
-    assert (process.returncode, said) == (0, "")
+        _, outcome = process.communicate(timeout=60)
+    assert (process.returncode, outcome) == (0, "")
 
 
-def test_the_monitor_opens_with_its_token_which_no_command_line_shows(
+def test_monitor_token_is_not_in_browser_command_line(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     called = project / "called"
@@ -800,13 +789,13 @@ def test_the_monitor_opens_with_its_token_which_no_command_line_shows(
     process = start(project, "monitor", "--json")
     try:
         assert process.stdout is not None
-        said = json.loads(process.stdout.readline())
+        outcome = json.loads(process.stdout.readline())
         deadline = time.monotonic() + 30
         while not called.exists():
             assert time.monotonic() < deadline
         how, page = called.read_text().split("\n", 1)
-        assert said["token"] not in how
-        assert f"{said['url']}/#token={said['token']}" in page
+        assert outcome["token"] not in how
+        assert f"{outcome['url']}/#token={outcome['token']}" in page
         folder = Path(how.removeprefix("file://")).parent
         assert folder.stat().st_mode & 0o077 == 0
     finally:
@@ -815,12 +804,12 @@ def test_the_monitor_opens_with_its_token_which_no_command_line_shows(
     assert not folder.exists()
 
 
-def test_a_cluster_that_is_up_is_found_by_its_configured_name_and_not_started_again(
+def test_running_cluster_is_not_started_twice(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_NAME", "kept")
     assert (
-        "no `agentraft cluster up` of 'kept' runs here" in agentraft("cluster", "down", code=2).err
+        "cluster 'kept' is not running on this machine" in agentraft("cluster", "down", code=2).err
     )
     log = project / ".agentraft" / "cluster-kept.log"
     log.write_text("what it has said")
@@ -829,13 +818,13 @@ def test_a_cluster_that_is_up_is_found_by_its_configured_name_and_not_started_ag
         json.dump({"pid": os.getpid(), "name": "kept", "is_ready": True}, held)
         held.flush()
         assert (
-            "'kept' is kept up from here already"
+            "'kept' is already running on this machine"
             in agentraft("cluster", "up", "--detach", code=2).err
         )
     assert log.read_text() == "what it has said"
 
 
-# --- help ---
+# Help.
 
 
 def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
@@ -850,22 +839,20 @@ def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
 
 
 @pytest.mark.parametrize("path", commands(cli), ids=" ".join)
-def test_every_command_has_help_with_an_example_and_takes_json(
+def test_every_command_has_example_and_json_option(
     path: tuple[str, ...], agentraft: Agentraft
 ) -> None:
-    said = agentraft(*path, "--help")
-    assert "Examples:" in said.out
-    assert f"agentraft {' '.join(path)}" in said.out
+    outcome = agentraft(*path, "--help")
+    assert "Examples:" in outcome.out
+    assert f"agentraft {' '.join(path)}" in outcome.out
     if path[0] not in ("completion", "verifier"):
-        assert "--json" in said.out
+        assert "--json" in outcome.out
 
 
-def test_what_makes_verifiers_is_reported_and_ends_as_a_command_does(
-    agentraft: Agentraft, project: Path
-) -> None:
-    said = agentraft("verifier", "train", "--help")
-    assert "usage: agentraft verifier train" in said.out
-    assert "--trust-verifiers" in said.out
+def test_verifier_command_forwards_help_and_exit_codes(agentraft: Agentraft, project: Path) -> None:
+    outcome = agentraft("verifier", "train", "--help")
+    assert "usage: agentraft verifier train" in outcome.out
+    assert "--trust-verifiers" in outcome.out
     assert "invalid choice: 'learn'" in agentraft("verifier", "learn", code=2).err
     assert (
         "missing.jsonl"
@@ -873,7 +860,7 @@ def test_what_makes_verifiers_is_reported_and_ends_as_a_command_does(
     )
 
 
-def test_a_run_in_one_process_does_without_ray(project: Path) -> None:
+def test_local_run_does_not_import_ray(project: Path) -> None:
     script = (
         "import sys\n"
         "from agentraft_ray._cli.main import main\n"
@@ -890,7 +877,7 @@ def test_a_run_in_one_process_does_without_ray(project: Path) -> None:
     )
 
 
-def test_the_overview_loads_neither_ray_nor_a_web_framework(agentraft: Agentraft) -> None:
+def test_help_does_not_import_ray_or_web_framework(agentraft: Agentraft) -> None:
     assert "Exit codes:" in agentraft("--help").out
     assert re.fullmatch(r"agentraft, version \d+\.\d+\.\d+\n", agentraft("--version").out)
     script = (
@@ -907,34 +894,34 @@ def test_the_overview_loads_neither_ray_nor_a_web_framework(agentraft: Agentraft
     assert found.stderr.strip() == "heavy []"
 
 
-def test_the_commands_of_the_page_end_as_it_says(agentraft: Agentraft, project: Path) -> None:
+def test_documented_commands_exit_as_documented(agentraft: Agentraft, project: Path) -> None:
     page = (ROOT / "docs" / "reference/cli.md").read_text()
     [module] = re.findall(r"^```python\n# gated.py\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     [task] = re.findall(r"^echo '(.*)' > tasks.jsonl$", page, re.MULTILINE)
     (project / "gated.py").write_text(module)
     (project / "tasks.jsonl").write_text(task)
     lines = re.findall(r"^agentraft (.*?)(?:  +# (?:-> (\d))?.*)?$", page, re.MULTILINE)
-    assert [words for words, _ in lines][:2] == [
+    assert [argv for argv, _ in lines][:2] == [
         "init demo",
         'run memo --goal "rollbacks" --id memo-1',
     ]
-    for words, code in lines[1:]:
-        agentraft(*shlex.split(words), code=int(code or 0))
+    for argv, code in lines[1:]:
+        agentraft(*shlex.split(argv), code=int(code or 0))
     assert len(lines) > 20
 
 
 def test_completion_completes_commands(agentraft: Agentraft) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert "_AGENTRAFT_COMPLETE" in agentraft("completion", shell).out
-    words: dict[str, Any] = {
+    argv: dict[str, Any] = {
         "_AGENTRAFT_COMPLETE": "bash_complete",
         "COMP_WORDS": "agentraft pr",
         "COMP_CWORD": "1",
     }
-    # The installed command, as a shell calls it.
+    # Call the installed script, as a shell would.
     script = Path(sys.executable).with_name("agentraft")
     out = subprocess.check_output(
-        [script], env={**os.environ, "PYTHONPATH": str(ROOT), **words}, text=True, timeout=60
+        [script], env={**os.environ, "PYTHONPATH": str(ROOT), **argv}, text=True, timeout=60
     )
     assert out.strip() == "plain,prune"
 
@@ -978,7 +965,9 @@ def about(request):
     if request.step.name == "pay":
         return VerificationResult.abstain("over 10,000 a person decides")
     if "interest" in request.output:
-        return VerificationResult.fail(ErrorType.HALLUCINATION, reasoning="no interest was agreed", hint="leave it out")
+        return VerificationResult.fail(
+            ErrorType.HALLUCINATION, reasoning="no interest was agreed", hint="leave it out"
+        )
     return True
 
 def count(ctx):
@@ -987,23 +976,22 @@ def count(ctx):
     return 20_000
 
 judge = CallableVerifier(about, "judge")
-letters = Pipeline([Step("letter", lambda ctx: "We pay." if ctx.is_retry else "We pay 5% interest."), Step("pay", count)])
+letter = Step("letter", lambda ctx: "We pay." if ctx.is_retry else "We pay 5% interest.")
+letters = Pipeline([letter, Step("pay", count)])
 """
 
 
-def test_a_password_on_the_command_line_is_refused_with_the_way_to_give_it(
+def test_password_in_store_option_is_rejected(
     agentraft: Agentraft,
 ) -> None:
-    said = agentraft("ls", "--store", "redis://ann:hunter2@127.0.0.1:1/0", code=2)
-    assert "AGENTRAFT_STORE" in said.err
-    assert "hunter2" not in said.err
+    outcome = agentraft("ls", "--store", "redis://ann:hunter2@127.0.0.1:1/0", code=2)
+    assert "AGENTRAFT_STORE" in outcome.err
+    assert "hunter2" not in outcome.err
 
 
-def test_a_look_at_runs_where_there_are_none_makes_no_directory(
-    agentraft: Agentraft, project: Path
-) -> None:
-    place = project / "elsewhere"
-    for words, code in ((("ls",), 0), (("tail",), 2), (("show", "memo-17"), 1)):
-        said = agentraft(*words, "--directory", str(place), code=code).err
-        assert str(place) in said or "memo-17" in said
-    assert not place.exists()
+def test_read_only_commands_create_no_directory(agentraft: Agentraft, project: Path) -> None:
+    data_directory = project / "elsewhere"
+    for argv, code in ((("ls",), 0), (("tail",), 2), (("show", "memo-17"), 1)):
+        outcome = agentraft(*argv, "--directory", str(data_directory), code=code).err
+        assert str(data_directory) in outcome or "memo-17" in outcome
+    assert not data_directory.exists()

@@ -1,4 +1,4 @@
-"""`agentraft eval`."""
+"""Tests for `agentraft eval`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Said
+from tests.cli.conftest import CommandResult
 
 MODULE = """
 import asyncio
@@ -33,12 +33,17 @@ def reply(ctx):
 
 def in_thread(ctx):
     with ThreadPoolExecutor() as pool:
-        return pool.submit(lambda: asyncio.run(wrap(pipeline, store="memory").run_or_raise(ctx.task))).result()
+        return pool.submit(
+            lambda: asyncio.run(wrap(pipeline, store="memory").run_or_raise(ctx.task))
+        ).result()
 
 pipeline = Pipeline([reply], name="evaluated")
 threaded = Pipeline([in_thread])
 asking = Pipeline([Step("ask", lambda ctx: ctx.ask("Which?"))], name="asking")
-faults = [Fault("empty", lambda value, context: ""), Fault("mixed", lambda value, context: context.others[0])]
+faults = [
+    Fault("empty", lambda value, context: ""),
+    Fault("mixed", lambda value, context: context.others[0]),
+]
 """
 
 
@@ -53,22 +58,22 @@ def tasks(project: Path) -> str:
 
 
 def test_undeclared_tools_are_listed_and_need_confirmation(
-    agentraft: Callable[..., Said], tasks: str, monkeypatch: pytest.MonkeyPatch
+    agentraft: Callable[..., CommandResult], tasks: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = ("eval", "evaluated:pipeline", "--tasks", tasks, "--fault", "evaluated:faults")
     monkeypatch.setattr("sys.stdin", io.StringIO(""))
     assert "would run again: lookup" in agentraft(*command, code=2).err
     assert "Pass --yes" in agentraft(*command, "--read-only", "lookup", code=2).err
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
-    said = agentraft(*command, "--max-silent-rate", "0.1", "--report", "report.html", code=1)
-    assert "above the limit" in said.err
-    assert "silent" in said.out
+    outcome = agentraft(*command, "--max-silent-rate", "0.1", "--report", "report.html", code=1)
+    assert "above the limit" in outcome.err
+    assert "silent" in outcome.out
     assert Path("report.html").exists()
     assert not Path("refunds.txt").exists()
 
 
 def test_trial_of_a_stored_run_is_reproduced(
-    agentraft: Callable[..., Said], tasks: str, monkeypatch: pytest.MonkeyPatch
+    agentraft: Callable[..., CommandResult], tasks: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for order in range(5):
         agentraft("run", "evaluated:pipeline", "--goal", "Refund", "--input", f"order={order}")
@@ -98,7 +103,7 @@ def test_trial_of_a_stored_run_is_reproduced(
 
 
 def test_invalid_files_are_rejected_before_anything_runs(
-    agentraft: Callable[..., Said], tasks: str
+    agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
     command = ("eval", "evaluated:pipeline", "--fault", "evaluated:faults", "--yes", "--tasks")
     Path("latin.jsonl").write_bytes(b'{"goal": "Gr\xfc\xdfe"}')
@@ -109,7 +114,7 @@ def test_invalid_files_are_rejected_before_anything_runs(
 
 
 def test_results_survive_an_impossible_comparison(
-    agentraft: Callable[..., Said], tasks: str
+    agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
     Path(tasks).write_text(
         '{"goal": "Refund", "inputs": {"order": 1}, "id": 0}', encoding="utf-8-sig"
@@ -138,8 +143,8 @@ def test_results_survive_an_impossible_comparison(
     )
 
 
-def test_other_answer_is_not_served_from_stored_results(
-    agentraft: Callable[..., Said], tasks: str
+def test_changed_answer_invalidates_stored_results(
+    agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
     command = (
         "eval",
@@ -163,10 +168,10 @@ def test_other_answer_is_not_served_from_stored_results(
 
 
 def test_effect_of_a_run_in_another_thread_is_rejected(
-    agentraft: Callable[..., Said], tasks: str
+    agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
-    said = agentraft(
+    outcome = agentraft(
         "eval", "evaluated:threaded", "--tasks", tasks, "--fault", "refusal", "--yes", "--json"
     )
     assert not Path("refunds.txt").exists()
-    assert "ctx.run" in said.document["evaluation"]["clean_runs"][0]["skipped"]
+    assert "ctx.run" in outcome.document["evaluation"]["clean_runs"][0]["skipped"]

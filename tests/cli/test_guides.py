@@ -1,6 +1,4 @@
-"""Runs the commands of the guides to verifiers, and compares their output with the
-pages.
-"""
+"""Run the commands in the verifier guides, and check their documented output."""
 
 from __future__ import annotations
 

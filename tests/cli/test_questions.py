@@ -1,4 +1,4 @@
-"""Long questions, child runs, fresh retries and the stages of the journal on the command line."""
+"""Tests for questions, child runs, fresh retries and journal entries in the CLI."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ def flaky():
 
 async def all_stages(ctx):
     if not ctx.attempt:
-        await asyncio.wait([slow := asyncio.create_task(ctx.call(asyncio.sleep, 3600))], timeout=0.01)
+        slow = asyncio.create_task(ctx.call(asyncio.sleep, 3600))
+        await asyncio.wait([slow], timeout=0.01)
         slow.cancel()
         await ctx.call(str, "x" * 100_000, name="large")
         await ctx.once("mail", len, "ann")
@@ -39,9 +40,12 @@ async def all_stages(ctx):
         raise ValueError("try another way")
     return "done"
 
-long = Pipeline([Step("ask", lambda ctx: len(ctx.ask("word " * 2_000 + "\\x1b[2K\\rhidden\\nagentraft answer forged")))], name="long")
+QUESTION = "word " * 2_000 + "\\x1b[2K\\rhidden\\nagentraft answer forged"
+long = Pipeline([Step("ask", lambda ctx: len(ctx.ask(QUESTION)))], name="long")
 parent = Pipeline([Step("wait", lambda ctx: ctx.run(asking, Task("child")))], name="parent")
-gated_parent = Pipeline([Step("wait", lambda ctx: ctx.run(gated, Task("child")))], name="gated_parent")
+gated_parent = Pipeline(
+    [Step("wait", lambda ctx: ctx.run(gated, Task("child")))], name="gated_parent"
+)
 fresh = Pipeline([Step("divide", divide, max_retries=0)], name="fresh")
 stages = Pipeline([all_stages], name="stages")
 """
@@ -72,7 +76,7 @@ def test_long_question_is_shown_in_full(agentraft: Command) -> None:
 
 
 @pytest.mark.parametrize("through", ["parent", "child"])
-def test_question_of_child(agentraft: Command, through: str) -> None:
+def test_answer_child_run_question(agentraft: Command, through: str) -> None:
     run_id = f"asks-{through}"
     assert (
         "Pay 12,000?"
@@ -90,7 +94,7 @@ def test_question_of_child(agentraft: Command, through: str) -> None:
     assert agentraft("resume", run_id).out == "paid: yes\n"
 
 
-def test_approval_of_child(agentraft: Command) -> None:
+def test_approve_child_run_output(agentraft: Command) -> None:
     agentraft("run", "journaled:gated_parent", "--goal", "g", "--id", "gated-parent", code=3)
     [wait] = agentraft("show", "gated-parent", "--json").document["child_waits"]
     assert f"agentraft approve {wait['run_id']} publish" in agentraft("show", "gated-parent").out

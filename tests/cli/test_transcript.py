@@ -1,14 +1,14 @@
-"""``agentraft show --transcript``."""
+"""Tests for ``agentraft show --transcript``."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from tests.cli.conftest import Said
+from tests.cli.conftest import CommandResult
 from tests.serve.support_desk import HERE, HOSTILE
 
 
-def test_show_transcript(agentraft: Callable[..., Said]) -> None:
+def test_show_transcript(agentraft: Callable[..., CommandResult]) -> None:
     agentraft(
         "run",
         f"{HERE}:desk",
@@ -44,7 +44,7 @@ def test_show_transcript(agentraft: Callable[..., Said]) -> None:
     assert "--attempt requires --step" in agentraft("show", "desk-1", "--attempt", 0, code=2).err
 
 
-def test_show_explains_missing_rejected_output(agentraft: Callable[..., Said]) -> None:
+def test_show_explains_missing_rejected_output(agentraft: Callable[..., CommandResult]) -> None:
     agentraft(
         "run",
         f"{HERE}:forgetful",

@@ -1,6 +1,4 @@
-"""Looking at runs through their store alone, and deciding about them: no pipeline's code is needed
-for either.
-"""
+"""Tests for `Client`, which reads and manages runs without their pipelines' code."""
 
 from __future__ import annotations
 
@@ -81,10 +79,10 @@ async def listed(client: Client, wanted: RunFilter, limit: int = 2) -> list[str]
         after = page.next
 
 
-# --- lists ---
+# Lists.
 
 
-async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(
+async def test_page_filters_by_status_pipeline_and_text(
     store: InMemoryCheckpointStore,
 ) -> None:
     client = Client(store)
@@ -119,9 +117,9 @@ async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(
     bad = await client.summary("bad-0")
     assert bad.error is not None
     assert bad.error.startswith("MaxRetriesExceeded")
-    for place in ("", "u.1", "x.1.a", "u.-1.a", "u.1.a b"):
+    for cursor in ("", "u.1", "x.1.a", "u.-1.a", "u.1.a b"):
         with pytest.raises(InvalidConfig, match="not a valid cursor"):
-            await client.page(after=place)
+            await client.page(after=cursor)
     with pytest.raises(InvalidConfig, match="no status 'done'"):
         statuses_of(["done"])
 
@@ -150,7 +148,7 @@ async def test_summary_does_not_read_the_log(store: InMemoryCheckpointStore) -> 
     assert read == []
 
 
-async def test_a_log_that_cannot_be_read_is_listed_with_what_is_wrong(
+async def test_unreadable_run_is_listed_with_its_error(
     store: InMemoryCheckpointStore,
 ) -> None:
     await chain(store, encryption_key=bytes(32)).run(Task("secret", id="secret"))
@@ -162,7 +160,9 @@ async def test_a_log_that_cannot_be_read_is_listed_with_what_is_wrong(
     assert (run.pipeline, run.goal, run.error) == ("chain", "secret", None)
 
 
-async def test_unknown_and_expired_runs_are_told_apart(store: InMemoryCheckpointStore) -> None:
+async def test_unknown_and_expired_runs_raise_different_errors(
+    store: InMemoryCheckpointStore,
+) -> None:
     client = Client(store)
     await chain(store).run(Task("t", id="r"))
     await client.prune()
@@ -188,10 +188,10 @@ async def test_unknown_and_expired_runs_are_told_apart(store: InMemoryCheckpoint
             await call("no such/run")
 
 
-# --- one run ---
+# Run details.
 
 
-async def test_a_view_shows_what_a_run_waits_for_its_graph_and_its_steps(
+async def test_view_shows_waits_graph_and_steps(
     store: InMemoryCheckpointStore,
 ) -> None:
     budget = Budget(attempts=50, seconds=600)
@@ -229,7 +229,7 @@ async def test_a_view_shows_what_a_run_waits_for_its_graph_and_its_steps(
     assert (await client.output("r", "right")).value == {"base64": "AP8="}
 
 
-async def test_a_view_of_a_repeated_block_has_one_node_for_all_its_repeats(
+async def test_view_has_one_node_per_repeated_step(
     store: InMemoryCheckpointStore,
 ) -> None:
     block = [Step("a", lambda ctx: 1), Step("b", lambda ctx: 1 / (ctx.lineage + 1), max_errors=0)]
@@ -249,7 +249,7 @@ async def test_a_view_of_a_repeated_block_has_one_node_for_all_its_repeats(
     ]
 
 
-async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpointStore) -> None:
+async def test_timeline_has_one_entry_per_record(store: InMemoryCheckpointStore) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     await chain(store, verifier=judge).run(Task("t", id="r"))
     client = Client(store)
@@ -272,10 +272,10 @@ async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpoi
     assert (await client.timeline("r", start=4)).entries == whole.entries[4:]
 
 
-# --- events ---
+# Events.
 
 
-async def test_following_a_run_gives_every_event_once_whatever_the_place_and_the_time(
+async def test_follow_yields_each_event_once_from_any_position(
     store: InMemoryCheckpointStore,
 ) -> None:
     coordinator = graph(store)
@@ -300,7 +300,7 @@ async def test_following_a_run_gives_every_event_once_whatever_the_place_and_the
         assert await whole == expected
         assert await listen(expected[-1]) == []
     assert [event.id async for event in client.events("r", seen[-1])] == expected[len(seen) :]
-    with pytest.raises(InvalidConfig, match="no id of an event"):
+    with pytest.raises(InvalidConfig, match="event id must belong to run"):
         await anext(client.follow("r", "other:1:0"))
     with pytest.raises(LogRewound):
         await anext(client.follow("r", "r:999:0"))
@@ -308,7 +308,7 @@ async def test_following_a_run_gives_every_event_once_whatever_the_place_and_the
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_following_a_log_that_is_replaced_says_so(store: InMemoryCheckpointStore) -> None:
+async def test_follow_raises_when_log_is_replaced(store: InMemoryCheckpointStore) -> None:
     await graph(store).run(Task("t", id="r"))
     client = Client(store)
     events = client.follow("r")
@@ -318,28 +318,28 @@ async def test_following_a_log_that_is_replaced_says_so(store: InMemoryCheckpoin
         waiting = asyncio.ensure_future(anext(events))
         await asyncio.sleep(0)
         store.table.runs["r"].records[3:] = [b"something else"]
-        with pytest.raises(LogRewound, match="was replaced"):
+        with pytest.raises(LogRewound, match="deleted or replaced"):
             await waiting
     await client.close()
 
 
-# --- decisions ---
+# Decisions.
 
 
-async def test_a_decision_is_about_exactly_the_output_that_was_seen(
+async def test_decision_requires_matching_digest(
     store: InMemoryCheckpointStore,
 ) -> None:
     coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     output = await client.output("r", "publish")
-    with pytest.raises(AgentRaftError, match="another output"):
+    with pytest.raises(AgentRaftError, match="does not match the given digest"):
         await client.approve("r", "publish", digest="00" * 32)
-    with pytest.raises(AgentRaftError, match="waits for no approval"):
+    with pytest.raises(AgentRaftError, match="is not waiting for approval"):
         await client.approve("r", "read")
     with pytest.raises(AgentRaftError, match="no step 'nothing'"):
         await client.deny("r", "nothing")
     assert await store.inbox("r") == []
-    for _ in range(2):  # asked twice under one id, decided once
+    for _ in range(2):  # Repeating the request with the same id has no further effect.
         await client.approve(
             "r", "publish", by="ann", digest=output.digest, command_id="decision-1"
         )
@@ -352,7 +352,7 @@ async def test_a_decision_is_about_exactly_the_output_that_was_seen(
     assert taken.detail == "approve by ann"
 
 
-async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_driven_to_its_driver(
+async def test_cancel_ends_ownerless_run_or_notifies_owner(
     store: InMemoryCheckpointStore,
 ) -> None:
     client = Client(store)
@@ -360,23 +360,23 @@ async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_d
     assert await client.cancel("parked", by="ann")
     assert (await client.summary("parked")).status == "cancelled"
     assert await client.cancel("parked")
-    begun = asyncio.Event()
+    started = asyncio.Event()
 
     async def slow(ctx: StepContext) -> str:
-        begun.set()
+        started.set()
         await asyncio.sleep(60)
         return "never"
 
     driver = wrap(Pipeline([Step("slow", slow)]), store=store, limits=QUICK)
     async with asyncio.timeout(10):
         work = asyncio.create_task(driver.run(Task("t", id="driven")))
-        await begun.wait()
+        await started.wait()
         assert not await client.cancel("driven", by="ann")
         assert (await work).status == "cancelled"
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_a_fork_is_made_once_under_its_id_and_runs_when_it_is_resumed(
+async def test_fork_is_idempotent_and_runs_on_resume(
     store: InMemoryCheckpointStore,
 ) -> None:
     coordinator, client = chain(store), Client(store)
@@ -393,7 +393,7 @@ async def test_a_fork_is_made_once_under_its_id_and_runs_when_it_is_resumed(
         await client.fork("r", "x")
 
 
-async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(
+async def test_interrupted_fork_does_not_run_until_repeated(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Breaking(InMemoryCheckpointStore):
@@ -419,7 +419,7 @@ async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(
         store.appends_left = 1_000
         broken = await coordinator.resume(f"f{appends}")
         assert (broken.error_kind, calls) == ("LogCorrupted", list("abcd"))
-        assert "fork that one again" in (broken.error or "")
+        assert "fork again at the same step" in (broken.error or "")
         assert (await client.timeline(f"f{appends}")).entries[0].kind == "admitted"
         with pytest.raises(RunIdConflict):
             await client.fork("r", "b", new_id=f"f{appends}")
@@ -442,10 +442,10 @@ async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(
     meta = await store.meta("half")
     assert meta is not None
     await store.renew_lease(meta.token.owner, 60)
-    assert await client.cancel("half"), "whoever forked it may live on, but does not drive it"
+    assert await client.cancel("half"), "the process that forked the run does not own it"
 
 
-# --- audits ---
+# Audits.
 
 
 def forge(store: InMemoryCheckpointStore, run_id: str, index: int) -> None:
@@ -454,7 +454,7 @@ def forge(store: InMemoryCheckpointStore, run_id: str, index: int) -> None:
     records[index] = records[index][:-1] + bytes([records[index][-1] ^ 1])
 
 
-async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belong_there(
+async def test_audit_counts_records_and_detects_tampering(
     store: InMemoryCheckpointStore,
 ) -> None:
     coordinator, client = graph(store), Client(store)
@@ -471,7 +471,7 @@ async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belo
     )
     assert sum(sound.verdicts.values()) == 4
     store.table.runs["r"].head = bytes(32)
-    assert "are on file" in (await client.audit("r")).problems[0]
+    assert "but the metadata has" in (await client.audit("r")).problems[0]
     store.table.runs["r"].head = bytes.fromhex(sound.head)
     del store.table.runs["r"].records[3]
     cut = await client.audit("r")
@@ -479,7 +479,7 @@ async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belo
     assert cut.problems[0].startswith("record 4: ")
 
 
-async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(
+async def test_approved_abstention_is_not_counted_as_pass(
     store: InMemoryCheckpointStore,
 ) -> None:
     judge = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), name="unsure")
@@ -495,7 +495,7 @@ async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(
     assert (score.judged, score.abstained) == (1, 1)
 
 
-async def test_an_audit_reads_blobs_and_finds_one_that_was_changed(
+async def test_audit_detects_modified_blob(
     store: InMemoryCheckpointStore,
 ) -> None:
     big = Pipeline([Step("big", lambda ctx: "x" * 200_000)])
@@ -506,12 +506,12 @@ async def test_an_audit_reads_blobs_and_finds_one_that_was_changed(
     assert (await audit_file(exported)).is_sound
     [name] = store.table.runs["r"].blobs
     store.table.runs["r"].blobs[name] = b"y" * 200_000
-    assert "not the one that its verdict is about" in (await client.audit("r")).problems[0]
+    assert "does not match the digest that was verified" in (await client.audit("r")).problems[0]
     del store.table.runs["r"].blobs[name]
     assert "is missing" in (await client.audit("r")).problems[0]
 
 
-async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpointStore) -> None:
+async def test_exported_log_is_audited_without_store(store: InMemoryCheckpointStore) -> None:
     key = bytes(range(32))
     await chain(store).run(Task("t", id="plain"))
     await chain(store, encryption_key=key).run(Task("t", id="sealed"))
@@ -519,7 +519,7 @@ async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpo
     assert (await audit_file(plain)).is_sound
     head, *lines = plain.splitlines()
     shortened = await audit_file("\n".join([head, *lines[:-1]]))
-    assert "are on file" in shortened.problems[0]
+    assert "but the metadata has" in shortened.problems[0]
     swapped = await audit_file("\n".join([head, lines[0], lines[2], lines[1], *lines[3:]]))
     assert swapped.problems
     sealed = await Client(store, EncryptingCipher(key)).export("sealed")
@@ -536,7 +536,7 @@ async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpo
             await audit_file(text)
 
 
-async def test_an_audit_of_a_run_that_continues_meanwhile_finds_nothing_wrong(
+async def test_audit_tolerates_concurrent_appends(
     store: InMemoryCheckpointStore,
 ) -> None:
     await graph(store).run(Task("t", id="r"))
@@ -553,10 +553,10 @@ async def test_an_audit_of_a_run_that_continues_meanwhile_finds_nothing_wrong(
     assert (await client.audit("r")).is_sound
 
 
-# --- the feed ---
+# The change feed.
 
 
-async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(
+async def test_feed_reports_changes_and_each_finish_once(
     store: InMemoryCheckpointStore,
 ) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
@@ -597,7 +597,7 @@ async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_the_feed_counts_all_finished_runs_of_the_store(
+async def test_feed_counts_all_finished_runs(
     store: InMemoryCheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agentraft_ray.client._change_feed._CHUNK", 3)
@@ -624,7 +624,7 @@ async def test_the_feed_counts_all_finished_runs_of_the_store(
     await client.close()
 
 
-async def test_a_slow_onlooker_is_asked_to_list_anew(store: InMemoryCheckpointStore) -> None:
+async def test_slow_feed_subscriber_gets_partial_update(store: InMemoryCheckpointStore) -> None:
     client = Client(store)
     client.change_feed._update_s = client.change_feed._scan_s = 0.0
     async with asyncio.timeout(10):
@@ -641,7 +641,7 @@ async def test_a_slow_onlooker_is_asked_to_list_anew(store: InMemoryCheckpointSt
     await client.close()
 
 
-async def test_a_claim_that_comes_between_leaves_the_cancellation_to_who_claimed(
+async def test_cancel_defers_to_owner_that_claims_concurrently(
     store: InMemoryCheckpointStore,
 ) -> None:
     await graph(store).run(Task("t", id="r"))
@@ -659,18 +659,18 @@ async def test_a_claim_that_comes_between_leaves_the_cancellation_to_who_claimed
     assert (await Client(store).summary("r")).status == "cancelled"
 
 
-# --- the scores of verifiers ---
+# Verifier scores.
 
 
 async def judged(client: Client) -> dict[str, int]:
-    """How many verdicts each verifier has given, once all logs are read."""
-    client.scores._looked_at = float("-inf")
+    """Return each verifier's number of verdicts, after all logs have been read."""
+    client.scores._scanned_at = float("-inf")
     scores, is_complete = await client.scores.current(10)
     assert is_complete
     return {score.verifier: score.judged for score in scores}
 
 
-async def test_the_scores_are_those_of_all_runs_watched_or_not(
+async def test_verifier_scores_include_all_runs(
     store: InMemoryCheckpointStore,
 ) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
@@ -685,7 +685,7 @@ async def test_the_scores_are_those_of_all_runs_watched_or_not(
     await client.close()
 
 
-async def test_a_verdict_counts_once_before_and_after_its_run_has_ended_and_in_a_fork(
+async def test_verdict_counts_once_across_resume_and_fork(
     store: InMemoryCheckpointStore,
 ) -> None:
     coordinator, client = graph(store), Client(store)
@@ -700,7 +700,7 @@ async def test_a_verdict_counts_once_before_and_after_its_run_has_ended_and_in_a
     )
 
 
-async def test_verdicts_of_a_run_that_is_tried_again_count_once(
+async def test_verdicts_of_retried_run_count_once(
     store: InMemoryCheckpointStore,
 ) -> None:
     judge, client = (
@@ -715,16 +715,14 @@ async def test_verdicts_of_a_run_that_is_tried_again_count_once(
         limits=QUICK,
     )
     await coordinator.run(Task("t", id="r"))
-    assert await judged(client) == {"judge": 1}, (
-        "what it has said about the same output is not asked again"
-    )
+    assert await judged(client) == {"judge": 1}, "the same output is not verified again"
     await client.approve("r", "a")
     assert await judged(client) == {"judge": 1}
     assert (await coordinator.resume("r")).success
     assert await judged(client) == await judged(client) == {"judge": 1}
 
 
-async def test_scores_continue_where_the_store_broke_off(store: InMemoryCheckpointStore) -> None:
+async def test_score_scan_resumes_after_store_error(store: InMemoryCheckpointStore) -> None:
     coordinator, client, reads = chain(store, steps=1), Client(store), []
     for number in range(150):
         await coordinator.run(Task("t", id=f"r{number}"))
@@ -742,7 +740,7 @@ async def test_scores_continue_where_the_store_broke_off(store: InMemoryCheckpoi
     assert sum((await judged(client)).values()) == 150
 
 
-async def test_scores_that_take_long_are_reported_as_far_as_they_are_counted(
+async def test_slow_score_scan_returns_partial_counts(
     store: InMemoryCheckpointStore,
 ) -> None:
     client, may_read = Client(store), asyncio.Event()

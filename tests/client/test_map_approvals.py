@@ -1,6 +1,4 @@
-"""Batches in whose runs people decide: who is waited for, and what progress looks like on a
-terminal and in a pipe.
-"""
+"""Tests for runs in `map` that wait for a human, and for the progress line."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ import sys
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
-from agentraft_ray._protocol.records import Wait, needs_people
+from agentraft_ray._protocol.records import Wait, needs_human
 from agentraft_ray._runtime.window import undecided
 
 SHOW = """
@@ -25,22 +23,22 @@ LAST = "3/6 runs, 1 did not succeed, 2 wait for a person, 0 running, 4 steps/s, 
 
 
 @pytest.mark.parametrize(
-    ("reasons", "resume_at", "is_for_people"),
+    ("reasons", "resume_at", "waits_only_for_humans"),
     [
         (("approval:pay",), None, True),
         (("poisoned:claimed 3 times without progress",), None, True),
         (("breaker:provider",), 12.0, False),
-        (("approval:pay", "breaker:provider"), 12.0, False),  # the rest of the run continues first
-        (("verifier:pay: it was away",), None, False),  # it is asked again
+        (("approval:pay", "breaker:provider"), 12.0, False),  # The rest of the run continues first.
+        (("verifier:pay: it was away",), None, False),  # The verifier is retried automatically.
     ],
 )
-def test_what_passes_by_itself_is_no_wait_for_people(
-    reasons: tuple[str, ...], resume_at: float | None, is_for_people: bool
+def test_transient_waits_do_not_need_a_human(
+    reasons: tuple[str, ...], resume_at: float | None, waits_only_for_humans: bool
 ) -> None:
-    assert needs_people(map(Wait.of, reasons), resume_at) is is_for_people
+    assert needs_human(map(Wait.of, reasons), resume_at) is waits_only_for_humans
 
 
-async def test_a_run_is_undecided_until_a_decision_lies_in_its_inbox() -> None:
+async def test_run_is_undecided_until_inbox_has_decision() -> None:
     store = InMemoryCheckpointStore()
     async with wrap(
         Pipeline([Step("pay", lambda ctx: 1, needs_approval=True)]), store=store
@@ -55,7 +53,7 @@ async def test_a_run_is_undecided_until_a_decision_lies_in_its_inbox() -> None:
 
 
 def shown(**env: str) -> str:
-    """What is shown on a terminal."""
+    """Run the progress script on a pseudo-terminal, and return its output."""
     ours, theirs = pty.openpty()
     subprocess.run(
         [sys.executable, "-c", SHOW], stderr=theirs, env={**os.environ, **env}, check=True
@@ -66,7 +64,7 @@ def shown(**env: str) -> str:
     return text
 
 
-def test_progress_is_a_line_that_changes_on_a_terminal_alone() -> None:
+def test_progress_line_is_redrawn_only_on_terminal() -> None:
     changing = shown(TERM="xterm", NO_COLOR="", COLUMNS="100")
     assert changing.startswith("\r1/6 runs")
     assert LAST in changing

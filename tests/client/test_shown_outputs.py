@@ -1,4 +1,4 @@
-"""What people decide about is what they are shown: read back, it has the digest that they approve."""
+"""The text that a reviewer sees parses back to a value with the digest that they approve."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Way(Enum):
     CASH = 1
 
     def __call__(self, value: Any) -> Way:
-        """As a member is shown: with its value."""
+        """Parse the displayed form of an enum member, which includes its value."""
         assert value == self.value
         return self
 
@@ -75,14 +75,14 @@ NAMES = {
 
 
 class Names(dict[str, Any]):
-    """What the text names; a name with the bits of a number is that number."""
+    """The names in displayed text. An unknown name is a NaN with the given bits."""
 
     def __missing__(self, name: str) -> Any:
         return struct.unpack(">d", bytes.fromhex(name.removeprefix("nan_")))[0]
 
 
 def read_back(text: str, *, is_text: bool) -> Any:
-    """The value that a person reads who knows Python."""
+    """Parse displayed text back into a value."""
     return text if is_text else eval(text, {"__builtins__": {}}, Names(NAMES))
 
 
@@ -122,7 +122,7 @@ def _around(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 
 
 @given(st.recursive(leaves, _around, max_leaves=12))
-def test_every_value_that_is_shown_reads_back_as_what_is_approved(value: Any) -> None:
+def test_displayed_value_round_trips_to_same_digest(value: Any) -> None:
     data = encode_output(value)
     found = display_text(data)
     assert digest(encode_output(read_back(found.text, is_text=found.is_text))) == digest(data), (
@@ -131,17 +131,15 @@ def test_every_value_that_is_shown_reads_back_as_what_is_approved(value: Any) ->
 
 
 @given(st.builds(Payment, texts, leaves, st.sampled_from(Way)))
-def test_instances_are_shown_with_their_class_and_all_fields(payment: Payment) -> None:
+def test_instances_show_class_and_all_fields(payment: Payment) -> None:
     data = encode_output([payment], PAYMENT)
     assert encode_output(read_back(display_text(data).text, is_text=False), PAYMENT) == data
 
 
 @given(texts, st.booleans())
-def test_nothing_that_hides_or_turns_directions_is_shown_as_it_is(
-    text: str, is_alone: bool
-) -> None:
+def test_invisible_and_bidi_characters_are_escaped(text: str, is_alone: bool) -> None:
     seen = display_text(encode_output(text if is_alone else [text])).text.replace("\r\n", "\n")
-    joiners = "\u200c\u200d\ufe0e\ufe0f"  # between letters and symbols that are written with them
+    joiners = "\u200c\u200d\ufe0e\ufe0f"  # Some scripts and emoji need these.
     assert [
         char
         for char in seen
@@ -151,7 +149,7 @@ def test_nothing_that_hides_or_turns_directions_is_shown_as_it_is(
 
 
 @given(st.recursive(leaves, _around, max_leaves=6), st.integers(1, 20))
-def test_parts_are_the_whole(value: Any, count: int) -> None:
+def test_parts_concatenate_to_full_text(value: Any, count: int) -> None:
     data, found, start = encode_output(value), "", 0
     while start is not None:
         part = display_text(data, start, count)
@@ -160,7 +158,7 @@ def test_parts_are_the_whole(value: Any, count: int) -> None:
     assert found == display_text(data).text
 
 
-def test_what_looks_alike_elsewhere_is_told_apart() -> None:
+def test_similar_values_are_displayed_differently() -> None:
     alike = [
         {1: "a"},
         {"1": "a"},
@@ -185,7 +183,7 @@ def test_what_looks_alike_elsewhere_is_told_apart() -> None:
     assert len(seen) == len(alike)
 
 
-async def test_an_output_of_any_length_is_read_in_parts_before_it_is_approved() -> None:
+async def test_large_output_is_read_in_parts_before_approval() -> None:
     rows = {"rows": ["x" * 90] * 20_000, 1: "one", "1": "another"}
     store = InMemoryCheckpointStore()
     coordinator = wrap(Pipeline([Step("pay", lambda ctx: rows, needs_approval=True)]), store=store)
@@ -203,7 +201,7 @@ async def test_an_output_of_any_length_is_read_in_parts_before_it_is_approved() 
     assert (await coordinator.resume("r")).output == rows
 
 
-def test_a_value_of_the_greatest_depth_is_shown() -> None:
+def test_deeply_nested_value_is_displayed() -> None:
     value: Any = ()
     for _ in range(199):
         value = (value,)
@@ -211,6 +209,6 @@ def test_a_value_of_the_greatest_depth_is_shown() -> None:
 
 
 @pytest.mark.parametrize("digits", [100, 10_000])
-def test_long_numbers_are_shown(digits: int) -> None:
+def test_long_integers_are_displayed(digits: int) -> None:
     data = encode_output(10**digits + 1)
     assert encode_output(read_back(display_text(data).text, is_text=False)) == data

@@ -1,8 +1,6 @@
-"""Clients that behave badly: some vanish before the answer comes and send again, and all follow
-what they sent through cut streams.
+"""Unreliable HTTP clients for load tests, which disconnect, resend and reconnect.
 
-The pipeline that they submit notes every execution in a file, outside of everything that could be
-wrong.
+Their pipeline records every step execution in a file, independently of the system under test.
 """
 
 from __future__ import annotations
@@ -39,10 +37,10 @@ STEPS = ("read", "think", "write", "check")
 
 
 def work(ctx: StepContext) -> str:
-    """Note the execution, then do next to nothing."""
+    """Record this execution in the tally file, and return a short string."""
     file = os.open(os.environ[TALLY], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
-        # One write of a short line: lines of others don't mix with it.
+        # A single short append is atomic, so lines from concurrent steps do not mix.
         os.write(file, f"{ctx.run_id} {ctx.step_name}\n".encode())
     finally:
         os.close(file)
@@ -50,7 +48,7 @@ def work(ctx: StepContext) -> str:
 
 
 def tally_of(file: Path) -> list[tuple[str, str]]:
-    """(run, step) of every execution that was noted."""
+    """Return the run id and step name of every recorded execution."""
     return [(run, step) for run, step in (line.split() for line in file.read_text().splitlines())]
 
 
@@ -59,21 +57,23 @@ pipeline = Pipeline([Step(name, work) for name in STEPS], name="load")
 
 @dataclass(frozen=True)
 class Plan:
-    """How many runs, and how the clients behave: which share of the keys is sent twice, which share
-    of the clients vanishes, and how many events a stream lives at the most.
+    """The size of a load test and the behavior of its clients.
+
+    `twice_share` of the keys are sent twice, `vanish_share` of the clients disconnect before the
+    response, and each stream is cut after at most `max_events` events.
     """
 
     runs: int = 1_000
     twice_share: float = 0.05
     vanish_share: float = 0.1
     max_concurrency: int = 32
-    events_max: int = 3
+    max_events: int = 3
     seed: int = 1
 
 
 @dataclass
 class Sent:
-    """What came of the submissions. `runs` = key -> every run id that was answered for it."""
+    """The results of the submissions. `runs` maps each key to the run ids returned for it."""
 
     runs: dict[str, set[str]] = field(default_factory=dict)
     created: int = 0
@@ -83,7 +83,7 @@ class Sent:
 
 @dataclass
 class Followed:
-    """The events of one run as its client got them, over all its connections."""
+    """The events of one run that a client received, over all its connections."""
 
     run_id: str
     events: list[dict[str, object]] = field(default_factory=list)
@@ -93,25 +93,26 @@ class Followed:
 async def send_all(
     url: str, client: httpx.AsyncClient, plan: Plan, accepted: Callable[[str], None]
 ) -> Sent:
-    """Send everything; returns when every client has its answer. `accepted` is told of every run
-    that an answer names for the first time, so that it is followed while it runs.
+    """Submit all runs, and return when every client has a response.
+
+    `accepted` is called once with each new run id, so that the run can be followed while it runs.
     """
     rng = random.Random(plan.seed)
     keys = [f"key-{number}" for number in range(plan.runs)]
     again = rng.sample(keys, int(plan.runs * plan.twice_share))
     todo = [(key, rng.random() < plan.vanish_share) for key in (*keys, *again)]
     rng.shuffle(todo)
-    sent, room = Sent(), asyncio.Semaphore(plan.max_concurrency)
-    told = set[str]()
+    sent, slots = Sent(), asyncio.Semaphore(plan.max_concurrency)
+    reported = set[str]()
 
     async def one(key: str, vanishes: bool) -> None:
-        async with room:
+        async with slots:
             if vanishes:
                 await _vanish(url, key, client.headers["authorization"])
                 sent.vanished += 1
             run_id = await _send(client, key, sent)
-        if run_id not in told:
-            told.add(run_id)
+        if run_id not in reported:
+            reported.add(run_id)
             accepted(run_id)
 
     await asyncio.gather(*(one(key, vanishes) for key, vanishes in todo))
@@ -121,17 +122,17 @@ async def send_all(
 async def _send(client: httpx.AsyncClient, key: str, sent: Sent) -> str:
     while True:
         try:
-            answer = await client.post(
+            response = await client.post(
                 "/v1/runs", json=_body(key), headers={"Idempotency-Key": key}
             )
         except httpx.TransportError:
-            # Whether it was accepted nobody knows; under the same key that does not matter.
+            # The request may have been accepted, but the idempotency key makes a retry safe.
             continue
-        if answer.status_code in {429, 503}:
-            await asyncio.sleep(float(answer.headers["retry-after"]))
+        if response.status_code in {429, 503}:
+            await asyncio.sleep(float(response.headers["retry-after"]))
             continue
-        answer.raise_for_status()
-        accepted = answer.json()
+        response.raise_for_status()
+        accepted = response.json()
         sent.runs.setdefault(key, set()).add(accepted["run_id"])
         sent.created += accepted["created"]
         sent.replayed += not accepted["created"]
@@ -139,7 +140,7 @@ async def _send(client: httpx.AsyncClient, key: str, sent: Sent) -> str:
 
 
 async def _vanish(url: str, key: str, token: str) -> None:
-    """Send a request and go away without waiting for its answer."""
+    """Send a request, and disconnect without reading the response."""
     address = urlsplit(url)
     body = json.dumps(_body(key)).encode()
     head = f"POST /v1/runs HTTP/1.1\r\nHost: {address.netloc}\r\nAuthorization: {token}\r\n"
@@ -147,7 +148,7 @@ async def _vanish(url: str, key: str, token: str) -> None:
     _, writer = await asyncio.open_connection(address.hostname, address.port)
     writer.write(head.encode() + f"Content-Length: {len(body)}\r\n\r\n".encode() + body)
     await writer.drain()
-    writer.transport.abort()  # a reset, not a farewell
+    writer.transport.abort()  # Reset the connection instead of closing it cleanly.
 
 
 def _body(key: str) -> dict[str, object]:
@@ -155,15 +156,15 @@ def _body(key: str) -> dict[str, object]:
 
 
 async def follow(client: httpx.AsyncClient, run_id: str, plan: Plan) -> Followed:
-    """Follow a run to its end through streams that are cut again and again."""
+    """Follow a run to its end, reconnecting after every few events."""
     rng = random.Random(f"{plan.seed} {run_id}")
     followed = Followed(run_id)
     while True:
-        left = rng.randint(1, plan.events_max)
+        left = rng.randint(1, plan.max_events)
         last = str(followed.events[-1]["id"]) if followed.events else None
         headers = {"Last-Event-ID": last} if last else {}
         followed.connections += 1
-        # Cut from outside: it continues behind the last event like all others.
+        # After a transport error, reconnect from the last event as usual.
         with contextlib.suppress(httpx.TransportError):
             if await _read(client, followed, headers, left):
                 return followed
@@ -172,14 +173,14 @@ async def follow(client: httpx.AsyncClient, run_id: str, plan: Plan) -> Followed
 async def _read(
     client: httpx.AsyncClient, followed: Followed, headers: dict[str, str], left: int
 ) -> bool:
-    """Read up to `left` events; whether the run has ended."""
+    """Read up to `left` events, and return whether the run has ended."""
     async with client.stream(
         "GET", f"/v1/runs/{followed.run_id}/events", headers=headers
-    ) as answer:
-        if answer.status_code == 204:
+    ) as response:
+        if response.status_code == 204:
             return True
-        answer.raise_for_status()
-        async for kind, data in _frames(answer):
+        response.raise_for_status()
+        async for kind, data in _frames(response):
             if kind == "end":
                 return True
             followed.events.append(data)
@@ -189,9 +190,9 @@ async def _read(
     return False
 
 
-async def _frames(answer: httpx.Response) -> AsyncIterator[tuple[str, dict[str, object]]]:
+async def _frames(response: httpx.Response) -> AsyncIterator[tuple[str, dict[str, object]]]:
     kind = ""
-    async for line in answer.aiter_lines():
+    async for line in response.aiter_lines():
         name, _, text = line.partition(": ")
         if name == "event":
             kind = text

@@ -1,4 +1,4 @@
-"""A server over a store in memory, and pipelines that it serves by their import paths."""
+"""A test server with an in-memory store, and the pipelines that it serves."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ from agentraft_ray.verifier import CallableVerifier
 
 LIMITS = Limits(lease_ttl_s=2.0)
 HERE = "tests.serve.served"
-# Else each client loads all certificates, which plain HTTP does not need.
+# Otherwise each client loads all CA certificates, which plain HTTP does not need.
 _NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 _gates: dict[str, asyncio.Event] = {}
 
 
 def gate(run_id: str) -> asyncio.Event:
-    """What the "wait" step of a run waits for."""
+    """Return the event that a run's "wait" step waits for."""
     return _gates.setdefault(run_id, asyncio.Event())
 
 
@@ -72,7 +72,7 @@ tickets = Pipeline(
 
 @dataclass
 class Parcel:
-    """What people fill in."""
+    """The schema of a structured answer."""
 
     street: str
     copies: int
@@ -102,7 +102,7 @@ shaky_verifier = MockVerifier({"say": [ErrorType.HALLUCINATION, ErrorType.NONE]}
 
 
 def judge(request: VerifyInput) -> VerificationResult:
-    """Rejects the first letter, and leaves every payment to a person."""
+    """Reject the first letter, and abstain on every payment."""
     if request.step.name == "pay":
         return VerificationResult.abstain(
             "over 10,000 a person decides", hint="compare it with the order"
@@ -143,7 +143,7 @@ letters_verifier = CallableVerifier(judge, "judge")
 
 
 def approvers(asked: Approval) -> int:
-    """Two people for large letters, and never the one who is not to be asked."""
+    """Require two reviewers for long outputs. Reject "sender" and approvals of step starts."""
     if asked.by == "sender" or asked.output is None:
         raise PermissionError(f"{asked.by} may not let {asked.pipeline}/{asked.step} go")
     return 2 if len(asked.output) > 10 else 1
@@ -176,7 +176,7 @@ TOKENS = ";".join(_LINES)
 
 
 class Served:
-    """A server that runs: its URL, a client of it, and what is behind it."""
+    """A running test server, with its URL, an HTTP client and its services."""
 
     def __init__(
         self, address: ListenAddress, client: httpx.AsyncClient, services: Services
@@ -186,20 +186,20 @@ class Served:
         self.client = client
         self.services = services
 
-    async def submit(self, pipeline: str = "quick", **words: Any) -> str:
-        answer = await self.client.post(
-            "/v1/runs", json={"pipeline": pipeline, "goal": "a memo", **words}
+    async def submit(self, pipeline: str = "quick", **fields: Any) -> str:
+        response = await self.client.post(
+            "/v1/runs", json={"pipeline": pipeline, "goal": "a memo", **fields}
         )
-        assert answer.status_code in {200, 201}, answer.text
-        return str(answer.json()["run_id"])
+        assert response.status_code in {200, 201}, response.text
+        return str(response.json()["run_id"])
 
     async def until(self, run_id: str, wanted: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """The run, once it is as wanted."""
+        """Poll a run until it satisfies `wanted`, and return its view."""
         async with asyncio.timeout(20):
             while True:
-                answer = await self.client.get(f"/v1/runs/{run_id}")
-                assert answer.status_code == 200, answer.text
-                run: dict[str, Any] = answer.json()
+                response = await self.client.get(f"/v1/runs/{run_id}")
+                assert response.status_code == 200, response.text
+                run: dict[str, Any] = response.json()
                 if wanted(run):
                     return run
                 await asyncio.sleep(0.01)
@@ -210,28 +210,26 @@ class Served:
     async def events(
         self, run_id: str, last: str | None = None, *, stop: int | None = None
     ) -> list[dict[str, Any]]:
-        """The events of a run behind `last`, to its end or `stop` of them, as their frames had
-        them.
-        """
+        """Return a run's streamed events after `last`, until it ends or there are `stop` events."""
         headers = {"Last-Event-ID": last} if last else {}
         found: list[dict[str, Any]] = []
         async with self.client.stream(
             "GET", f"/v1/runs/{run_id}/events", headers=headers
-        ) as answer:
-            if answer.status_code == 204:
+        ) as response:
+            if response.status_code == 204:
                 return found
-            assert answer.status_code == 200, await answer.aread()
-            async for one in frames_of(answer):
+            assert response.status_code == 200, await response.aread()
+            async for one in frames_of(response):
                 if one["event"] == "end" or len(found) == stop:
                     break
                 found.append(one)
         return found
 
 
-async def frames_of(answer: httpx.Response) -> AsyncIterator[dict[str, Any]]:
-    """The events of a stream."""
+async def frames_of(response: httpx.Response) -> AsyncIterator[dict[str, Any]]:
+    """Yield the server-sent events in a streaming response."""
     frame: dict[str, Any] = {}
-    async for line in answer.aiter_lines():
+    async for line in response.aiter_lines():
         if line and not line.startswith("retry"):
             name, _, value = line.partition(":")
             frame[name] = value.removeprefix(" ")
@@ -248,15 +246,15 @@ async def served(
     drives: bool = True,
     **settings: Any,
 ) -> AsyncIterator[Served]:
-    """A server on loopback and a client with `token`, or with the one that was made for it."""
+    """Yield a loopback server whose client uses `token`, or else the generated token."""
     chosen = ServeSettings(
         **{"pipelines": PIPELINES if drives else {}, "adopt_s": 0.05, **settings}
     )
     kept = store
     if kept is None:
         kept = InMemoryCheckpointStore(limits=LIMITS)
-        _gates.clear()  # of runs in other stores
-    made: list[Services] = []
+        _gates.clear()  # Forget the gates of runs in earlier stores.
+    opened: list[Services] = []
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
@@ -273,7 +271,7 @@ async def served(
         )
         await host.open()
         services = Services(client, host, chosen)
-        made.append(services)
+        opened.append(services)
         try:
             yield services
         finally:
@@ -285,4 +283,4 @@ async def served(
         async with httpx.AsyncClient(
             base_url=address.url, headers=with_token, timeout=20, verify=_NO_AUTHORITIES
         ) as client:
-            yield Served(address, client, made[0])
+            yield Served(address, client, opened[0])

@@ -40,7 +40,7 @@ async def chat(messages: list[dict[str, str]]) -> dict[str, Any]:
 
 
 async def reply(ctx: StepContext) -> str:
-    """Have one refund blocked and one paid. The first reply contains an invented number."""
+    """Request one refund that is blocked and one that is paid. The first reply invents a number."""
     await ctx.call(chat, [{"role": "user", "content": "Refund my order."}], kind="model")
     await ctx.call(lookup_order, "A-17")
     with contextlib.suppress(ActionBlocked):

@@ -1,6 +1,4 @@
-"""The HTTP API under load, in a process of its own over a durable store: keys come twice, clients
-vanish, streams are cut.
-"""
+"""A load test of the HTTP API with duplicate requests, disconnects and interrupted streams."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ PLAN = Plan(runs=60, max_concurrency=16)
 _STOP_S = 60.0
 
 
-async def test_every_accepted_run_happens_once_and_no_event_is_missed_or_doubled(
+async def test_runs_and_events_happen_exactly_once_under_load(
     tmp_path: Path,
 ) -> None:
     limits = httpx.Limits(max_connections=4 * PLAN.max_concurrency)
@@ -46,10 +44,10 @@ async def test_every_accepted_run_happens_once_and_no_event_is_missed_or_doubled
         async with httpx.AsyncClient(
             base_url=url, headers=headers, timeout=120, limits=limits
         ) as client:
-            room = asyncio.Semaphore(PLAN.max_concurrency)
+            slots = asyncio.Semaphore(PLAN.max_concurrency)
 
             async def one(run_id: str) -> Followed:
-                async with room:
+                async with slots:
                     return await follow(client, run_id, PLAN)
 
             async with asyncio.TaskGroup() as group:
@@ -74,9 +72,7 @@ async def test_every_accepted_run_happens_once_and_no_event_is_missed_or_doubled
 
 @contextmanager
 def _served(folder: Path) -> Iterator[tuple[str, str]]:
-    """`agentraft serve` as a process of its own, over an embedded store in `folder`; its URL and
-    its token.
-    """
+    """Run `agentraft serve` as a process with an embedded store, and yield its URL and token."""
     settings = {
         **os.environ,
         "PYTHONPATH": LEAN_PATH,
@@ -85,7 +81,7 @@ def _served(folder: Path) -> Iterator[tuple[str, str]]:
         "AGENTRAFT_VERIFIER_PROVIDER": "none",
         TALLY: str(folder / "tally"),
     }
-    words = [
+    argv = [
         sys.executable,
         "-m",
         "agentraft_ray",
@@ -97,24 +93,24 @@ def _served(folder: Path) -> Iterator[tuple[str, str]]:
         PIPELINE,
     ]
     with subprocess.Popen(
-        words, cwd=folder, env=settings, stdout=subprocess.PIPE, text=True
+        argv, cwd=folder, env=settings, stdout=subprocess.PIPE, text=True
     ) as process:
         assert process.stdout is not None
         try:
             line = process.stdout.readline()
             if not line:
                 raise RuntimeError(
-                    f"the server did not start: it ended with {process.wait(_STOP_S)}"
+                    f"the server did not start, and exited with code {process.wait(_STOP_S)}"
                 )
-            said = json.loads(line)
-            yield said["url"], said["token"]
+            address = json.loads(line)
+            yield address["url"], address["token"]
         finally:
             process.send_signal(signal.SIGTERM)
             process.wait(_STOP_S)
 
 
 async def _listed(client: httpx.AsyncClient) -> dict[str, str]:
-    """Every run of the store with its status."""
+    """Return the status of every run in the store, by id."""
     found: dict[str, str] = {}
     after: str | None = None
     while True:
@@ -131,14 +127,14 @@ async def _listed(client: httpx.AsyncClient) -> dict[str, str]:
 
 def _wrong_runs(sent: Sent, listed: dict[str, str]) -> list[str]:
     split = [key for key, found in sent.runs.items() if len(found) != 1]
-    problems = [f"{key} was answered with several runs" for key in split[:10]]
+    problems = [f"{key} returned several run ids" for key in split[:10]]
     accepted = {run_id for found in sent.runs.values() for run_id in found}
     problems += [
         f"{run_id} was accepted and is not in the store"
         for run_id in sorted(accepted - set(listed))[:10]
     ]
     problems += [
-        f"{run_id} is in the store and nobody was told"
+        f"{run_id} is in the store but was never returned"
         for run_id in sorted(set(listed) - accepted)[:10]
     ]
     problems += [
@@ -165,14 +161,14 @@ def _wrong_executions(tally: Path, run_ids: set[str]) -> list[str]:
 
 
 async def _wrong_events(client: httpx.AsyncClient, followed: Sequence[Followed]) -> list[str]:
-    """A stream that was never cut says what must have come."""
+    """Compare each client's events with those of an uninterrupted stream."""
     problems = []
-    whole = Plan(events_max=10**6)
+    whole = Plan(max_events=10**6)
     for one in followed:
         expected = (await follow(client, one.run_id, whole)).events
         if one.events != expected:
             problems.append(
                 f"{one.run_id}: {len(one.events)} events came over {one.connections} connections, "
-                f"{len(expected)} there are"
+                f"expected {len(expected)}"
             )
     return problems[:10]

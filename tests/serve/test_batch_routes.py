@@ -1,4 +1,4 @@
-"""Batches in the HTTP API."""
+"""Tests for the batch routes of the HTTP API."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def post(server: Served, action: str, token: str = "", code: int = 202, **
     return response.json()
 
 
-async def test_status_causes_and_rows() -> None:
+async def test_batch_status_causes_and_rows() -> None:
     async with served(drives=False) as server:
         for path in ("", "/causes", "/rows", "/rows?id=1", "/rows?sort=cost&after=3"):
             assert (await server.client.get(PATH + path)).status_code == 404
@@ -123,13 +123,18 @@ async def test_approval_obeys_the_approvers_and_the_displayed_digest() -> None:
         rows = (await get(server, "/rows"))["rows"]
         assert rows[0]["output"]["reply"].startswith("We have refunded order 0")
         selection = {"positions": [0, 1, 2, 3], "digests": [rows[0]["digest"], rows[2]["digest"]]}
-        for _ in range(2):  # one person never counts twice
+        for _ in range(2):  # The same reviewer never counts twice.
             reasons = [
                 one["reason"] for one in (await post(server, "approve", **selection))["skipped"]
             ]
             for reason, expected in zip(
                 reasons,
-                ("1 more must approve", "no approval", "disputed", "not the one"),
+                (
+                    "1 more must approve",
+                    "not waiting for an approval",
+                    "disputed",
+                    "differs from the one",
+                ),
                 strict=True,
             ):
                 assert expected in reason
@@ -144,7 +149,7 @@ async def test_approval_obeys_the_approvers_and_the_displayed_digest() -> None:
         ]
 
 
-async def test_scopes_and_pipelines_of_tokens_apply() -> None:
+async def test_batch_actions_respect_token_permissions() -> None:
     (other, other_line), (own, own_line) = (
         new_token("other", ["operate"]),
         new_token("own", ["operate"]),
@@ -162,6 +167,6 @@ async def test_scopes_and_pipelines_of_tokens_apply() -> None:
             for token, code in (("wrong", 401), (READER, 403), (other, 403)):
                 await post(server, action, token, code, positions=[0])
         [skipped] = (await post(server, "approve", own, positions=[0]))["skipped"]
-        assert "not of 'big'" in skipped["reason"]  # the child run has its own pipeline
+        assert "got 'big'" in skipped["reason"]  # The child run has its own pipeline.
         assert (await get(server, refresh=True))["waiting"] == 1
         assert (await post(server, "approve", BOSS, status=["waiting"]))["rows"] == 1

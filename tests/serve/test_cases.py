@@ -1,6 +1,4 @@
-"""Outputs in doubt over HTTP: who may see and label them, and that labels are where the commands of
-`agentraft verifier` find them.
-"""
+"""Tests for listing and labelling doubtful outputs over HTTP."""
 
 from __future__ import annotations
 
@@ -18,8 +16,8 @@ DOUBT = "rules said pass, and was 55% sure"
 
 
 def case(run: str, output: object = "in Rome", doubt: str = DOUBT) -> LabelledCase:
-    words = {"run": run, "pipeline": "post", "origin": "log:committed", "doubt": doubt}
-    return LabelledCase.of(output, goal="Where is it?", step="letter", **words)
+    fields = {"run": run, "pipeline": "post", "origin": "log:committed", "doubt": doubt}
+    return LabelledCase.of(output, goal="Where is it?", step="letter", **fields)
 
 
 @pytest.fixture
@@ -31,7 +29,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "cases.jsonl"
 
 
-async def test_outputs_in_doubt_are_read_by_pages_and_a_label_is_there_for_the_terminal(
+async def test_cases_are_paginated_and_labels_reach_cli(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with served(cases=file) as server:
@@ -48,8 +46,8 @@ async def test_outputs_in_doubt_are_read_by_pages_and_a_label_is_there_for_the_t
             DOUBT,
             "NONE",
         )
-        said = {"step": "letter", "attempt": 0, "label": "HALLUCINATION"}
-        assert (await server.client.post("/v1/runs/r1/label", json=said)).json() == said
+        label_body = {"step": "letter", "attempt": 0, "label": "HALLUCINATION"}
+        assert (await server.client.post("/v1/runs/r1/label", json=label_body)).json() == label_body
         rest = (await server.client.get("/v1/cases", params={"start": page["next"]})).json()
         assert ([one["run_id"] for one in rest["cases"]], rest["total"], rest["next"]) == (
             ["r3", "r4", "r5"],
@@ -60,38 +58,38 @@ async def test_outputs_in_doubt_are_read_by_pages_and_a_label_is_there_for_the_t
     assert f"r1  letter  attempt 0: HALLUCINATION (person; {DOUBT})" in capsys.readouterr().out
 
 
-async def test_people_who_label_at_once_lose_no_label(file: Path) -> None:
+async def test_concurrent_labels_are_all_saved(file: Path) -> None:
     runs = [f"r{number}" for number in range(16)]
-    # So that it takes a while to write them.
+    # Large cases make each write slow enough to overlap with others.
     write_cases(file, [case(run, "in Rome " * 4_000) for run in runs])
     async with served(cases=file) as server:
 
-        async def says(run: str) -> int:
-            said = {"step": "letter", "attempt": 0, "label": "FORMAT"}
-            return (await server.client.post(f"/v1/runs/{run}/label", json=said)).status_code
+        async def post_label(run: str) -> int:
+            label_body = {"step": "letter", "attempt": 0, "label": "FORMAT"}
+            return (await server.client.post(f"/v1/runs/{run}/label", json=label_body)).status_code
 
         terminal = [
             asyncio.to_thread(main, ["label", str(file), run, "letter", "NONE"]) for run in runs[8:]
         ]
-        assert await asyncio.gather(*map(says, runs[:8]), *terminal) == [200] * 8 + [0] * 8
+        assert await asyncio.gather(*map(post_label, runs[:8]), *terminal) == [200] * 8 + [0] * 8
     assert {one.origin for one in read_cases(file)} == {"person"}
 
 
-async def test_who_only_reads_cannot_label_and_what_is_not_there_is_said(file: Path) -> None:
-    said = {"step": "letter", "attempt": 0, "label": "FORMAT"}
+async def test_label_requires_operate_scope_and_existing_case(file: Path) -> None:
+    label_body = {"step": "letter", "attempt": 0, "label": "FORMAT"}
     async with served(tokens=TOKENS, token=BOSS, cases=file) as server:
         as_reader = {"Authorization": f"Bearer {READER}"}
         assert (await server.client.get("/v1/cases", headers=as_reader)).json()["total"] == 5
         assert (
-            await server.client.post("/v1/runs/r1/label", json=said, headers=as_reader)
+            await server.client.post("/v1/runs/r1/label", json=label_body, headers=as_reader)
         ).status_code == 403
-        answer = await server.client.post("/v1/runs/r1/label", json={**said, "attempt": 7})
+        answer = await server.client.post("/v1/runs/r1/label", json={**label_body, "attempt": 7})
         assert (answer.status_code, "no output of attempt 7" in answer.json()["detail"]) == (
             422,
             True,
         )
         assert (
-            await server.client.post("/v1/runs/r1/label", json={**said, "label": "WRONG"})
+            await server.client.post("/v1/runs/r1/label", json={**label_body, "label": "WRONG"})
         ).status_code == 422
     assert "person" not in {one.origin for one in read_cases(file)}
     for nowhere in (None, file.with_name("none.jsonl")):
@@ -102,11 +100,11 @@ async def test_who_only_reads_cannot_label_and_what_is_not_there_is_said(file: P
                 "total": 0,
                 "has_file": False,
             }
-            answer = await server.client.post("/v1/runs/r1/label", json=said)
+            answer = await server.client.post("/v1/runs/r1/label", json=label_body)
             assert (answer.status_code, answer.json()["type"]) == (404, "urn:agentraft:no-cases")
 
 
-async def test_long_outputs_are_cut_and_nothing_in_them_hides(file: Path) -> None:
+async def test_case_outputs_are_truncated_and_escaped(file: Path) -> None:
     write_cases(file, [case("long", {"text": "x" * 50_000}), case("odd", "Pay \u202e19")])
     async with served(cases=file) as server:
         long, odd = (await server.client.get("/v1/cases")).json()["cases"]

@@ -1,6 +1,4 @@
-"""Clients that keep connections open and say nothing, or read nothing: others are answered, and
-runs continue at their speed.
-"""
+"""Idle and slow clients must not block other clients or slow down runs."""
 
 from __future__ import annotations
 
@@ -28,12 +26,12 @@ from tests.serve.served import Served, served
 ROOT = Path(__file__).resolve().parents[2]
 FILES = 256
 SILENT = 300
-ROUNDS_MIN, ROUNDS_MAX = 3, 24
+MIN_ROUNDS, MAX_ROUNDS = 3, 24
 AUDITS = 8
 ANSWERS, LATE_S = 150, 60.0
 ROUND_S = 0.5
 _STOP_S = 60.0
-_SAY_NOTHING = """
+_IDLE_CLIENT = """
 import socket, sys, time
 kept = [socket.create_connection((sys.argv[1], int(sys.argv[2]))) for _ in range(int(sys.argv[3]))]
 print(flush=True)
@@ -43,16 +41,17 @@ time.sleep(600)
 
 @pytest.mark.slow
 @pytest.mark.server
-def test_silent_connections_lock_out_nobody_slow_down_no_run_and_fill_no_log(
+def test_idle_connections_do_not_affect_clients_runs_or_log(
     tmp_path: Path,
 ) -> None:
-    """A server that may open few files, and a run under way in it. Others use this machine as well,
-    so it is measured until it is clear.
+    """Idle connections to a server with a low file limit must not affect a run in progress.
+
+    The machine may be busy, so the measurement is repeated until the result is clear.
     """
     records, seconds = {True: 0, False: 0}, {True: 0.0, False: 0.0}
 
     def share() -> float:
-        """Of its speed, what the run keeps while it happens."""
+        """Return the run's speed with idle connections, relative to its speed without."""
         return (records[True] / seconds[True]) / (records[False] / seconds[False])
 
     with _server(
@@ -63,7 +62,7 @@ def test_silent_connections_lock_out_nobody_slow_down_no_run_and_fill_no_log(
             [run] = client.get("/v1/runs", params={"id": "long"}).raise_for_status().json()["runs"]
             return int(run["records"])
 
-        for number in range(2 * ROUNDS_MAX):
+        for number in range(2 * MAX_ROUNDS):
             is_attacked = bool(number % 2)
             with _silent(client.base_url, SILENT if is_attacked else 0):
                 began = time.monotonic()
@@ -72,23 +71,23 @@ def test_silent_connections_lock_out_nobody_slow_down_no_run_and_fill_no_log(
                 time.sleep(ROUND_S)
                 records[is_attacked] += committed() - before
                 seconds[is_attacked] += time.monotonic() - began
-            if number >= 2 * ROUNDS_MIN - 1 and is_attacked and waited_s < 1 and share() >= 0.8:
+            if number >= 2 * MIN_ROUNDS - 1 and is_attacked and waited_s < 1 and share() >= 0.8:
                 break
-    figures = {
+    metrics = {
         "share": round(share(), 2),
         "waited_s": round(waited_s, 3),
         "log_bytes": (tmp_path / "log").stat().st_size,
     }
-    print(json.dumps(figures))
-    assert figures["share"] >= 0.8
-    assert figures["waited_s"] < 1
-    assert figures["log_bytes"] < 100_000
+    print(json.dumps(metrics))
+    assert metrics["share"] >= 0.8
+    assert metrics["waited_s"] < 1
+    assert metrics["log_bytes"] < 100_000
 
 
 @pytest.mark.slow
 @pytest.mark.server
-def test_a_client_that_only_reads_takes_little_memory_with_many_audits(tmp_path: Path) -> None:
-    """Each of them reads a log of 30 MB, and nobody reads the large outputs that are asked for."""
+def test_concurrent_audits_use_bounded_memory(tmp_path: Path) -> None:
+    """Each audit reads a 30 MB log, and the client never reads the large responses."""
 
     def peak_mb(process: int) -> float:
         return (
@@ -117,13 +116,11 @@ def test_a_client_that_only_reads_takes_little_memory_with_many_audits(tmp_path:
 
 @contextmanager
 def _server(folder: Path, pipeline: str) -> Iterator[tuple[httpx.Client, int]]:
-    """`agentraft serve` with few files, in which the run "long" of a pipeline is under way; its
-    process.
-    """
+    """Start a server with a low file limit and the run "long", and yield a client and its pid."""
     (folder / "steps.py").write_text(
         f"from agentraft_ray import Pipeline, Step\nlong = {pipeline}\n"
     )
-    words = [
+    argv = [
         sys.executable,
         "-m",
         "agentraft_ray",
@@ -134,7 +131,7 @@ def _server(folder: Path, pipeline: str) -> Iterator[tuple[httpx.Client, int]]:
         "--pipeline",
         "steps:long",
     ]
-    command = ["sh", "-c", f'ulimit -n {FILES} && exec "$@"', "sh", *words]
+    command = ["sh", "-c", f'ulimit -n {FILES} && exec "$@"', "sh", *argv]
     settings = {**os.environ, "PYTHONPATH": str(ROOT), "AGENTRAFT_VERIFIER_PROVIDER": "none"}
     with (folder / "log").open("w") as log:
         process = subprocess.Popen(
@@ -142,11 +139,11 @@ def _server(folder: Path, pipeline: str) -> Iterator[tuple[httpx.Client, int]]:
         )
         with process:
             assert process.stdout is not None
-            said = json.loads(process.stdout.readline())
-            # Each request comes over one of its own.
-            headers = {"Authorization": f"Bearer {said['token']}", "Connection": "close"}
+            startup = json.loads(process.stdout.readline())
+            # Use a new connection for each request.
+            headers = {"Authorization": f"Bearer {startup['token']}", "Connection": "close"}
             try:
-                with httpx.Client(base_url=said["url"], headers=headers, timeout=120) as client:
+                with httpx.Client(base_url=startup["url"], headers=headers, timeout=120) as client:
                     client.post(
                         "/v1/runs", json={"pipeline": "steps:long", "goal": "g", "run_id": "long"}
                     ).raise_for_status()
@@ -158,8 +155,8 @@ def _server(folder: Path, pipeline: str) -> Iterator[tuple[httpx.Client, int]]:
 
 @contextmanager
 def _silent(url: httpx.URL, number: int) -> Iterator[None]:
-    """So many connections on which nothing is said, held by a process of its own."""
-    command = [sys.executable, "-c", _SAY_NOTHING, url.host, str(url.port), str(number)]
+    """Hold `number` idle connections open from a separate process."""
+    command = [sys.executable, "-c", _IDLE_CLIENT, url.host, str(url.port), str(number)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
@@ -169,7 +166,7 @@ def _silent(url: httpx.URL, number: int) -> Iterator[None]:
             process.kill()
 
 
-async def test_who_does_not_send_a_whole_request_is_disconnected() -> None:
+async def test_client_with_incomplete_request_is_disconnected() -> None:
     async with served(client_timeout_s=0.3) as server:
         for sent in (
             b"",
@@ -182,8 +179,8 @@ async def test_who_does_not_send_a_whole_request_is_disconnected() -> None:
                 await reader.read()
             writer.close()
         reader, writer = await _raw(server, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        # Longer than that timeout: a client that got an answer may keep the connection for its next
-        # request.
+        # Wait longer than the client timeout. After a response, a client may keep the connection
+        # open for its next request.
         await asyncio.sleep(1)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         async with asyncio.timeout(10):
@@ -191,30 +188,30 @@ async def test_who_does_not_send_a_whole_request_is_disconnected() -> None:
         writer.close()
 
 
-async def test_who_does_not_read_the_answers_is_disconnected() -> None:
+async def test_client_that_stops_reading_is_disconnected() -> None:
     async with served(client_timeout_s=0.3) as server:
         await server.submit("odd", run_id="r")
         await server.status("r", "waiting")
-        path, place = "/v1/runs/r/output?step=pay", urlsplit(server.url)
+        path, url_parts = "/v1/runs/r/output?step=pay", urlsplit(server.url)
         asked = (
             f"GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer "
             f"{server.address.token}\r\n\r\n"
         )
 
         def read_late() -> int:
-            """How many of the answers come, for a client that keeps asking, and begins to read
-            after a long while.
-            """
+            """Send many requests, delay reading, and return how many responses arrive."""
             found = b""
             with (
-                socket.create_connection((str(place.hostname), place.port or 0)) as connection,
+                socket.create_connection(
+                    (str(url_parts.hostname), url_parts.port or 0)
+                ) as connection,
                 contextlib.suppress(ConnectionError),
             ):
                 connection.sendall(asked.encode() * ANSWERS)
                 deadline = time.monotonic() + LATE_S
                 while time.monotonic() < deadline:
                     time.sleep(0.2)
-                    connection.sendall(asked.encode())  # raises once the server has hung up
+                    connection.sendall(asked.encode())  # Raises once the server has disconnected.
                 while part := connection.recv(1_000_000):
                     found += part
             return found.count(b"HTTP/1.1 200")
@@ -223,7 +220,7 @@ async def test_who_does_not_read_the_answers_is_disconnected() -> None:
         assert (await server.client.get(path)).status_code == 200
 
 
-def test_the_body_of_an_answer_does_not_wait_for_the_client_to_acknowledge_the_headers() -> None:
+def test_accepted_sockets_have_tcp_nodelay() -> None:
     with (
         listening("127.0.0.1", 0) as listener,
         socket.create_connection(listener.getsockname()),
@@ -233,7 +230,7 @@ def test_the_body_of_an_answer_does_not_wait_for_the_client_to_acknowledge_the_h
 
 
 async def _raw(server: Served, sent: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    place = urlsplit(server.url)
-    reader, writer = await asyncio.open_connection(place.hostname, place.port)
+    url_parts = urlsplit(server.url)
+    reader, writer = await asyncio.open_connection(url_parts.hostname, url_parts.port)
     writer.write(sent)
     return reader, writer

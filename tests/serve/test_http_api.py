@@ -1,6 +1,4 @@
-"""The HTTP API as its clients see it, over real sockets: submitting, looking, deciding, and what is
-refused.
-"""
+"""Tests for the HTTP API, over real sockets."""
 
 from __future__ import annotations
 
@@ -33,7 +31,7 @@ from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import load_reference
-from agentraft_ray.cluster._settings import made
+from agentraft_ray.cluster._settings import load_settings
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._auth import Approval, Approvers, approve, new_token, read_tokens
 from agentraft_ray.serve._guard import Rates
@@ -56,7 +54,7 @@ from tests.serve.served import (
 
 
 def refused(answer: httpx.Response, status: int, kind: str) -> str:
-    """The detail of the problem that an answer must be."""
+    """Assert that a response is a problem of this status and kind, and return its detail."""
     assert answer.status_code == status, answer.text
     assert answer.headers["content-type"] == "application/problem+json"
     problem = answer.json()
@@ -65,7 +63,7 @@ def refused(answer: httpx.Response, status: int, kind: str) -> str:
     return str(problem["detail"])
 
 
-def test_pipelines_that_a_log_cannot_tell_apart_are_not_served_together() -> None:
+def test_pipelines_with_same_fingerprint_are_rejected() -> None:
     offers = {
         "careful": load_reference(f"{HERE}:memo"),
         "patient": load_reference(f"{HERE}:memo", settings=RunSettings(failure_threshold=9)),
@@ -74,15 +72,15 @@ def test_pipelines_that_a_log_cannot_tell_apart_are_not_served_together() -> Non
         LocalHost(Client(InMemoryCheckpointStore()), offers)
 
 
-def test_a_pipeline_that_needs_processes_of_its_own_is_not_served_from_one() -> None:
-    with pytest.raises(InvalidConfig, match="isolate= needs worker processes"):
+def test_local_host_rejects_isolated_steps() -> None:
+    with pytest.raises(InvalidConfig, match="isolate must be left unset without a cluster"):
         LocalHost(Client(InMemoryCheckpointStore()), {"alone": load_reference(f"{HERE}:alone")})
 
 
-# --- runs ---
+# Runs.
 
 
-async def test_a_run_is_submitted_followed_approved_and_read() -> None:
+async def test_submit_follow_approve_and_read_run() -> None:
     async with served() as server:
         client = server.client
         answer = await client.post(
@@ -99,7 +97,7 @@ async def test_a_run_is_submitted_followed_approved_and_read() -> None:
         assert output["value"] == {"text": "draft from sources on rollbacks", "n": 7}
         following = asyncio.create_task(server.events("memo-1"))
         wrong = {"step": "publish", "digest": "0" * 64}
-        assert "another output" in refused(
+        assert "does not match the given digest" in refused(
             await client.post("/v1/runs/memo-1/approve", json=wrong), 409, "conflict"
         )
         right = {"step": "publish", "digest": wait["digest"], "note": "good"}
@@ -128,8 +126,8 @@ async def test_a_run_is_submitted_followed_approved_and_read() -> None:
         assert (audit["commits"], audit["problems"]) == (3, [])
 
 
-async def test_a_question_of_a_step_is_answered_by_as_many_people_as_must_decide() -> None:
-    secrets, lines = _people("ann", "bob")
+async def test_answer_requires_configured_number_of_reviewers() -> None:
+    secrets, lines = _reviewers("ann", "bob")
     async with served(tokens=lines, token=secrets["ann"], approvers=2) as server:
         await server.submit("tickets", run_id="r")
         [wait] = (await server.status("r", "waiting"))["waits"]
@@ -159,7 +157,7 @@ async def test_a_question_of_a_step_is_answered_by_as_many_people_as_must_decide
         ] == "booked: book"
 
 
-async def test_a_decision_is_about_the_text_that_was_read_in_parts() -> None:
+async def test_output_read_in_parts_has_one_digest() -> None:
     async with served() as server:
         await server.submit("odd", run_id="r", inputs={"n": "\u202e1"})
         [wait] = (await server.status("r", "waiting"))["waits"]
@@ -176,9 +174,7 @@ async def test_a_decision_is_about_the_text_that_was_read_in_parts() -> None:
         assert (inputs["text"], inputs["is_text"]) == ('{\n  "n": "\\u202e1"\n}', False)
 
 
-async def test_the_same_request_again_makes_no_second_run_and_another_one_under_its_key_is_refused() -> (
-    None
-):
+async def test_idempotency_key_deduplicates_and_detects_conflicts() -> None:
     async with served() as server:
         key = {"Idempotency-Key": "order-17"}
         first = await server.client.post(
@@ -212,7 +208,7 @@ async def test_the_same_request_again_makes_no_second_run_and_another_one_under_
         assert "succeeded" in refused(gone, 410, "run-expired")
 
 
-async def test_runs_are_listed_by_pages_and_filters() -> None:
+async def test_run_list_is_paginated_and_filtered() -> None:
     async with served() as server:
         for number in range(7):
             await server.submit(run_id=f"q{number}", goal="even" if number % 2 == 0 else "odd")
@@ -275,7 +271,7 @@ async def test_runs_are_cancelled_denied_and_forked() -> None:
             refused(await client.post(f"/v1/runs/{path}", json=body), 409, kind)
 
 
-async def test_a_run_that_was_cancelled_or_has_failed_is_tried_again() -> None:
+async def test_retry_cancelled_or_failed_run() -> None:
     async with served() as server:
         client = server.client
         await server.submit("slow", run_id="slow")
@@ -294,7 +290,7 @@ async def test_a_run_that_was_cancelled_or_has_failed_is_tried_again() -> None:
         assert "reopened" in [entry["kind"] for entry in log["entries"]]
 
 
-async def test_an_output_that_nobody_was_asked_about_is_approved_after_the_run_has_failed() -> None:
+async def test_undecided_output_can_be_approved_after_failure() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     unsure = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "unsure")
     async with served(store, drives=False) as server:
@@ -314,7 +310,7 @@ async def test_an_output_that_nobody_was_asked_about_is_approved_after_the_run_h
         assert (await coordinator.resume("r")).output == "hello"
 
 
-async def test_decisions_under_one_key_are_taken_once() -> None:
+async def test_decision_with_same_key_is_applied_once() -> None:
     async with served(drives=False) as server:
         await wrap(memo, store=server.services.client.store, limits=LIMITS).run(Task("t", id="r"))  # type: ignore[arg-type]
         key = {"Idempotency-Key": "d1"}
@@ -327,7 +323,7 @@ async def test_decisions_under_one_key_are_taken_once() -> None:
         assert len(await server.services.client.store.inbox("r")) == 1
 
 
-async def test_runs_with_ids_that_are_parts_of_paths_are_managed_like_others() -> None:
+async def test_run_ids_made_of_dots_work_in_paths() -> None:
     async with served() as server:
         for run_id in (".", "..", "..."):
             answer = await server.client.post(
@@ -338,7 +334,7 @@ async def test_runs_with_ids_that_are_parts_of_paths_are_managed_like_others() -
             assert (await server.client.post(f"{path}/cancel")).status_code == 202
 
 
-async def test_what_is_not_there_or_not_served_is_said_in_plain_words() -> None:
+async def test_unknown_runs_and_pipelines_return_clear_errors() -> None:
     async with served() as server:
         client = server.client
         for path in (
@@ -355,7 +351,7 @@ async def test_what_is_not_there_or_not_served_is_said_in_plain_words() -> None:
             body = None if path == "cancel" else {"step": "s"}
             refused(await client.post(f"/v1/runs/nowhere/{path}", json=body), 404, "run-not-found")
         body = {"pipeline": "os:system", "goal": "rm"}
-        assert "is not served here; there are: big, letters, memo" in refused(
+        assert "is not served here. Served pipelines: big, letters, memo" in refused(
             await client.post("/v1/runs", json=body), 422, "invalid"
         )
         refused(await client.get("/v1/nothing"), 404, "not-found")
@@ -385,16 +381,16 @@ async def test_what_is_not_there_or_not_served_is_said_in_plain_words() -> None:
             refused(answer, 422, "not-plain-data")
 
 
-async def test_a_body_that_does_not_say_that_it_is_json_is_refused_with_advice() -> None:
+async def test_body_without_json_content_type_is_rejected() -> None:
     async with served() as server:
         body = json.dumps({"pipeline": "quick", "goal": "g"})
-        # The first is what curl -d says.
+        # The first is the default of `curl -d`.
         for headers in ({"content-type": "application/x-www-form-urlencoded"}, {}):
             answer = await server.client.post("/v1/runs", content=body, headers=headers)
             assert "Content-Type: application/json" in refused(answer, 415, "content-type")
 
 
-async def test_a_server_without_pipelines_leaves_decisions_to_who_drives_the_runs() -> None:
+async def test_read_only_server_forwards_decisions_to_owner() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     async with (
         served(store, drives=False) as server,
@@ -428,7 +424,7 @@ async def test_a_server_without_pipelines_leaves_decisions_to_who_drives_the_run
     ],
     ids=["defaults", "patient", "within a budget", "with limits"],
 )
-async def test_a_server_resumes_an_approved_run_of_a_script_whatever_its_settings(
+async def test_server_resumes_approved_run_started_by_script(
     settings: dict[str, Any],
 ) -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
@@ -449,13 +445,13 @@ async def test_a_server_resumes_an_approved_run_of_a_script_whatever_its_setting
             )
             assert answer.status_code == 202, answer.text
         await server.status("scripted", "succeeded")
-        await asyncio.sleep(0.2)  # nothing is to happen
+        await asyncio.sleep(0.2)  # Give the server time to resume it by mistake.
         assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting", (
             "it is another pipeline than the one served"
         )
 
 
-async def test_a_server_resumes_the_runs_of_its_pipelines_that_nobody_drives() -> None:
+async def test_server_adopts_ownerless_runs() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     async with served(store) as server:
         await server.submit("slow", run_id="drained")
@@ -473,10 +469,10 @@ async def test_a_server_resumes_the_runs_of_its_pipelines_that_nobody_drives() -
         assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting"
 
 
-# --- streams ---
+# Event streams.
 
 
-async def test_a_stream_that_reconnects_misses_no_event_and_gets_none_twice() -> None:
+async def test_reconnected_stream_delivers_each_event_once() -> None:
     async with served() as server:
         await server.submit("shaky", run_id="r")
         await server.status("r", "succeeded")
@@ -510,7 +506,7 @@ async def test_a_stream_that_reconnects_misses_no_event_and_gets_none_twice() ->
         )
 
 
-async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(
+async def test_idle_stream_sends_heartbeats_until_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray.serve._routes._HEARTBEAT_S", 0.05)
@@ -523,7 +519,7 @@ async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(
             async with server.client.stream("GET", "/v1/runs/r/events") as answer:
                 assert answer.headers["cache-control"] == "no-store"
                 async for line in answer.aiter_lines():
-                    lines.append(line)  # noqa: PERF401 - as they come
+                    lines.append(line)  # noqa: PERF401 - keeps partial results
 
         listening = asyncio.create_task(listen())
         async with asyncio.timeout(10):
@@ -534,14 +530,14 @@ async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(
     assert lines[0] == "retry: 1000"
 
 
-async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room(
+async def test_stream_limit_frees_slot_on_disconnect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray.serve._routes._HEARTBEAT_S", 0.05)
     async with served(max_streams=1) as server:
         await server.submit("memo", run_id="r")
         async with server.client.stream("GET", "/v1/runs/r/events") as answer:
-            lines = answer.aiter_lines()  # kept: with it goes the connection
+            lines = answer.aiter_lines()  # Keep a reference, or the connection is closed.
             await anext(lines)
             refused(await server.client.get("/v1/changes"), 503, "store-unavailable")
         async with asyncio.timeout(10):
@@ -562,7 +558,7 @@ async def test_one_client_cannot_take_all_streams() -> None:
         ).status_code == 200:
             taken += 1
         await answer.aread()
-        assert "kept for others" in refused(answer, 429, "too-many")
+        assert "reserved for other clients" in refused(answer, 429, "too-many")
         assert taken == 4
         async with server.client.stream(
             "GET", "/v1/changes", headers={"Authorization": f"Bearer {READER}"}
@@ -570,7 +566,7 @@ async def test_one_client_cannot_take_all_streams() -> None:
             assert answer.status_code == 200
 
 
-async def test_the_change_feed_lists_the_runs_that_changed() -> None:
+async def test_change_feed_lists_changed_runs() -> None:
     async with served() as server, server.client.stream("GET", "/v1/changes") as answer:
         updates = frames_of(answer)
         assert (await anext(updates))["data"]["is_partial"] is True
@@ -594,10 +590,10 @@ async def test_the_change_feed_lists_the_runs_that_changed() -> None:
         ] == [("shaky/say", "closed", 1, 2)]
 
 
-# --- who may ---
+# Authentication and authorization.
 
 
-async def test_requests_without_a_token_or_with_a_wrong_one_get_nothing() -> None:
+async def test_missing_or_invalid_token_is_rejected() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         await server.submit("memo", run_id="r")
         paths = [
@@ -618,19 +614,19 @@ async def test_requests_without_a_token_or_with_a_wrong_one_get_nothing() -> Non
             BOSS,
             "Bearer " + "x" * 5_000,
         ):
-            async with httpx.AsyncClient(base_url=server.url) as stranger:
+            async with httpx.AsyncClient(base_url=server.url) as anonymous:
                 headers = {} if header is None else {"Authorization": header}
                 for path in paths[:2] if header else paths:
-                    answer = await stranger.get(path, headers=headers)
+                    answer = await anonymous.get(path, headers=headers)
                     refused(answer, 401, "no-token")
                     assert answer.headers["www-authenticate"].startswith("Bearer")
-                refused(await stranger.post("/v1/runs/r/cancel", headers=headers), 401, "no-token")
+                refused(await anonymous.post("/v1/runs/r/cancel", headers=headers), 401, "no-token")
         assert (await server.client.get("/v1/runs/r")).json()["status"] != "cancelled"
-        async with httpx.AsyncClient(base_url=server.url) as stranger:
-            assert (await stranger.get("/")).status_code == 200
+        async with httpx.AsyncClient(base_url=server.url) as anonymous:
+            assert (await anonymous.get("/")).status_code == 200
 
 
-async def test_an_application_under_a_path_prefix_asks_for_its_tokens_as_well() -> None:
+async def test_app_under_path_prefix_requires_token() -> None:
     app = create_app(ServeSettings(tokens=SecretStr(TOKENS)), nullcontext)
     async with httpx.AsyncClient(
         transport=httpx.ASGITransport(app, root_path="/x"), base_url="http://agents.example"
@@ -643,31 +639,34 @@ async def test_an_application_under_a_path_prefix_asks_for_its_tokens_as_well() 
         assert (await client.get("/x/healthz")).status_code == 200
 
 
-async def test_a_token_may_do_what_its_scopes_say() -> None:
+async def test_token_scopes_are_enforced() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         await server.submit("memo", run_id="r")
         await server.status("r", "waiting")
 
-        async def asks(secret: str, method: str, path: str, **words: Any) -> int:
+        async def request_as(secret: str, method: str, path: str, **kwargs: Any) -> int:
             answer = await server.client.request(
-                method, path, headers={"Authorization": f"Bearer {secret}"}, **words
+                method, path, headers={"Authorization": f"Bearer {secret}"}, **kwargs
             )
             if answer.status_code == 403:
                 refused(answer, 403, "scope")
             return answer.status_code
 
         submission = {"pipeline": "quick", "goal": "g"}
-        assert [await asks(secret, "GET", "/v1/runs/r") for secret in (READER, SENDER, BOSS)] == [
+        assert [
+            await request_as(secret, "GET", "/v1/runs/r") for secret in (READER, SENDER, BOSS)
+        ] == [
             200,
             403,
             200,
         ]
         assert [
-            await asks(one, "POST", "/v1/runs", json=submission) for one in (READER, SENDER, BOSS)
+            await request_as(one, "POST", "/v1/runs", json=submission)
+            for one in (READER, SENDER, BOSS)
         ] == [403, 201, 201]
         decision = {"step": "publish"}
         assert [
-            await asks(one, "POST", "/v1/runs/r/approve", json=decision)
+            await request_as(one, "POST", "/v1/runs/r/approve", json=decision)
             for one in (READER, SENDER, BOSS)
         ] == [403, 403, 202]
         await server.status("r", "succeeded")
@@ -684,12 +683,10 @@ async def test_a_token_may_do_what_its_scopes_say() -> None:
             ).json()["run_id"]
             for one in (SENDER, BOSS)
         ]
-        assert made[0] != made[1], "a key is one client's own"
+        assert made[0] != made[1], "idempotency keys are per client"
 
 
-async def test_a_server_with_a_token_of_its_own_answers_under_its_names_and_no_page_of_another_site() -> (
-    None
-):
+async def test_local_server_rejects_foreign_host_and_origin() -> None:
     async with served() as server:
         for host in ("evil.example", "evil.example:80", ""):
             refused(await server.client.get("/v1/runs", headers={"host": host}), 403, "wrong-host")
@@ -707,13 +704,9 @@ async def test_a_server_with_a_token_of_its_own_answers_under_its_names_and_no_p
         ).status_code == 200
 
 
-async def test_a_server_on_loopback_obeys_only_who_has_the_token_that_it_made_at_its_start() -> (
-    None
-):
-    """Other users of the machine reach it, so do the tools of a step, and a proxy hands on what
-    strangers ask.
-    """
-    async with served() as server, httpx.AsyncClient(base_url=server.url) as stranger:
+async def test_loopback_server_requires_generated_token() -> None:
+    """Other local users, a step's tools and proxied requests can all reach a loopback server."""
+    async with served() as server, httpx.AsyncClient(base_url=server.url) as anonymous:
         await server.submit("memo", run_id="r")
         await server.status("r", "waiting")
         proxied = {
@@ -722,23 +715,24 @@ async def test_a_server_on_loopback_obeys_only_who_has_the_token_that_it_made_at
             "forwarded": "for=127.0.0.1",
         }
         for headers in ({}, proxied, {"x-forwarded-for": "127.0.0.1"}):
-            for _ in range(30):  # however often: who signs in from the same address is not put off
+            # Failed attempts must not lock out valid clients at the same address.
+            for _ in range(30):
                 refused(
-                    await stranger.post(
+                    await anonymous.post(
                         "/v1/runs/r/approve", json={"step": "publish"}, headers=headers
                     ),
                     401,
                     "no-token",
                 )
-            refused(await stranger.get("/v1/runs", headers=headers), 401, "no-token")
+            refused(await anonymous.get("/v1/runs", headers=headers), 401, "no-token")
         assert (await server.client.get("/v1/runs/r", headers=proxied)).json()[
             "status"
         ] == "waiting"
 
 
-def test_a_server_without_tokens_makes_one_on_loopback_and_does_not_start_elsewhere() -> None:
+def test_token_is_generated_only_on_loopback() -> None:
     for host in ("0.0.0.0", "::", "10.1.2.3", "agents.example"):
-        with pytest.raises(InvalidConfig, match="make a token"):
+        with pytest.raises(InvalidConfig, match="requires an access token"):
             with_token(ServeSettings(host=host))
         own = ServeSettings(host=host, tokens=SecretStr(TOKENS))
         assert with_token(own) == (own, "")
@@ -746,11 +740,12 @@ def test_a_server_without_tokens_makes_one_on_loopback_and_does_not_start_elsewh
         settings, secret = with_token(ServeSettings(host=host))
         assert tokens_of(settings).find(secret) is not None
         assert secret != with_token(ServeSettings(host=host))[1]
-    with pytest.raises(InvalidConfig, match="make a token"):
-        create_app(ServeSettings(), nullcontext)  # its caller could not say which token it has
+    with pytest.raises(InvalidConfig, match="requires an access token"):
+        # The caller would have no way to learn a generated token.
+        create_app(ServeSettings(), nullcontext)
 
 
-def test_tokens_are_read_from_lines_that_make_sense(tmp_path: Any) -> None:
+def test_read_tokens_parses_and_validates_lines(tmp_path: Any) -> None:
     secret, line = new_token("ann", ["read", "operate"])
     found = read_tokens(f"# people\n\n{line}  # Ann\n", "here").find(secret)
     assert found is not None
@@ -779,52 +774,54 @@ def test_tokens_are_read_from_lines_that_make_sense(tmp_path: Any) -> None:
         tokens_of(ServeSettings(tokens_file=file, tokens=SecretStr(line)))
 
 
-def _people(*names: str) -> tuple[dict[str, str], str]:
-    """Their secrets, and the lines of their tokens."""
+def _reviewers(*names: str) -> tuple[dict[str, str], str]:
+    """Return a secret for each reviewer, and the lines of their tokens."""
     made = {name: new_token(name) for name in names}
     return {name: secret for name, (secret, _) in made.items()}, ";".join(
         line for _, line in made.values()
     )
 
 
-async def test_two_people_approve_what_a_rule_says_that_two_must() -> None:
-    secrets, lines = _people("ann", "bob", "sender")
+async def test_approvers_rule_can_require_two_reviewers() -> None:
+    secrets, lines = _reviewers("ann", "bob", "sender")
     async with served(tokens=lines, token=secrets["ann"], approvers=f"{HERE}:approvers") as server:
 
-        async def asks(name: str, run_id: str, **words: Any) -> httpx.Response:
+        async def request_as(name: str, run_id: str, **kwargs: Any) -> httpx.Response:
             headers = {"Authorization": f"Bearer {secrets[name]}"}
             return await server.client.post(
-                f"/v1/runs/{run_id}/approve", json={"step": "write", **words}, headers=headers
+                f"/v1/runs/{run_id}/approve", json={"step": "write", **kwargs}, headers=headers
             )
 
         await server.submit("big", run_id="small", goal="short")
         await server.status("small", "waiting")
         assert "sender may not let big/write go" in refused(
-            await asks("sender", "small"), 403, "not-allowed"
+            await request_as("sender", "small"), 403, "not-allowed"
         )
-        assert (await asks("ann", "small")).json()["missing"] == 0
+        assert (await request_as("ann", "small")).json()["missing"] == 0
         await server.status("small", "succeeded")
 
         await server.submit("big", run_id="large", goal="a letter of some length")
         await server.status("large", "waiting")
         for _ in range(3):
-            assert (await asks("ann", "large")).json()["missing"] == 1, "one person, however often"
-        refused(await asks("bob", "large", digest="0" * 64), 409, "conflict")
+            assert (await request_as("ann", "large")).json()["missing"] == 1, (
+                "one person, however often"
+            )
+        refused(await request_as("bob", "large", digest="0" * 64), 409, "conflict")
         assert (await server.status("large", "waiting"))["committed"] == 0
-        assert (await asks("bob", "large")).json()["missing"] == 0
+        assert (await request_as("bob", "large")).json()["missing"] == 0
         await server.status("large", "succeeded")
         log = (await server.client.get("/v1/runs/large/timeline")).json()["entries"]
-        said = [entry["detail"] for entry in log if entry["kind"] == "command"]
+        verdict_data = [entry["detail"] for entry in log if entry["kind"] == "command"]
         assert {
             "endorse by ann (no effect)",
             "endorse by bob (no effect)",
             "approve by bob",
-        } <= set(said)
+        } <= set(verdict_data)
 
 
-async def test_who_denied_output_was_approved_by_one_is_asked_anew() -> None:
-    """Approvals are about one output: those of the output before do not count for the next one."""
-    secrets, lines = _people("ann", "bob")
+async def test_approvals_do_not_carry_over_to_next_output() -> None:
+    """Approvals of an earlier output do not count for the next output."""
+    secrets, lines = _reviewers("ann", "bob")
     async with served(tokens=lines, token=secrets["ann"], approvers=2) as server:
         await server.submit("memo", run_id="r")
         await server.status("r", "waiting")
@@ -842,10 +839,10 @@ async def test_who_denied_output_was_approved_by_one_is_asked_anew() -> None:
 
 
 @pytest.mark.parametrize("asked_to_run", [False, True])
-async def test_the_output_that_is_approved_is_the_one_that_the_rule_was_asked_about(
+async def test_approval_applies_only_to_output_seen_by_rule(
     asked_to_run: bool,
 ) -> None:
-    """However long the rule thinks, and whatever happens to the run meanwhile."""
+    """The run may produce another output while the approvers rule is still running."""
     store = InMemoryCheckpointStore()
     pay = Step(
         "pay",
@@ -864,19 +861,19 @@ async def test_the_output_that_is_approved_is_the_one_that_the_rule_was_asked_ab
 
     assert (await coordinator.run(Task("pay them", id="r"))).status == "waiting"
     wanted = "" if asked_to_run else digest(encode_output(10**6)).hex()
-    with pytest.raises(AgentRaftError, match="another output"):
+    with pytest.raises(AgentRaftError, match="does not match the given digest"):
         await approve(
             client, SmallSums(1), "r", "pay", by="ann", note="", digest=wanted, command_id=""
         )
     assert (await coordinator.resume("r")).status == "waiting"
 
 
-async def test_a_token_may_be_for_some_pipelines() -> None:
+async def test_token_can_be_restricted_to_pipelines() -> None:
     secret, line = new_token("ann")
     async with served(tokens=f"{line} quick,memo;{TOKENS}", token=secret) as server:
         boss = {"Authorization": f"Bearer {BOSS}"}
         await server.submit("memo", run_id="memo")
-        assert "is for runs of memo, quick, not of 'big'" in refused(
+        assert "restricted to the pipelines memo, quick, got 'big'" in refused(
             await server.client.post("/v1/runs", json={"pipeline": "big", "goal": "g"}),
             403,
             "pipeline",
@@ -891,7 +888,7 @@ async def test_a_token_may_be_for_some_pipelines() -> None:
         assert (await server.client.post("/v1/runs/memo/cancel")).status_code == 202
 
 
-async def test_a_proxy_that_signs_people_in_says_who_asks() -> None:
+async def test_proxy_header_identifies_user() -> None:
     async with served(
         tokens=TOKENS, token=BOSS, proxy_token="boss", proxy_header="X-Auth-User"
     ) as server:
@@ -912,31 +909,31 @@ async def test_a_proxy_that_signs_people_in_says_who_asks() -> None:
         assert (await server.client.get("/v1/me", headers=reader)).json()["name"] == "reader", (
             "only the proxy may say so"
         )
-    with pytest.raises(InvalidConfig, match="proxy_token names no token"):
+    with pytest.raises(InvalidConfig, match="proxy_token must be the name of one of"):
         create_app(ServeSettings(tokens=SecretStr(TOKENS), proxy_token="sso"), nullcontext)
 
 
-# --- boards ---
+# Verifier scores.
 
 
-async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_measured(
+async def test_verifier_list_includes_calibrated_recall(
     tmp_path: Path,
 ) -> None:
     def model(system: str, user: str) -> str:
         judged = user.rpartition(" OUTPUT TO JUDGE\n")[2]
-        said = {
+        verdict_data = {
             "verdict": "HALLUCINATION" if "made up" in judged else "PASS",
             "confidence": 0.9,
             "hint": "",
             "reasoning": "",
         }
-        return json.dumps(said)
+        return json.dumps(verdict_data)
 
     cases = [LabelledCase.of(f"plain {number}", "NONE", step="say") for number in range(4)]
     cases += [
-        LabelledCase.of(f"{words} {number}", "HALLUCINATION", step="say")
+        LabelledCase.of(f"{kwargs} {number}", "HALLUCINATION", step="say")
         for number in range(2)
-        for words in ("made up", "hidden")
+        for kwargs in ("made up", "hidden")
     ]
     calibration = await Calibration.measure(LLMVerifier(complete_fn=model), cases)
     calibration.save(tmp_path / "calibration.json")
@@ -962,10 +959,10 @@ async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_mea
             pass
 
 
-# --- limits ---
+# Limits.
 
 
-async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(
+async def test_size_time_and_rate_limits_are_enforced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agentraft_ray.serve._guard._BODY_TIMEOUT_S", 1.0)
@@ -976,9 +973,7 @@ async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(
         )
 
         async def raw(*parts: bytes) -> bytes:
-            """What the server answers to these parts, the last of which is not the end of the
-            request.
-            """
+            """Send the parts of an unfinished request, and return the server's response."""
             reader, writer = await asyncio.open_connection(
                 "127.0.0.1", int(server.url.rpartition(":")[2])
             )
@@ -1004,11 +999,11 @@ async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(
     async with served(max_runs=1) as server:
         await server.submit("slow", run_id="r")
         answer = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g"})
-        assert "submit again" in refused(answer, 503, "store-unavailable")
+        assert "Submit again" in refused(answer, 503, "store-unavailable")
         assert answer.headers["retry-after"] == "1"
 
 
-def test_rates_fill_up_again_and_are_each_clients_own() -> None:
+def test_rate_limit_refills_and_is_per_client() -> None:
     now = [0.0]
     rates = Rates(2.0, 3, clock=lambda: now[0])
     assert [rates.wait_s("a") for _ in range(4)] == [0, 0, 0, 0.5]
@@ -1019,7 +1014,7 @@ def test_rates_fill_up_again_and_are_each_clients_own() -> None:
     assert [rates.wait_s("a") for _ in range(4)] == [0, 0, 0, 0.5]
 
 
-async def test_pages_and_answers_carry_their_protection() -> None:
+async def test_responses_have_security_headers() -> None:
     async with served() as server:
         for path in ("/", "/static/index.html", "/v1/runs", "/v1/nothing", "/healthz"):
             headers = (await server.client.get(path)).headers
@@ -1032,25 +1027,25 @@ async def test_pages_and_answers_carry_their_protection() -> None:
         assert (await server.client.get("/static/%2e%2e/app.py")).status_code == 404
 
 
-def test_settings_of_a_server_are_checked(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_settings_are_validated(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "agentraft.toml").write_text(
         f'workers = 2\n[serve]\nport = 9000\n[serve.pipelines]\nmemo = "{HERE}:memo"\nother = '
         f'{{path = "{HERE}:quick", max_retries = 1}}\n'
     )
-    settings = made(ServeSettings)
+    settings = load_settings(ServeSettings)
     assert settings.port == 9000
     assert settings.pipelines["memo"].path == f"{HERE}:memo"
     assert settings.pipelines["other"].run_settings().retry.max_retries == 1
-    assert made(ServeSettings, pipelines=["a:b"]).pipelines["a:b"].path == "a:b"
+    assert load_settings(ServeSettings, pipelines=["a:b"]).pipelines["a:b"].path == "a:b"
     monkeypatch.setenv("AGENTRAFT_SERVE_PORT", "x")
     with pytest.raises(
         InvalidConfig, match=r"server settings: port: .*\[serve\] in agentraft.toml"
     ):
-        made(ServeSettings)
+        load_settings(ServeSettings)
 
 
-async def test_reasons_and_rejected_outputs_are_there_for_the_approver() -> None:
+async def test_reviewer_sees_reasons_and_rejected_outputs() -> None:
     async with served() as server:
         await server.submit("letters", run_id="letters-1")
         run = await server.status("letters-1", "waiting")

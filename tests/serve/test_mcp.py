@@ -1,6 +1,4 @@
-"""The pipelines of a server as tools of agents: what a token may see and start, and what comes
-back.
-"""
+"""Tests for the MCP endpoint, which offers a server's pipelines as tools."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ import pytest
 
 from tests.serve.served import BOSS, HERE, READER, SENDER, TOKENS, Served, served
 
-# Slow to import: only where these tests run.
+# The package is slow to import, so only check that it is installed.
 pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")
 
 
@@ -31,12 +29,12 @@ async def agent(server: Served, token: str) -> AsyncIterator[Any]:
         yield client
 
 
-async def test_an_agent_runs_a_pipeline_and_gets_its_output() -> None:
+async def test_tool_runs_pipeline_and_returns_output() -> None:
     async with served(tokens=TOKENS) as server, agent(server, BOSS) as client:
         names = {tool.name for tool in (await client.list_tools()).tools}
         assert {"quick", "memo", "look_at_run"} <= names
         task = {"goal": "a memo", "run_id": "mine"}
-        for _ in range(2):  # the second time it is there already
+        for _ in range(2):  # The second call finds the existing run.
             result = await client.call_tool("quick", task)
             assert result.structured_content == {
                 "run_id": "mine",
@@ -46,7 +44,7 @@ async def test_an_agent_runs_a_pipeline_and_gets_its_output() -> None:
             assert result.content[0].text == "s2"
 
 
-async def test_a_run_that_waits_for_a_person_says_so_and_is_looked_at_later() -> None:
+async def test_tool_reports_waiting_run_and_later_its_result() -> None:
     async with served(tokens=TOKENS) as server, agent(server, BOSS) as client:
         waits = await client.call_tool("memo", {"goal": "a memo", "run_id": "m"})
         assert (waits.structured_content["status"], waits.structured_content["waiting_for"]) == (
@@ -63,7 +61,7 @@ async def test_a_run_that_waits_for_a_person_says_so_and_is_looked_at_later() ->
         assert done.structured_content["output"] == "published 0"
 
 
-async def test_a_token_sees_and_starts_only_what_it_may() -> None:
+async def test_tools_are_limited_by_token_permissions() -> None:
     async with served(tokens=TOKENS) as server:
         async with agent(server, READER) as client:
             assert [tool.name for tool in (await client.list_tools()).tools] == ["look_at_run"]

@@ -1,6 +1,4 @@
-"""The OpenAPI document says what the server does: schemathesis tries what it allows, and what it
-does not, against a real server.
-"""
+"""Check the OpenAPI document against a real server, with valid and invalid requests."""
 
 from __future__ import annotations
 
@@ -26,12 +24,12 @@ _CHECKS = (
     "unsupported_method",
     "use_after_free",
 )
-_WORDS = (
+_ARGUMENTS = (
     *("--checks", ",".join(_CHECKS)),
     *("--phases", "examples,coverage,fuzzing"),
     *("--max-examples", "3"),
     *("--seed", "1"),
-    *("--exclude-path", "/v1/changes"),  # it never ends
+    *("--exclude-path", "/v1/changes"),  # This stream never ends.
     *("--request-timeout", "30"),
     *("--generation-database", "none"),
     *("--suppress-health-check", "all"),
@@ -39,7 +37,7 @@ _WORDS = (
 )
 
 
-async def test_every_operation_has_an_id_a_description_and_asks_for_a_token() -> None:
+async def test_every_operation_has_id_description_and_auth() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         document = (await server.client.get("/v1/openapi.json")).json()
     operations = [
@@ -62,7 +60,7 @@ async def test_every_operation_has_an_id_a_description_and_asks_for_a_token() ->
 
 
 @pytest.mark.slow
-async def test_schemathesis_finds_no_server_error_and_nothing_that_the_document_does_not_say(
+async def test_server_conforms_to_openapi_document(
     tmp_path: Path,
 ) -> None:
     program = Path(sys.executable).with_name("schemathesis")
@@ -71,17 +69,18 @@ async def test_schemathesis_finds_no_server_error_and_nothing_that_the_document_
     async with served(
         tokens=TOKENS, token=BOSS, requests_per_s=10_000, max_streams=10_000
     ) as server:
-        await server.submit("quick", run_id="memo-17")  # the example of the document
+        # The document uses this run id as its example.
+        await server.submit("quick", run_id="memo-17")
         await server.status("memo-17", "succeeded")
         process = await asyncio.create_subprocess_exec(
             program,
             "run",
             f"{server.url}/v1/openapi.json",
             *("--header", f"Authorization: Bearer {BOSS}"),
-            *_WORDS,
+            *_ARGUMENTS,
             cwd=tmp_path,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
-        said, _ = await process.communicate()
-    assert process.returncode == 0, said.decode()[-12_000:]
+        output, _ = await process.communicate()
+    assert process.returncode == 0, output.decode()[-12_000:]

@@ -1,4 +1,4 @@
-"""Long questions, the questions of child runs, and fresh retries in the HTTP API."""
+"""Tests for long questions, child runs' questions and fresh retries in the HTTP API."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agentraft_ray import Pipeline, Step, StepContext, SyncStepContext, Task
 from agentraft_ray.serve._auth import Approval, new_token
 from tests.serve.served import HERE, Served, big, served, tickets, trips
 
-SETTINGS = {"adopt_s": 3600.0}  # a decision must resume the run without the periodic adoption
+SETTINGS = {"adopt_s": 3600.0}  # A decision must resume the run without periodic adoption.
 QUOTES: list[int] = []
 
 
@@ -72,7 +72,7 @@ async def output(server: Served, step: str) -> Any:
     return (await server.client.get("/v1/runs/r/output", params={"step": step})).json()["value"]
 
 
-async def test_megabyte_question_is_full_in_view_and_abbreviated_in_lists() -> None:
+async def test_long_question_is_abbreviated_only_in_lists() -> None:
     text = "0123456789" * 100_000 + " The end?"
     async with served(pipelines=PIPELINES) as server:
         await server.submit("wordy", run_id="r", goal="0123456789", inputs={"times": 100_000})
@@ -179,7 +179,7 @@ async def test_answer_through_parent_obeys_rules_of_child() -> None:
 
 
 async def test_fresh_retry_repeats_calls_but_not_effects() -> None:
-    from tests.serve import test_questions  # the server imports the module by this name
+    from tests.serve import test_questions  # The server imports the module by this name.
 
     test_questions.QUOTES.clear()
     async with served(pipelines=PIPELINES) as server:

@@ -1,4 +1,4 @@
-"""The transcript of an attempt over HTTP, and the parts of the run view that go with it."""
+"""Tests for the transcript route, and for the related fields of the run view."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def trace(server: Served, run_id: str, step: str, **params: int) -> Any:
     return response.json()
 
 
-async def test_rejected_and_committed_attempts() -> None:
+async def test_trace_shows_rejected_and_committed_attempts() -> None:
     async with served(pipelines=PIPELINES) as server:
         run = await server.status(await server.submit("desk", run_id="a"), "succeeded")
         first, latest = (
@@ -43,11 +43,14 @@ async def test_rejected_and_committed_attempts() -> None:
         page = await trace(server, "a", "reply", attempt=0, start=1, count=2)
     assert [one["status"] for one in first["attempts"]] == ["rejected", "committed"]
     assert [(call["kind"], call["status"]) for call in first["calls"]] == [
-        ("model", "succeeded"), ("tool", "succeeded"), ("effect", "blocked"), ("effect", "succeeded")
-    ]  # fmt: skip
-    assert [[(rule["rule"], rule["outcome"]) for rule in call["rules"]] for call in first["calls"][2:]] == [
-        [("within_total", "block")], [("within_total", "pass")]
-    ]  # fmt: skip
+        ("model", "succeeded"),
+        ("tool", "succeeded"),
+        ("effect", "blocked"),
+        ("effect", "succeeded"),
+    ]
+    assert [
+        [(rule["rule"], rule["outcome"]) for rule in call["rules"]] for call in first["calls"][2:]
+    ] == [[("within_total", "block")], [("within_total", "pass")]]
     assert (
         min(call["span"][0] for call in first["calls"]),
         max(call["span"][1] for call in first["calls"]),
@@ -61,7 +64,7 @@ async def test_rejected_and_committed_attempts() -> None:
     )
 
 
-async def test_rejected_output_that_was_not_kept() -> None:
+async def test_trace_omits_rejected_output_that_was_not_kept() -> None:
     async with served(pipelines=PIPELINES) as server:
         run = await server.status(await server.submit("forgetful", run_id="a"), "failed")
         found = await trace(server, "a", "reply")
@@ -72,7 +75,7 @@ async def test_rejected_output_that_was_not_kept() -> None:
     )
 
 
-async def test_running_attempt_with_long_value_and_child_run() -> None:
+async def test_trace_shows_running_attempt_and_child_run() -> None:
     async with served(pipelines=PIPELINES) as server:
         run = await server.until(
             await server.submit("shipping", run_id="a"), lambda run: run["effects"]
@@ -106,7 +109,7 @@ async def test_running_attempt_with_long_value_and_child_run() -> None:
         assert child["questions"] == ["Notify the customer?"]
 
 
-async def test_authorization_and_invalid_requests() -> None:
+async def test_trace_rejects_unauthorized_and_invalid_requests() -> None:
     async with served(pipelines=PIPELINES, tokens=TOKENS, token=BOSS) as server:
         await server.status(await server.submit("desk", run_id="a"), "succeeded")
         for token, path, status in [
@@ -168,7 +171,7 @@ async def test_highlights_match_whole_values(output: Any, value: str, expected: 
     assert [shown.text[start:end] for start, end in shown.highlights] == expected
 
 
-async def test_failed_rolled_back_and_cancelled_attempts() -> None:
+async def test_trace_shows_failed_rolled_back_and_cancelled_attempts() -> None:
     def draft(ctx: StepContext) -> str:
         return f"draft {ctx.attempt}"
 

@@ -1,4 +1,4 @@
-"""Logs as JSON: one object a line, with the run and the step that it is about, from any logger."""
+"""Tests for JSON log lines and their run and step fields."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @pytest.fixture
 def lines() -> Iterator[Any]:
-    """A function that gives what was logged, as objects."""
+    """Yield a function that returns the logged lines as dicts."""
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(JsonFormatter(fields={"service": "test"}))
@@ -36,7 +36,7 @@ def lines() -> Iterator[Any]:
     root.setLevel(before)
 
 
-async def test_what_a_step_logs_names_its_run_step_and_attempt(lines: Any) -> None:
+async def test_step_logs_include_run_step_and_attempt(lines: Any) -> None:
     log = logging.getLogger("theirs")
 
     async def later(ctx: StepContext) -> str:
@@ -52,12 +52,12 @@ async def test_what_a_step_logs_names_its_run_step_and_attempt(lines: Any) -> No
     await wrap(Pipeline([Step("later", later), Step("sync", sync)]), store="memory").run(
         Task("goal", id="r")
     )
-    told = [
+    logged = [
         (line["message"], line["run_id"], line["step"], line["attempt"])
         for line in lines()
         if line["logger"] == "theirs"
     ]
-    assert told == [
+    assert logged == [
         ("reading 3 pages", "r", "later", 0),
         ("reading 3 pages", "r", "later", 1),
         ("in a thread", "r", "sync", 0),
@@ -65,7 +65,7 @@ async def test_what_a_step_logs_names_its_run_step_and_attempt(lines: Any) -> No
     assert running_step.get() is None
 
 
-async def test_our_own_lines_name_their_run_in_a_field(lines: Any) -> None:
+async def test_library_logs_include_run_id(lines: Any) -> None:
     def hook(event: Event) -> None:
         raise RuntimeError("a hook that fails")
 
@@ -80,7 +80,7 @@ async def test_our_own_lines_name_their_run_in_a_field(lines: Any) -> None:
     assert ours[0]["service"] == "test"
 
 
-async def test_lines_within_a_span_name_it(lines: Any) -> None:
+async def test_logs_include_current_span_ids(lines: Any) -> None:
     async def step(ctx: StepContext) -> str:
         logging.getLogger("theirs").info("here")
         return "done"
@@ -95,7 +95,7 @@ async def test_lines_within_a_span_name_it(lines: Any) -> None:
     )
 
 
-def test_a_line_is_one_line_whatever_is_in_it() -> None:
+def test_multiline_message_is_logged_as_one_line() -> None:
     record = logging.LogRecord(
         "x", logging.WARNING, __file__, 1, 'two\nlines "quoted" %s', (object(),), None
     )
@@ -104,8 +104,8 @@ def test_a_line_is_one_line_whatever_is_in_it() -> None:
     assert json.loads(line)["message"].startswith('two\nlines "quoted" <object')
 
 
-def test_log_calls_that_speak_of_a_run_carry_its_id_as_a_field() -> None:
-    """Found in the source: a message with the word run before a placeholder, without `extra`."""
+def test_log_calls_about_a_run_pass_run_id_in_extra() -> None:
+    """Search the source for log calls that mention a run id but do not pass `extra`."""
     wrong = []
     for file in [
         *(ROOT / "agentraft_ray").rglob("*.py"),

@@ -1,6 +1,4 @@
-"""Metrics: what is counted agrees with what happened, labels are few, and the text is what
-Prometheus reads.
-"""
+"""Tests for metric values, label cardinality and the Prometheus text format."""
 
 from __future__ import annotations
 
@@ -41,7 +39,7 @@ def meter() -> Iterator[Meter]:
 
 
 def series(meter: Meter) -> dict[tuple[str, ...], float]:
-    """What Prometheus would get: (name, labels in order) -> value."""
+    """Parse a meter's Prometheus text into a dict from name and sorted labels to value."""
     found = {}
     for family in text_string_to_metric_families(meter.text()):
         for sample in family.samples:
@@ -57,7 +55,7 @@ def flaky(ctx: StepContext) -> str:
     return f"done {ctx.attempt}"
 
 
-async def test_what_is_counted_is_what_happened(meter: Meter) -> None:
+async def test_counters_match_run_outcomes(meter: Meter) -> None:
     verifier = MockVerifier({"flaky": [ErrorType.NONE, ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     coordinator = wrap(
         Pipeline([Step("flaky", flaky), Step("after", flaky)], "p"),
@@ -116,7 +114,7 @@ async def test_costs_waits_and_rollbacks_are_counted_once(meter: Meter) -> None:
     assert found["agentraft_usd_total", "pipeline=p"] == pytest.approx(4 * 0.25)
 
 
-async def test_repeats_of_a_block_share_a_label_and_no_label_names_a_run(meter: Meter) -> None:
+async def test_labels_omit_run_ids_and_repeat_indexes(meter: Meter) -> None:
     pipeline = Pipeline.repeat(Step("move", lambda ctx: "done"), 50)
     await wrap(pipeline, store="memory").run(Task("goal", id="run-id-of-this-test"))
     assert "run-id-of-this-test" not in meter.text()
@@ -128,7 +126,7 @@ async def test_repeats_of_a_block_share_a_label_and_no_label_names_a_run(meter: 
     assert list(committed.values()) == [50]
 
 
-def test_every_label_is_one_that_has_few_values() -> None:
+def test_all_labels_have_low_cardinality() -> None:
     allowed = {
         "pipeline",
         "step",
@@ -147,8 +145,8 @@ def test_every_label_is_one_that_has_few_values() -> None:
     assert all(name.startswith("agentraft_") for name in names)
 
 
-def test_too_many_series_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metrics, "SERIES_MAX", 3)
+def test_series_over_limit_are_counted_as_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metrics, "MAX_SERIES", 3)
     meter = Meter()
     for number in range(10):
         meter.add(STEPS_COMMITTED, 1, f"pipeline-{number}", "step")
@@ -157,7 +155,7 @@ def test_too_many_series_are_counted_together(monkeypatch: pytest.MonkeyPatch) -
     assert found["agentraft_steps_committed_total", "pipeline=other", "step=other"] == 7
 
 
-def test_the_text_is_what_prometheus_reads() -> None:
+def test_text_is_valid_prometheus_format() -> None:
     meter = Meter()
     meter.add(RUNS_FINISHED, 2, 'a "quoted"\\ name\n', "failed")
     for seconds in (0.0005, 0.001, 0.3, 10_000.0):
@@ -190,7 +188,7 @@ def test_the_text_is_what_prometheus_reads() -> None:
     assert Meter().text() == ""
 
 
-async def test_nothing_is_collected_before_it_is_asked_for() -> None:
+async def test_metrics_are_off_by_default() -> None:
     assert collecting() is None
     assert (
         await wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory").run(Task("goal"))
@@ -198,16 +196,16 @@ async def test_nothing_is_collected_before_it_is_asked_for() -> None:
     assert collecting() is None
 
 
-def test_a_process_has_one_meter(meter: Meter) -> None:
+def test_process_has_only_one_meter(meter: Meter) -> None:
     assert collect() is meter
     assert collect(meter) is meter
-    with pytest.raises(InvalidConfig, match="collects metrics already"):
+    with pytest.raises(InvalidConfig, match="already collects metrics"):
         collect(Meter())
 
 
-def test_the_figures_of_the_table_are_those_that_actors_have() -> None:
+def test_actor_metrics_match_actor_stats() -> None:
     source = {
-        role: _figures_source(role)
+        role: _stats_source(role)
         for role in ("coordinator", "worker", "verifier", "store", "breaker")
     }
     missing = [
@@ -219,14 +217,14 @@ def test_the_figures_of_the_table_are_those_that_actors_have() -> None:
     assert missing == []
 
 
-def _figures_source(role: str) -> str:
+def _stats_source(role: str) -> str:
     files: dict[str, Any] = {
         "store": ["checkpoint_store"],
         "worker": ["worker", "hosting"],
         "verifier": ["verifier", "hosting"],
         "breaker": ["breaker/actor"],
     }
-    # Which coordinators and the store actor have in common.
+    # Coordinators and the store actor share this module.
     tally = "../agentraft_ray/checkpoint/_group_commit"
     return "".join(
         (ROOT / "actors" / f"{name}.py").read_text()

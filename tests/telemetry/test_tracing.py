@@ -1,6 +1,4 @@
-"""Spans of runs in one process: one connected trace, whatever a run goes through, that says what
-the log says and quotes nothing.
-"""
+"""Tests that a run forms one connected trace that matches its log and has no user data."""
 
 from __future__ import annotations
 
@@ -44,14 +42,14 @@ def spans() -> Iterator[Spans]:
         yield made
 
 
-def say(name: str, **words: Any) -> Step:
+def say(name: str, **options: Any) -> Step:
     async def run(ctx: StepContext) -> str:
         return f"{name} {ctx.attempt} {ctx.lineage} secret"
 
-    return Step(name, run, **words)
+    return Step(name, run, **options)
 
 
-async def test_a_run_is_one_trace_of_run_steps_attempts_and_verdicts(spans: Spans) -> None:
+async def test_run_has_one_trace_with_nested_spans(spans: Spans) -> None:
     await wrap(Pipeline([say("a"), say("b")], "audit"), store="memory").run(Task("goal", id="r"))
     spans.check_one_trace()
     shape = [spans.path(span)[1:] for span in spans.all()]
@@ -75,7 +73,7 @@ async def test_a_run_is_one_trace_of_run_steps_attempts_and_verdicts(spans: Span
     assert verdict.attributes["gen_ai.evaluation.score.label"] == "pass"
 
 
-async def test_the_calls_of_a_step_are_spans_of_its_attempt_that_quote_nothing(
+async def test_call_spans_are_children_of_attempt_without_data(
     spans: Spans,
 ) -> None:
     async def agent(ctx: StepContext) -> str:
@@ -95,7 +93,7 @@ async def test_the_calls_of_a_step_are_spans_of_its_attempt_that_quote_nothing(
     assert "secret" not in str([span.attributes for span in spans.all()])
 
 
-async def test_a_run_is_part_of_the_callers_trace_and_what_a_step_makes_is_part_of_its_attempt(
+async def test_trace_context_propagates_from_caller_to_step(
     spans: Spans,
 ) -> None:
     def sync(ctx: StepContext) -> str:
@@ -127,7 +125,7 @@ async def test_a_run_is_part_of_the_callers_trace_and_what_a_step_makes_is_part_
     ]
 
 
-async def test_retries_are_attempts_of_one_step_and_say_what_was_wrong(spans: Spans) -> None:
+async def test_retry_spans_share_step_and_record_errors(spans: Spans) -> None:
     def flaky(ctx: StepContext) -> str:
         if ctx.attempt == 0:
             raise ValueError("secret")
@@ -152,7 +150,7 @@ async def test_retries_are_attempts_of_one_step_and_say_what_was_wrong(spans: Sp
     spans.check_one_trace()
 
 
-async def test_a_rollback_ends_what_it_removes_and_the_new_span_of_a_step_is_linked_to_the_old_one(
+async def test_rollback_ends_step_spans_and_links_new_ones(
     spans: Spans,
 ) -> None:
     seen: list[str] = []
@@ -190,7 +188,7 @@ async def test_a_rollback_ends_what_it_removes_and_the_new_span_of_a_step_is_lin
     assert [one.attributes["agentraft.result"] for one in accuser] == ["removed", "committed"]
 
 
-async def test_waiting_is_in_no_span_and_what_follows_is_linked_to_what_was_before(
+async def test_wait_ends_spans_and_resume_links_to_them(
     spans: Spans,
 ) -> None:
     coordinator = wrap(
@@ -219,7 +217,7 @@ async def test_waiting_is_in_no_span_and_what_follows_is_linked_to_what_was_befo
     ]
 
 
-async def test_a_fork_is_a_trace_of_its_own_linked_to_that_of_its_origin(spans: Spans) -> None:
+async def test_fork_has_new_trace_linked_to_original(spans: Spans) -> None:
     coordinator = wrap(Pipeline([say("a"), say("b")], "p"), store="memory")
     await coordinator.run(Task("goal", id="r"))
     await coordinator.resume(await coordinator.fork("r", "b", new_id="r2"))
@@ -230,7 +228,7 @@ async def test_a_fork_is_a_trace_of_its_own_linked_to_that_of_its_origin(spans: 
     assert spans.path(again) == ["fork p", "invoke_workflow p"]
 
 
-async def test_running_a_finished_run_again_makes_no_span(spans: Spans) -> None:
+async def test_rerunning_finished_run_creates_no_spans(spans: Spans) -> None:
     coordinator = wrap(Pipeline([say("a")]), store="memory")
     await coordinator.run(Task("goal", id="r"))
     made = len(spans.all())
@@ -238,7 +236,7 @@ async def test_running_a_finished_run_again_makes_no_span(spans: Spans) -> None:
     assert len(spans.all()) == made
 
 
-async def test_spans_quote_nothing_that_users_or_models_wrote(spans: Spans) -> None:
+async def test_spans_contain_no_user_or_model_text(spans: Spans) -> None:
     async def judge(request: VerifyInput) -> VerificationResult:
         if request.attempt == 0:
             return VerificationResult.fail(
@@ -262,7 +260,7 @@ async def test_spans_quote_nothing_that_users_or_models_wrote(spans: Spans) -> N
     assert passed["agentraft.cost.usd"] == 0.5
 
 
-async def test_a_run_that_the_sampler_leaves_out_makes_no_span_at_all() -> None:
+async def test_unsampled_run_creates_no_spans() -> None:
     with recorded(sampler=ParentBased(ALWAYS_OFF)) as spans:
 
         async def instrumented(ctx: StepContext) -> str:
@@ -287,7 +285,7 @@ async def test_a_run_that_the_sampler_leaves_out_makes_no_span_at_all() -> None:
     )
 
 
-async def test_without_a_provider_no_log_holds_a_trace() -> None:
+async def test_log_has_no_trace_context_without_provider() -> None:
     store = InMemoryCheckpointStore()
     await wrap(Pipeline([say("a")]), store=store).run(Task("goal", id="r"))
     first = decode_record((await store.read("r", 0, 1))[0])
@@ -296,7 +294,7 @@ async def test_without_a_provider_no_log_holds_a_trace() -> None:
     assert current_trace() == ""
 
 
-def test_a_run_without_tracing_does_not_load_opentelemetry() -> None:
+def test_run_without_tracing_does_not_import_opentelemetry() -> None:
     script = (
         "import sys, asyncio\nfrom agentraft_ray import wrap, Pipeline, Step, Task\n"
         "result = wrap(Pipeline([Step('a', lambda ctx: 'done')]), "
@@ -322,11 +320,11 @@ def test_a_run_without_tracing_does_not_load_opentelemetry() -> None:
         "99-" + "1" * 32 + "-" + "1" * 16 + "-01",
     ],
 )
-def test_what_is_no_trace_context_is_none(text: str) -> None:
+def test_invalid_trace_context_parses_to_none(text: str) -> None:
     assert span_context_of(text) is None
 
 
-def test_a_trace_context_survives_as_text_with_its_state() -> None:
+def test_trace_context_round_trips_with_tracestate() -> None:
     state = trace.TraceState.from_header(["vendor=a1,other=b2"])
     context = trace.SpanContext(0x1234, 0x5678, True, trace.TraceFlags(1), state)
     text = trace_text(context)

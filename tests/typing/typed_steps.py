@@ -1,5 +1,6 @@
-"""Input for the type checkers; it never runs. Lines that end in `# error` must be rejected, and all
-others accepted.
+"""Input for the type checkers, which is never executed.
+
+Lines that end in `# error` must be rejected, and all other lines must be accepted.
 """
 
 import asyncio
