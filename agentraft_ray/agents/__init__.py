@@ -1,8 +1,8 @@
-"""Agents of other frameworks as steps: ``Step("research", langgraph(graph, "messages"))``. Each
-adapter needs its framework, an extra.
+"""Adapters that run agents from other frameworks as pipeline steps.
 
-What an agent asks its model and its tools is recorded in the run, so that a crash does not pay for
-it twice.
+For example: ``Step("research", langgraph(graph, "messages"))``. Each adapter requires the extra
+that installs its framework. Adapters that support replay record the agent's model and tool calls,
+so that a crash does not repeat them.
 """
 
 from __future__ import annotations
@@ -44,8 +44,9 @@ __all__ = [
 
 
 class MadeFor(NamedTuple):
-    """An adapter's module, and the range of its framework's releases that was tested: from `first`
-    up to, but excluding, `below`.
+    """An adapter's module, and the range of framework releases that it was tested with.
+
+    The range includes `first` and excludes `below`.
     """
 
     module: str
@@ -68,9 +69,7 @@ MADE_FOR = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import an adapter and its framework. Raises InvalidConfig if the framework is missing or too
-    old.
-    """
+    """Import an adapter on first use. Raise InvalidConfig if its framework is missing or old."""
     if name not in MADE_FOR:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     made_for = MADE_FOR[name]

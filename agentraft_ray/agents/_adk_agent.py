@@ -1,4 +1,4 @@
-"""Google ADK: an agent as a whole-agent step. The adapter is an ADK plugin.
+"""The adapter that runs a Google ADK agent as a whole-agent step, using an ADK plugin.
 
 One private member is read, if it exists: `LiteLlm._additional_args`, for the URL of a gateway.
 """
@@ -47,7 +47,9 @@ def adk(
     *,
     guard: None = None,
 ) -> StepFunction:
-    """Create a whole-agent step from a Google ADK agent: ``Step("research", adk(agent))``.
+    """Create a whole-agent step from a Google ADK agent.
+
+    Use it as ``Step("research", adk(agent))``.
 
     Model and tool calls are not recorded: after an interruption the whole agent runs again in a new
     session. Tools can protect their effects with ``current_step().once``. ``current_step().ask``,
@@ -120,7 +122,7 @@ async def _last_response(runner: InMemoryRunner, message: types.Content, config:
 
 
 class _StepPlugin(BasePlugin):  # type: ignore[misc]
-    """Charges model calls, and stops the agents when the attempt has failed."""
+    """An ADK plugin that charges model calls, and stops the agents once the attempt has failed."""
 
     def __init__(self, attempt: AgentAttempt) -> None:
         super().__init__(name="agentraft")
@@ -130,7 +132,7 @@ class _StepPlugin(BasePlugin):  # type: ignore[misc]
         self._calls: dict[tuple[str, ...], ModelCall] = {}  # with a response that may be incomplete
 
     def finish_calls(self) -> None:
-        """Charge the calls whose last response never came."""
+        """Charge the model calls whose final response never arrived."""
         while self._calls:
             self._calls.popitem()[1].finish(self._attempt)
 

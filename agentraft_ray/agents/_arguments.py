@@ -1,8 +1,8 @@
-"""Normalizes the arguments of a tool call by the tool's JSON Schema, so that an effect keeps its
-identity however the model spells them.
+"""Normalization of tool call arguments according to the tool's JSON Schema.
 
-The validated arguments cannot serve this purpose, because a default factory or a validator can
-return another value in each call.
+This gives an effect the same identity however the model spells its arguments. The validated
+arguments cannot serve this purpose, because a default factory or a validator can return another
+value in each call.
 """
 
 from __future__ import annotations
@@ -32,8 +32,9 @@ _MAX_EXACT_FLOAT = 2**53
 
 
 def normalized(arguments: Any, schema: Schema) -> Any:
-    """Return arguments with their declared types, and without defaults and undeclared keys.
-    Ambiguous values are left as they are.
+    """Convert arguments to their declared types, and drop defaults and undeclared keys.
+
+    Ambiguous values are left unchanged.
     """
     return _value(arguments, schema, schema, 0)
 

@@ -41,7 +41,9 @@ _attempt: ContextVar[AgentAttempt | None] = ContextVar("agentraft_crewai_attempt
 def crewai(
     crew: Crew, message: str = "task", prompt: Prompt = prompt_of, *, guard: None = None
 ) -> StepFunction:
-    """Create a whole-agent step from a crew: ``Step("research", crewai(crew))``.
+    """Create a whole-agent step from a CrewAI crew.
+
+    Use it as ``Step("research", crewai(crew))``.
 
     Model and tool calls are not recorded: after an interruption a new copy of the crew runs from
     the start. Tools can protect their effects with
@@ -93,7 +95,7 @@ def crewai(
 
 
 def _wait_for_handlers(attempt: AgentAttempt) -> None:
-    """Wait until the calls so far have been charged. The event bus runs handlers in other threads."""
+    """Wait until CrewAI's event handlers, which run in other threads, have charged all calls."""
     if not crewai_event_bus.flush(_FLUSH_TIMEOUT_S):
         attempt.fail(
             TimeoutError(

@@ -259,9 +259,7 @@ def _last_message(conversation: Any) -> BaseMessage | None:
 
 
 def _is_input(last: BaseMessage, conversation: Any, given: Any) -> bool:
-    """Return True if the last message of the final conversation was already the last message of the
-    input.
-    """
+    """Return True if the conversation's last message came from the input, not from the graph."""
     before = _last_message(given)
     return (
         before is not None
@@ -271,8 +269,10 @@ def _is_input(last: BaseMessage, conversation: Any, given: Any) -> bool:
 
 
 def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> Any:
-    """Return the response format of an agent, or else a type that accepts any value and names the
-    classes in the graph's state.
+    """Return the output type of a graph.
+
+    This is an agent's response format, or else a type that accepts any value and names the classes
+    in the graph's state.
     """
     if is_prebuilt_agent(graph) and output is None:
         strategy = inspect.getclosurevars(graph.nodes["model"].bound.func).nonlocals.get(
@@ -289,9 +289,7 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
 
 
 def _has_context_class(graph: _Graph) -> bool:
-    """Return True if LangGraph would convert a dict to a new context object, whose changes could
-    not be tracked.
-    """
+    """Return True if LangGraph would convert a dict context to a new, untracked object."""
     schema = graph.context_schema
     return isinstance(schema, type) and (
         dataclasses.is_dataclass(schema) or issubclass(schema, BaseModel)
@@ -334,8 +332,9 @@ def _check_options(
 def _checked_tool_names(
     graph: _Graph, effects: Collection[str], repeatable: Collection[str], guard: Guard | None
 ) -> set[str]:
-    """Return the names that cannot be misspelled. Calls add none, because a replay skips the calls
-    of finished nodes.
+    """Return the tool names that are known to be spelled correctly.
+
+    Tool calls do not add names, because a replay skips the calls of finished nodes.
     """
     tools = {name: tool for one in graphs_within(graph) for name, tool in tools_of(one).items()}
     is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
@@ -345,8 +344,9 @@ def _checked_tool_names(
 
 
 def _may_run_other_tools(tool: Any) -> bool:
-    """Return False only for a function that is known to use no runnable and no helper that could
-    call one.
+    """Return whether a tool might call other tools.
+
+    The result is False only for a function that uses no runnable and no helper that could call one.
     """
     function = getattr(tool, "coroutine", None) or getattr(tool, "func", None)
     if not inspect.isfunction(function):

@@ -1,12 +1,12 @@
-"""Runs a copy of a graph in which the output of each node and the decision of each router is a
-journaled call.
+"""Execution of a copied graph whose node outputs and router decisions are journaled.
 
 A node is identified by its graph, its superstep and its task path. A superstep is a turn: after a
 rejection, the graph continues after the superstep that contains its last effect.
 
 Private API: `PregelNode.copy`, `.bound` and `.writers`; the `BranchSpec` behind a router;
 `RunnableCallable.func` and `.afunc`;
-``config["configurable"]["__pregel_call"]``; and the `_wrap_tool_call` and `_awrap_tool_call` attributes of `ToolNode`.
+``config["configurable"]["__pregel_call"]``; and the `_wrap_tool_call` and `_awrap_tool_call`
+attributes of `ToolNode`.
 """
 
 from __future__ import annotations
@@ -130,9 +130,7 @@ async def start_graph(
     *,
     is_async: bool,
 ) -> Any:
-    """Call `method`, which is the unbound `Pregel.stream` or `Pregel.astream`, on a journaled copy
-    of a graph.
-    """
+    """Call the unbound `Pregel.stream` or `Pregel.astream` on a journaled copy of a graph."""
     run = frame.run
     problem = unsupported_feature(graph) or _unsupported_call(
         frame, graph, config, options, is_async=is_async
@@ -171,9 +169,7 @@ async def start_graph(
 
 
 async def _with_recorded_ids(invocation: _Invocation, state: Any) -> Any:
-    """Return the input that a node or a tool built for a graph, with the message ids that it had
-    the first time.
-    """
+    """Return the input of an inner graph with the message ids from its first execution."""
     ids: list[str | None] = []
 
     def collect(message: BaseMessage) -> str | None:
@@ -241,8 +237,9 @@ class _Invocation:
         self._lock = threading.Lock()  # a sync graph runs its nodes in threads
 
     def turn(self, step: int) -> Scope:
-        """Return the scope of a superstep. If a retry repeats a failed node and it succeeds, later
-        supersteps are not replayed.
+        """Return the journal scope of a superstep.
+
+        If a retry repeats a failed node and that node succeeds, later supersteps are not replayed.
         """
         with self._lock:
             if self._turn is None or self._turn[0] != step:
@@ -274,7 +271,7 @@ class _Invocation:
 
 
 class _Task(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
-    """Wraps a node or a router. It holds no state of a run, so all runs of a graph share it."""
+    """A stateless wrapper around a node or a router, shared by all runs of a graph."""
 
     def __init__(self, node: str, inner: Runnable[Any, Any]) -> None:
         self.name = node

@@ -1,5 +1,4 @@
-"""Turns the interrupts of a graph into questions for a human, and their answers into the values
-that `interrupt()` returns.
+"""Conversion of a graph's interrupts to questions for a human, and of answers to values.
 
 An interrupt is answered where it is raised, and only that node or tool restarts, so no checkpointer
 is needed.
@@ -45,9 +44,7 @@ _REFUSAL = re.compile(
 
 
 class NegativeAnswer(str):
-    """An answer such as "no" or "cancel". It equals its text and is falsy, so it works in both
-    kinds of conditions.
-    """
+    """An answer such as "no" that equals its text but is falsy, so that `if answer:` works."""
 
     __slots__ = ()
 
@@ -92,8 +89,9 @@ async def with_interrupts(
     config: RunnableConfig,
     work: Callable[[RunnableConfig], Awaitable[T]],
 ) -> T:
-    """Run `work`, and restart it with a human's answer after each interrupt. Its calls in `scope`
-    are replayed when it restarts.
+    """Run `work`, and restart it with a human's answer after each interrupt.
+
+    Its calls in `scope` are replayed when it restarts.
     """
     run, answers, request = frame.run, list[Any](), _Request(0)
     for number in itertools.count():
@@ -237,9 +235,7 @@ async def _decide(
 
 
 def _untyped(answer: str) -> Any:
-    """Return the value of an answer without a schema. Numbers stay text, because they may be
-    identifiers.
-    """
+    """Parse an answer that has no schema. Numbers stay text, because they may be identifiers."""
     if answer.strip().lower() in ("true", "false"):
         return _BOOLEANS[answer.strip().lower()]
     with contextlib.suppress(ValueError):
@@ -262,7 +258,7 @@ class _SchemaForm(AnswerForm):
         self._validator = Draft202012Validator(schema, registry=Registry())
 
     def read(self, answer: str) -> Any:
-        """Return the first valid reading of an answer: as a boolean word, as JSON or as text."""
+        """Parse an answer as a boolean word, as JSON or as text, whichever is valid first."""
         word = answer.strip().lower()
         readings: list[Any] = [_BOOLEANS[word]] if word in _BOOLEANS else []
         with contextlib.suppress(ValueError):

@@ -63,9 +63,7 @@ async def generate(
     *,
     is_async: bool,
 ) -> Any:
-    """Return the result of `BaseChatModel.generate` or `agenerate`, from the journal or from
-    `invoke`.
-    """
+    """Return the result of `BaseChatModel.generate` or `agenerate`, replayed or live."""
 
     async def request() -> tuple[Any, list[AIMessage]]:
         hinted = [_with_hints(frame, messages) for messages in conversations]
@@ -81,9 +79,7 @@ async def generate(
 async def stream(
     frame: Frame, model: BaseChatModel, invoke: Original, prompt: Any, *, is_async: bool
 ) -> Any:
-    """Return all chunks of `BaseChatModel.stream` or `astream`. The caller sees none of them until
-    the response is complete.
-    """
+    """Return all chunks of `BaseChatModel.stream` or `astream` once the response is complete."""
     if isinstance(prompt, PromptValue):
         conversation = prompt.to_messages()
     else:
@@ -157,9 +153,7 @@ def _is_system(message: BaseMessage) -> bool:
 
 
 def _latest_first(frame: Frame, conversations: Sequence[Conversation]) -> Iterator[Message]:
-    """Yield the messages of a request, including hints, but without the system messages at its
-    start.
-    """
+    """Yield a request's messages and hints, latest first, without its leading system messages."""
     for messages in reversed(conversations):
         start = sum(1 for _ in itertools.takewhile(_is_system, messages))
         if new_hints := _with_hints(frame, messages)[1] if frame.run.hints else None:
@@ -205,8 +199,9 @@ async def _checked(
 
 
 def _identity(frame: Frame, messages: Conversation) -> bytes:
-    """Return a digest of the first message and of the messages since the last response. Its cost
-    does not grow with the conversation.
+    """Return a digest of the first message and of the messages since the last response.
+
+    The cost of computing it does not grow with the conversation.
     """
     if frame.is_agent_model:  # its calls are sequential, and its instructions may contain the time
         return b""
@@ -222,7 +217,7 @@ def _identity(frame: Frame, messages: Conversation) -> bytes:
 
 
 def _with_hints(frame: Frame, messages: Conversation) -> tuple[list[BaseMessage], dict[str, str]]:
-    """Return the conversation with all hints in their places, and the hints that are new."""
+    """Return the conversation with all hints inserted, and the hints that are new."""
     if not frame.receives_hints or not frame.run.hints:
         return list(messages), {}
     hinted: list[BaseMessage] = []
@@ -278,9 +273,7 @@ def _charge(model: BaseChatModel, usage: Mapping[str, Any], metadata: Mapping[st
 
 
 def _charge_failure(model: BaseChatModel, error: Exception) -> None:
-    """Charge a structured response that the OpenAI client received but could not parse because it
-    was cut off.
-    """
+    """Charge a structured response that the OpenAI client received but found truncated."""
     completion: Any = getattr(error, "completion", None)
     if getattr(completion, "usage", None) is not None:
         used = completion.usage

@@ -76,8 +76,9 @@ class GraphRun:
         self._running: set[Scope] = set()  # the calls that may be changing the context
 
     async def call(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
-        """Return the recorded or the new result of `spec.fn`, which is a coroutine function. Errors
-        keep their own type.
+        """Return the recorded or live result of the coroutine function `spec.fn`.
+
+        Errors are raised with their original type.
         """
         if self.is_serial and spec.state is not None:
             spec = replace(spec, fn=self._watching_context(scope, spec.fn))
@@ -93,17 +94,16 @@ class GraphRun:
         raise error  # outside the handler, so that its own cause and context stay intact
 
     def model_trace(self, name: str, view: ModelView) -> TraceSpec:
-        """See `Transcript.model_trace`. A replay skips finished nodes, so only their records tell
-        whether they have called a model.
+        """Return the trace description of a model call; see `ConversationRecorder.model_trace`.
+
+        A replay skips finished nodes, so only their records show whether they have called a model.
         """
         transcript = self.agent.transcript
         transcript.has_begun |= self._scope.is_generated and not self._was_generated
         return transcript.model_trace(name, view)
 
     def _watching_context(self, scope: Scope, work: Original) -> Original:
-        """Return `work` with a check that the context does not change while calls that a node
-        started concurrently overlap.
-        """
+        """Wrap `work` to reject context changes while a node's concurrent calls overlap."""
 
         def check(*, is_start: bool) -> None:
             running = set(self._running)
@@ -131,7 +131,7 @@ class GraphRun:
         return watched
 
     def encode(self, value: Any, source: str) -> bytes:
-        """Return a value as bytes, or fail the step."""
+        """Encode a value for the journal, or fail the step if that is impossible."""
         try:
             return self.codec.encode(value)
         except OutputNotEncodable as error:
@@ -145,8 +145,9 @@ class GraphRun:
         self.fail(NonRetryableError(message))
 
     def fail(self, error: BaseException) -> NoReturn:
-        """Raise `error` and end the attempt from outside, so that catching it has no effect. Unlike
-        `AgentRun.fail`, it never waits.
+        """Raise `error` and end the attempt, even if the graph catches the error.
+
+        Unlike `AgentRun.fail`, this never waits.
         """
         execution = self.journal.execution
         execution.host.loop.call_soon_threadsafe(execution.abort, error)
@@ -189,7 +190,7 @@ class Frame:
         return setting(_frame, self)
 
     def approve(self, tool: str, arguments: Any) -> None:
-        """Make the calls of a tool with these arguments effects."""
+        """Record an approval, so that calls of a tool with these arguments count as effects."""
         self.approved.add(call_key(tool, arguments))
         self.new_approvals.append(call_key(tool, arguments))
 
@@ -198,9 +199,7 @@ _frame: ContextVar[Frame | None] = ContextVar("agentraft_graph_frame", default=N
 
 
 def current_frame() -> Frame | None:
-    """Return the frame of the calling code, or None if that code is not part of a graph that runs
-    as a step.
-    """
+    """Return the frame of the calling code, or None outside a graph that runs as a step."""
     frame = _frame.get()
     return frame if frame is not None and frame.run.agent.ctx is running_step() else None
 
@@ -228,9 +227,7 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
 
 
 def has_event_loop() -> bool:
-    """Return True if an event loop is running in this thread. Sync code cannot wait for the journal
-    there.
-    """
+    """Return True if this thread runs an event loop, where sync code must not block."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:

@@ -42,14 +42,16 @@ __all__ = ["dispatch_tool_call", "run_tool", "schema_of"]
 
 
 class _Unrecordable(GraphBubbleUp):  # type: ignore[misc]
-    """Carries a result that cannot be recorded to the node that called the tool. The node's own
-    output is recorded instead.
+    """An exception that carries an unrecordable tool result to the calling node.
+
+    The node's own output is recorded instead.
     """
 
 
 class _ToolReportedError(ToolReport):
-    """An effect returned an error message, so the model may try it again. The argument is the
-    message's content.
+    """An effect returned an error message, so the model may call it again.
+
+    The exception's argument is the content of that message.
     """
 
     def text(self) -> str:
@@ -66,8 +68,9 @@ async def dispatch_tool_call(
     *,
     is_async: bool,
 ) -> Any:
-    """Run one tool call of a `ToolNode`, including its middleware. An interrupt restarts this call
-    alone.
+    """Run one tool call of a `ToolNode`, including its middleware.
+
+    An interrupt restarts only this call.
     """
     key = call_key(call["name"], call["args"])
     scope = frame.run.journal.scope.child(b"tool call", key.encode(), str(call.get("id")).encode())
@@ -196,8 +199,9 @@ async def _journal(
 
 
 def _received(tool: BaseTool, tool_input: Any, call_id: str | None) -> Any:
-    """Return the arguments as the tool validates them. Invalid arguments stay as they are, since
-    the tool rejects them itself.
+    """Return the arguments after the tool's validation.
+
+    Invalid arguments are returned unchanged, because the tool rejects them itself.
     """
     with contextlib.suppress(ValueError):
         tool_input = tool._parse_input(copy.copy(tool_input), call_id)
@@ -231,8 +235,9 @@ def _result_view(result: Any) -> Any:
 
 
 def _encode(frame: Frame, tool: str, result: Any, *, is_effect: bool) -> Any:
-    """Return a result as plain data. A simple message is stored as its text, which is how the model
-    and humans see a receipt.
+    """Return a tool's result as plain data.
+
+    A simple message is stored as its text, which is how the model and humans see a receipt.
     """
     if isinstance(result, ToolMessage):
         if is_effect and result.status == "error":
@@ -263,9 +268,7 @@ def _decode(frame: Frame, tool: str, recorded: str | bytes, call_id: str | None)
 
 
 def _readdressed(result: Any, call_id: str) -> Any:
-    """Return the result of an effect as the answer to this call. It may be the receipt of an
-    earlier call.
-    """
+    """Return an effect's result, possibly from an earlier call, addressed to `call_id`."""
     if isinstance(result, ToolMessage) and result.tool_call_id != call_id:
         return result.model_copy(update={"tool_call_id": call_id, "id": None})
     if (

@@ -1,5 +1,4 @@
-"""The values of a graph: how they are recorded, how their messages get stable ids, and how changes
-in place are detected.
+"""Encoding of graph values, stable message ids, and detection of in-place changes.
 
 LangGraph's own serializer is not used, because it turns tuples into lists and runs constructors and
 validators when it reads.
@@ -47,9 +46,7 @@ _NewId = Callable[[BaseMessage], str | None]
 
 
 class LostArtifact:
-    """Replaces, in a replay, the artifact of a tool message that could not be recorded. Using it
-    fails the step.
-    """
+    """A placeholder for a tool artifact that could not be recorded. Using it fails the step."""
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
@@ -89,7 +86,7 @@ class _Artifact:
 
 
 class _Classes(LoadedClasses):
-    """Prefers the classes that were written in this process, since local classes can share a name."""
+    """A class lookup that prefers classes encoded here, because local classes can share a name."""
 
     def name_of(self, kind: type) -> str | None:
         name = super().name_of(kind)
@@ -99,9 +96,7 @@ class _Classes(LoadedClasses):
 
 
 class GraphCodec(Codec):
-    """The codec of step outputs, extended by every loaded data class, `Send`, numpy arrays and
-    arbitrary tool artifacts.
-    """
+    """The output codec, extended with loaded data classes, `Send`, arrays and tool artifacts."""
 
     def __init__(self, *, sort_keys: bool = False) -> None:
         super().__init__(_Classes([_Send, _Array, _Artifact]), sort_keys=sort_keys)
@@ -118,8 +113,9 @@ class GraphCodec(Codec):
         return super()._special(value, type(value), depth)
 
     def _recordable(self, artifact: Any) -> Any:
-        """Return the artifact, or a reference that is valid in this execution. The model never
-        reads an artifact.
+        """Return the artifact if it can be recorded, or else a reference for this execution only.
+
+        The model never reads an artifact.
         """
         try:
             self.encode(artifact)
@@ -150,9 +146,7 @@ class GraphCodec(Codec):
 
 
 class _FingerprintCodec(GraphCodec):
-    """Leaves out what differs between equal messages: generated ids, also those of content blocks,
-    and metadata.
-    """
+    """A codec that omits generated ids and metadata, so that equal messages encode equally."""
 
     def _special(self, value: Any, kind: type, depth: int) -> Any:
         if isinstance(value, BaseMessage):
@@ -168,8 +162,9 @@ class _FingerprintCodec(GraphCodec):
 
 
 def fingerprint(value: Any) -> bytes:
-    """Return a digest that is equal for equal values in any process. Fields that cannot be encoded
-    are left out.
+    """Return a digest that is the same for equal values in any process.
+
+    Fields that cannot be encoded are ignored.
     """
     try:
         return digest(_FingerprintCodec(sort_keys=True).encode(value))
@@ -178,7 +173,7 @@ def fingerprint(value: Any) -> bytes:
 
 
 def has_generated_id(message: BaseMessage) -> bool:
-    """Return True if a message has no id, or the random one that LangChain's constructor gave it."""
+    """Return True if a message has no id, or a random id from LangChain's constructor."""
     return message.id is None or _is_generated(message.id)
 
 
@@ -187,8 +182,9 @@ def _is_generated(value: Any) -> bool:
 
 
 def stable_id(*seed: bytes) -> str:
-    """Return a message id that depends only on `seed`. It looks generated, so LangChain ignores it
-    when it compares messages.
+    """Return a message id that depends only on `seed`.
+
+    It looks like a generated id, so LangChain ignores it when it compares messages.
     """
     return f"lc_{uuid.UUID(bytes=digest_of_parts(*seed)[:16], version=4)}"
 
@@ -196,8 +192,9 @@ def stable_id(*seed: bytes) -> str:
 def with_stable_ids(
     update: Any, channels: Mapping[str, Any], seed: bytes, *, renew: bool = False
 ) -> Any:
-    """Return an update in which messages without an id have stable ones. With `renew`, generated
-    ids are replaced too.
+    """Return an update in which messages without an id have stable ids.
+
+    With `renew`, generated ids are replaced too.
     """
     counter = itertools.count()
 
@@ -212,9 +209,7 @@ def with_stable_ids(
 
 
 def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
-    """Return a graph's input or a node's output in which each message that a reducer will merge has
-    the id that `new_id` returns.
-    """
+    """Return a graph input or node output whose merged messages have ids from `new_id`."""
     if isinstance(update, Command):
         return dataclasses.replace(update, update=with_ids(update.update, channels, new_id))
     if isinstance(update, (list, tuple)) and any(isinstance(part, Command) for part in update):
@@ -263,8 +258,9 @@ def _merges_messages(channel: Any) -> bool:
 
 
 def _identified(value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: _NewId) -> Any:
-    """Return a write with new ids. A custom reducer may call `add_messages`, so its message objects
-    get them too.
+    """Return a channel write whose messages have new ids.
+
+    This includes message objects for a custom reducer, which may call `add_messages`.
     """
     if isinstance(value, Overwrite):
         return Overwrite(_identified(value.value, channel, new_id))
@@ -290,8 +286,9 @@ def _identified(value: Any, channel: BaseChannel[Any, Any, Any] | None, new_id: 
 
 
 class Containers:
-    """The lists, dicts and sets at the top level of a node's input, with shallow copies. A replay
-    cannot repeat changes to them.
+    """A snapshot of the top-level lists, dicts and sets in a node's input.
+
+    It detects in-place changes, which a replay cannot repeat.
     """
 
     def __init__(self, state: Any, channels: Mapping[str, Any]) -> None:
@@ -305,8 +302,9 @@ class Containers:
         ]
 
     def undo_changes(self, output: Any) -> str | None:
-        """Undo the changes that `output` repeats. Return the name of a field with another change,
-        or None.
+        """Undo the in-place changes that `output` also returns as updates.
+
+        Return the name of a field with any other change, or None.
         """
         for key, value, before in self._copies:
             if len(value) == len(before) and all(map(operator.is_, _items(value), _items(before))):

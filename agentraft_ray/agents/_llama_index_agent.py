@@ -52,12 +52,13 @@ def llama_index(
     guard: None = None,
     **options: Any,
 ) -> StepFunction:
-    """Create a whole-agent step from a LlamaIndex agent or workflow:
-    ``Step("research", llama_index(agent))``.
+    """Create a whole-agent step from a LlamaIndex agent or workflow.
+
+    Use it as ``Step("research", llama_index(agent))``.
 
     Model calls, tool calls and workflow steps are not recorded: after an interruption the whole
-    workflow runs again. Tools can protect their effects with
-    ``current_step().once``. ``current_step().ask`` and an `InputRequiredEvent` fail the step with `NonRetryableError`.
+    workflow runs again. Tools can protect their effects with ``current_step().once``.
+    ``current_step().ask`` and an `InputRequiredEvent` fail the step with `NonRetryableError`.
 
     Every call of a LlamaIndex `LLM` is charged, but embeddings are not. To get the usage of
     streamed responses, the adapter adds ``stream_options`` to the `additional_kwargs` of OpenAI
@@ -157,11 +158,11 @@ def _install_handlers() -> None:
 
 
 class _Spans(NullSpanHandler):  # type: ignore[misc]
-    """Finds the model behind each call, and the agents that reach their iteration limit."""
+    """A span handler that finds each call's model and detects exhausted iteration limits."""
 
     def span_enter(self, id_: str, bound_args: Any, instance: Any = None, **kwargs: Any) -> None:
         meter = _meter.get()
-        # Which only wraps another model.
+        # This model only wraps another model.
         if meter is None or not isinstance(instance, LLM) or isinstance(instance, StructuredLLM):
             return
         modules = [kind.__module__.split(".") for kind in type(instance).__mro__]
@@ -193,7 +194,7 @@ class _Spans(NullSpanHandler):  # type: ignore[misc]
 
 
 class _Responses(BaseEventHandler):  # type: ignore[misc]
-    """Charges each model call when its response ends."""
+    """An event handler that charges each model call when its response ends."""
 
     def handle(self, event: Any, **kwargs: Any) -> None:
         meter = _meter.get()

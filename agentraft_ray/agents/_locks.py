@@ -15,8 +15,9 @@ __all__ = ["SubAgentLocks", "ToolLock"]
 
 
 class ToolLock:
-    """A first-in, first-out lock for tasks on any event loop. Sync tools run their sub-agents on
-    loops of their own.
+    """A first-in, first-out lock that works across event loops.
+
+    Sync tools run their sub-agents on separate event loops.
     """
 
     def __init__(self) -> None:
@@ -41,8 +42,9 @@ class ToolLock:
 
 
 class SubAgentLocks:
-    """One lock for all sub-agents that a call starts. The snapshot of one tool must not contain the
-    unfinished changes of another.
+    """The locks that serialize the tools of all sub-agents started by the same call.
+
+    This keeps one tool's state snapshot from containing another's unfinished changes.
     """
 
     def __init__(self) -> None:

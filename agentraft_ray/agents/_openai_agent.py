@@ -228,9 +228,7 @@ async def _is_replay(journal: AgentRun) -> bool:
 
 
 def _reachable(agent: Agent[Any], *, through_tools: bool) -> list[Agent[Any]]:
-    """Return an agent and all agents that it can reach through handoffs and, optionally, through
-    `as_tool`.
-    """
+    """Return an agent and all agents reachable through handoffs and, optionally, `as_tool`."""
     found = [agent]
     for current in found:
         sub_agents = (
@@ -271,8 +269,9 @@ def _function_tools(reachable: list[Agent[Any]]) -> dict[str, object]:
 
 
 async def _known_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) -> Collection[str]:
-    """Return the names of the tools, and fail the step if the guard has another. A server with a
-    dynamic filter may offer that later.
+    """Return the names of the agents' tools, and fail the step if the guard names another.
+
+    An MCP server with a dynamic filter may offer more tools later.
     """
     tools, servers = (
         _function_tools(reachable),
@@ -307,9 +306,7 @@ def _output_type(agent: Agent[Any]) -> Any:
 
 
 def _input(prompt: Any) -> Any:
-    """Convert a list of strings and files to one user message. Other prompts are already in the
-    SDK's form.
-    """
+    """Convert a list of strings and files to one user message, and pass other prompts through."""
     if (
         not isinstance(prompt, list)
         or not prompt

@@ -1,5 +1,4 @@
-"""The model calls of the OpenAI Agents SDK adapter: their journal entries, their cost, and
-responses that were cut off.
+"""Journaling, cost accounting and truncation checks for OpenAI Agents SDK model calls.
 
 `ModelResponse` has no finish reason, service tier or model name, so they are read from the private
 method `_fetch_response`. The private attributes `_client` and `ModelBehaviorError._terminal_usage`
@@ -26,7 +25,7 @@ from agentraft_ray.agents.costs import ModelUsage, charge
 __all__ = ["JournaledProvider", "JournaledSdkModel", "Request"]
 
 Request = Callable[[Any, ModelTracing], Awaitable[dict[str, Any]]]
-"""Sends the given input items to a model and returns the response as plain data."""
+"""A function that sends input items to a model and returns the response as plain data."""
 
 _FAILED_EVENTS = ("response.incomplete", "response.failed", "response.error", "error")
 _PARAMETERS = (
@@ -42,15 +41,14 @@ _PARAMETERS = (
 
 class _Journal(Protocol):
     async def respond(self, name: str, options: dict[str, Any], request: Request) -> dict[str, Any]:
-        """Return the response to the model call with these arguments, from the journal or from
-        `request`.
-        """
+        """Return the response to a model call, from the journal or from `request`."""
 
 
 @dataclass(slots=True)
 class _Receipt:
-    """The details of one response that the SDK drops. A protocol without finish reasons leaves
-    `finish_reason` at its default.
+    """The details of a model response that the SDK discards.
+
+    If the protocol has no finish reasons, `finish_reason` keeps its default.
     """
 
     model: str | None = None
@@ -118,8 +116,9 @@ def _observing_class(kind: Any) -> Any:
 
 
 def _observed(model: Model) -> Any:
-    """Return a view of a model that fills the current receipt. It shares the model's attributes,
-    and the model is not modified.
+    """Return a proxy for a model that copies response details into the current `_Receipt`.
+
+    The proxy shares the model's attributes, and the model is not modified.
     """
     if not any(
         "_fetch_response" in vars(kind) and kind.__module__.startswith("agents.")
@@ -179,8 +178,10 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
         )
 
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        """See `Model.stream_response`. The final event waits for the journal, and it is the only
-        event of a replayed response.
+        """Stream a model response; see `Model.stream_response`.
+
+        The final event is emitted once the response is journaled. A replayed response has only that
+        event.
         """
         options = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
         events: asyncio.Queue[Any] = asyncio.Queue()
@@ -285,7 +286,7 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
 
 
 class JournaledProvider(ModelProvider):  # type: ignore[misc]
-    """Resolves model names with another provider, and journals those models."""
+    """A model provider that wraps another provider's models in the journal."""
 
     def __init__(self, provider: ModelProvider, journal: _Journal) -> None:
         self._provider = provider
@@ -297,8 +298,9 @@ class JournaledProvider(ModelProvider):  # type: ignore[misc]
 
 
 def _dump(value: Any, exclude: set[str] | None = None) -> dict[str, Any]:
-    """Return the fields that the provider sent, under their wire names. Any other field would be
-    sent back in the next request.
+    """Return only the fields that the provider sent, under their wire names.
+
+    Any other field would be sent back in the next request.
     """
     data: dict[str, Any] = value.model_dump(
         mode="json", by_alias=True, exclude_unset=True, exclude=exclude, warnings=False

@@ -1,5 +1,4 @@
-"""One run of an OpenAI Agents SDK agent inside a step, and the runner that intercepts the runs that
-its tools and guardrails start.
+"""Runs of OpenAI Agents SDK agents inside a step, including runs that their tools start.
 
 Nested runs inherit no hooks, so they are intercepted with the SDK's experimental
 `set_default_agent_runner`. Outside an agent step, that runner delegates to the previous one. This
@@ -136,9 +135,7 @@ def _check_other_tool(agent: Agent[Any], tool: Any) -> None:
 
 
 def handoff_target(handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any]:
-    """Return the agent that a handoff leads to. Raises InvalidConfig if that is only known when the
-    handoff runs.
-    """
+    """Return the target agent of a handoff, or raise InvalidConfig if it is not fixed."""
     target = handoff if isinstance(handoff, Agent) else handoff._agent_ref and handoff._agent_ref()
     if target is None:
         raise InvalidConfig(
@@ -179,7 +176,7 @@ class _Hint:
     previous: Any
 
     def locate(self, items: list[Any]) -> int:
-        """Return the position of the hint. A filter may have moved or removed the preceding item."""
+        """Return the hint's position, even if a filter moved or removed the preceding item."""
         if items[self.position - 1 : self.position] != [self.previous]:
             self.position = items.index(self.previous) + 1 if self.previous in items else len(items)
             self.previous = items[self.position - 1] if items else None
@@ -209,8 +206,9 @@ def _response_of(data: dict[str, Any]) -> Response:
 
 
 class SdkRun:
-    """One run of the SDK's runner, across its handoffs and approvals. It works on journaled copies
-    of the user's objects.
+    """One run of the SDK's runner, across its handoffs and approvals.
+
+    It works on journaled copies of the user's objects.
 
     Attributes:
         journal: The journal of the run.
@@ -245,8 +243,10 @@ class SdkRun:
     def entered(
         self, agent: Agent[Any], options: dict[str, Any]
     ) -> Iterator[tuple[Agent[Any], dict[str, Any]]]:
-        """Make this the current run, and yield journaled copies of the arguments for the SDK's
-        runner. Raises InvalidConfig.
+        """Make this the current run, and yield journaled copies of the runner's arguments.
+
+        Raises:
+            InvalidConfig: The agent or an option is not supported.
         """
         config = options.get("run_config") or self._settings.default_config
         config = RunConfig(**config) if isinstance(config, dict) else _original(config)
@@ -267,9 +267,7 @@ class SdkRun:
         approve: Callable[..., None],
         reject: Callable[..., None],
     ) -> None:
-        """Ask a human about the pending tool calls of this run and its sub-agents, and apply the
-        answers.
-        """
+        """Ask a human about pending tool calls, including sub-agents', and apply the answers."""
         calls = [getattr(item.agent, _OWNER).calls[item.call_id] for item in items]
         asked = [
             call.turn.approve(
@@ -340,8 +338,9 @@ class SdkRun:
 
     @contextlib.contextmanager
     def _live_trace(self) -> Iterator[ModelTracing | None]:
-        """Trace a live call on its own if the run is not traced because it replays other calls.
-        Yield the model's setting if so.
+        """Give a live model call its own trace if the run is untraced because it is a replay.
+
+        In that case, yield the tracing setting for the model. Otherwise yield None.
         """
         config = self._settings.live_trace
         if config is None:
@@ -367,8 +366,9 @@ class SdkRun:
 
     @contextlib.contextmanager
     def in_tool(self, context: ToolContext[Any]) -> Iterator[bool]:
-        """Give a tool the user's own agent and configuration. Yield whether the tool call needs a
-        span of its own.
+        """Expose the user's original agent and configuration to a tool.
+
+        Yield whether the tool call needs its own tracing span.
         """
         context.agent, context.run_config = _original(context.agent), _original(context.run_config)
         with self._live_trace() as tracing:
@@ -376,7 +376,8 @@ class SdkRun:
 
     async def check_tool_error(self, error: Exception) -> None:
         """End the attempt if a tool failed because a sub-agent's model was unavailable or cut off.
-        The retry repeats only that call.
+
+        The retry repeats only that model call.
         """
         if any(
             cause is known
@@ -388,8 +389,9 @@ class SdkRun:
     def callback(
         self, name: str, fn: Callable[..., Any], dump: Any = None, load: Any = None
     ) -> Callable[..., Awaitable[Any]]:
-        """Return a function that calls `fn` through the journal. `dump` and `load` convert its
-        result, which is dropped without them.
+        """Return a function that calls `fn` through the journal.
+
+        `dump` and `load` convert its result. Without them, the result is discarded.
         """
         fn = self._with_originals(fn)
 
@@ -556,9 +558,7 @@ def _original(value: Any) -> Any:
 
 
 class _Runner(AgentRunner):  # type: ignore[misc]
-    """Journals the runs that start inside an agent step, and passes all runs on to the previous
-    runner.
-    """
+    """A runner that journals runs inside an agent step and delegates to the previous runner."""
 
     def __init__(self, previous: AgentRunner) -> None:
         self.previous = previous

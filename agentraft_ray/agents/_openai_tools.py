@@ -44,7 +44,7 @@ from agents.tool_context import ToolContext
 from agents.util._approvals import evaluate_function_tool_approval
 
 from agentraft_ray._runtime.journal.recording import ToolReport
-from agentraft_ray._values.instances import Misfit
+from agentraft_ray._values.instances import TypeMismatch
 from agentraft_ray.agents._state import LoadedClasses
 from agentraft_ray.agents.adapter import awaited
 from agentraft_ray.agents.agent_run import AgentRun, Turn
@@ -110,8 +110,9 @@ class _Interrupted(Exception):
 
 
 class _McpError(ToolReport):
-    """An MCP server has reported that an effect failed, so the model may try it again. The SDK
-    returns that report as a normal result.
+    """An MCP server reported that an effect failed, so the model may call it again.
+
+    The SDK would return that report as a normal result.
     """
 
 
@@ -250,8 +251,9 @@ class JournaledTool:
         return await self._result(context, data, live)
 
     def _received(self, arguments: Any) -> Any:
-        """Return the arguments as the tool validates them. Invalid arguments stay as they are,
-        since the tool rejects them itself.
+        """Return the arguments after the tool's validation.
+
+        Invalid arguments are returned unchanged, because the tool rejects them itself.
         """
         tool = self.original
         function = getattr(tool, "__wrapped__", None)
@@ -267,8 +269,9 @@ class JournaledTool:
     async def _result(
         self, context: ToolContext[Any], data: dict[str, Any], live: list[Any]
     ) -> Any:
-        """Return the tool's value if the model reads it as recorded, and otherwise the recorded
-        text or parts.
+        """Return a tool's result in a form that the model sees exactly as it was recorded.
+
+        This is the tool's own value if possible, and otherwise the recorded text or parts.
         """
         shown = data["shown"]
         if "value" not in data:
@@ -358,8 +361,9 @@ class JournaledTool:
     async def _describe_cancellation(
         self, context: ToolContext[Any], error: Exception
     ) -> str | None:
-        """Return the text for a cancelled tool. The end of the attempt also cancels tools, and must
-        not look like their failure.
+        """Return the error text for a cancelled tool.
+
+        The end of the attempt also cancels tools, which must not be reported as a tool failure.
         """
         function = resolve_function_tool_failure_error_function(self.original, context)
         if function is None or self._run.journal.journal.execution.is_closed:
@@ -419,10 +423,8 @@ def dump_value(value: Any) -> bytes | None:
 
 
 def load_value(data: bytes | None, default: Any) -> Any:
-    """Decode the result of `dump_value`. Return `default` if there is none, or if one of its
-    classes is not loaded.
-    """
+    """Decode the result of `dump_value`, or return `default` if it or a class is missing."""
     try:
         return default if data is None else Codec(LoadedClasses(())).decode(data)
-    except Misfit:
+    except TypeMismatch:
         return default

@@ -1,5 +1,6 @@
-"""The default prompt of an agent: the task's goal, its inputs and the outputs of earlier steps,
-with binary values as files.
+"""The default agent prompt, built from the task's goal and inputs and the earlier outputs.
+
+Binary values are attached as files.
 """
 
 from __future__ import annotations
@@ -98,8 +99,10 @@ def prompt_parts(ctx: StepContext) -> list[str | File]:
 
 
 def prompt_of(ctx: StepContext) -> str:
-    """Return the default prompt as text: the task's goal, then one line per input and per earlier
-    output. Nothing is truncated.
+    """Return the default prompt as text.
+
+    It contains the task's goal, followed by one line for each input and each earlier output.
+    Nothing is truncated.
 
     Args:
         ctx: The context of the agent's step.
@@ -129,9 +132,7 @@ def _render(ctx: StepContext) -> tuple[str, dict[str, bytes]]:
 
 
 def _extract_files(value: Any, path: str, files: dict[str, bytes]) -> Any:
-    """Return `value` as plain containers, with each bytes value moved to `files` and replaced by a
-    reference.
-    """
+    """Return `value` as plain containers, moving bytes to `files` and leaving references."""
     if isinstance(value, enum.Enum):
         return _extract_files(value.value, path, files)
     if isinstance(value, (bytes, bytearray, memoryview)):

@@ -1,5 +1,6 @@
-"""A PydanticAI agent as a step. `pydantic_ai_capability` and `pydantic_ai_tools` list the private
-extension points in use.
+"""The adapter that runs a PydanticAI agent as a step.
+
+`_pydantic_ai_capability` and `_pydantic_ai_tools` list the private extension points in use.
 """
 
 from __future__ import annotations
@@ -69,8 +70,9 @@ def pydantic_ai(
     capabilities: Sequence[AbstractCapability[DepsT]] = (),
     event_stream_handler: EventStreamHandler[DepsT] | None = None,
 ) -> StepFunction:
-    """Return a step function that runs a PydanticAI agent:
-    ``Step("research", pydantic_ai(agent))``.
+    """Return a step function that runs a PydanticAI agent.
+
+    Use it as ``Step("research", pydantic_ai(agent))``.
 
     Model calls, tool calls (including those of toolsets and MCP servers), output functions and
     output validators are journaled, so an interrupted step repeats none of them. So are the calls
@@ -246,9 +248,7 @@ def _function_tools(toolsets: Sequence[AbstractToolset[Any]]) -> dict[str, objec
 
 
 def _is_fixed(toolset: AbstractToolset[Any]) -> bool:
-    """Return True if the first request of a run shows the names of all tools of a toolset that are
-    not known earlier.
-    """
+    """Return True if a run's first request reveals all remaining tool names of a toolset."""
     if isinstance(toolset, (PrefixedToolset, RenamedToolset)):
         return type(toolset.wrapped).__name__ == "MCPToolset"
     # Importing that class needs an extra.

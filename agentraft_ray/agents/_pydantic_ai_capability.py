@@ -1,5 +1,4 @@
-"""The PydanticAI capability that sends an agent's calls through the journal, and the hook that adds
-it to sub-agents.
+"""A PydanticAI capability that journals the calls of an agent and of its sub-agents.
 
 Private extension point: `Agent._prepare_run` is wrapped, because PydanticAI does not pass
 capabilities on to an agent that a tool or a hook starts. The wrapper is installed by the first call
@@ -57,7 +56,7 @@ _main: ContextVar[Journaled | None] = ContextVar("agentraft_pydantic_ai_main", d
 
 
 class _NotRecordable(Exception):
-    """Carries an output that cannot be restored from the journal."""
+    """An exception that carries an output which cannot be restored from the journal."""
 
     def __init__(self, output: Any, changes: _Record) -> None:
         super().__init__()
@@ -111,9 +110,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             _main.reset(token)
 
     def for_sub_agent(self, name: str, deps: Any, output_spec: Any) -> Journaled | None:
-        """Return the capability for an agent that starts during this run, or None if that agent
-        belongs to another step.
-        """
+        """Return the capability for a sub-agent, or None if that agent belongs to another step."""
         if self._run.ctx is not running_step():
             return None
         foreign_deps = (
@@ -141,13 +138,11 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         return changes is not None and changes.owner is self
 
     def get_ordering(self) -> CapabilityOrdering:
-        """Wrap all other capabilities, so that their tool and output hooks are part of the
-        journaled call.
-        """
+        """Run outermost, so that other capabilities' hooks are part of the journaled call."""
         return CapabilityOrdering(position="outermost", wraps=[_is_other])
 
     async def before_run(self, ctx: RunContext[Any]) -> None:
-        """Check the capabilities of the run."""
+        """Reject capabilities whose model calls cannot be journaled."""
         capabilities: list[AbstractCapability[Any]] = []
         ctx.root_capability.apply(capabilities.append)
         self._has_fallback = any(
@@ -178,9 +173,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         return await handler(request_context)
 
     def get_wrapper_model(self, model: Model) -> Model:
-        """Journal the request itself, so that history processors and model hooks also run in a
-        replay.
-        """
+        """Journal only the request, so history processors and model hooks rerun on replay."""
         return JournaledModel(model, self._turn, waits_for_outage=not self._has_fallback)
 
     # --- tool calls ---
@@ -248,8 +241,9 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         journal: _Journal,
         execute: Callable[[RunChanges], Awaitable[_Record]],
     ) -> _Record:
-        """Journal user code that can change the run, and apply its changes. Raises the signal with
-        which that code ended, if any.
+        """Journal user code that can change the run, and apply its changes.
+
+        If that code raised a control signal, such as a request to retry, raise it again.
         """
 
         async def call() -> _Record:
@@ -377,9 +371,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
     async def _consult_handlers(
         self, ctx: RunContext[Any], requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
-        """Return the decisions of the other capabilities. They are journaled, so that a replay
-        cannot decide differently.
-        """
+        """Return the other capabilities' decisions on deferred calls, journaled for replay."""
 
         async def consult(changes: RunChanges) -> _Record:
             self._is_consulting_handlers = True
@@ -407,8 +399,9 @@ def _is_other(capability: AbstractCapability[Any]) -> bool:
 
 
 def _index_of(call: ToolCallPart, ctx: RunContext[Any]) -> int:
-    """Return the position of a call in the latest response, or -1 if a hook made the call. Ids are
-    unique within one response.
+    """Return a call's position in the latest response, or -1 if a hook made the call.
+
+    Call ids are unique within one response.
     """
     calls = next(
         (
@@ -443,8 +436,10 @@ def check_capability(capability: AbstractCapability[Any]) -> None:
 
 @functools.cache
 def install_sub_agent_hook() -> None:
-    """Make agents that start inside a step of this adapter use the journal. Raises InvalidConfig if
-    PydanticAI has changed the hook.
+    """Make the agents that start inside a step of this adapter use the journal.
+
+    Raises:
+        InvalidConfig: The installed PydanticAI release lacks the required hook.
     """
     prepare_run = getattr(Agent, "_prepare_run", None)
     if (

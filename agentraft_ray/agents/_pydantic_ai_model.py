@@ -1,6 +1,4 @@
-"""The model calls of a PydanticAI agent: journaled, charged, and checked for responses that were
-cut off.
-"""
+"""Journaling, cost accounting and truncation checks for PydanticAI model calls."""
 
 from __future__ import annotations
 
@@ -90,8 +88,9 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
         model_request_parameters: ModelRequestParameters,
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
-        """Read the whole stream and record the response before any event is delivered. A replay has
-        no delta events.
+        """Read the whole stream and record the response before delivering any event.
+
+        A replayed response has no delta events.
         """
         events: list[ModelResponseStreamEvent] = []
 
@@ -151,8 +150,9 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
                 _charge(self._served_by(attempt), attempt.model_name, attempt.usage, None)
 
     def _served_by(self, response: ModelResponse | ModelRequestAttempt) -> Model:
-        """Return the model, among those in a `FallbackModel`, that best matches a response.
-        Providers append versions to names.
+        """Return the member of a `FallbackModel` that best matches a response.
+
+        The match is inexact because providers append versions to model names.
         """
         name, url = response.model_name or "", getattr(response, "provider_url", None)
 
@@ -187,9 +187,7 @@ class _LimitedModel(WrapperModel):  # type: ignore[misc]
 
 
 def _with_limits(model: Model) -> Model:
-    """Return a model like `model` in which each member, such as a fallback, has its own rate
-    limits.
-    """
+    """Return a copy of a model in which each fallback member has its own rate limits."""
     if not any(limits_for(_limit_names(leaf)) for leaf in _leaves(model)):
         return model
     if not isinstance(model, (WrapperModel, FallbackModel)):

@@ -1,5 +1,6 @@
-"""Records of PydanticAI tool calls: the result or signal, and the changes that the tool made to the
-run's usage and message queue.
+"""Journal records of PydanticAI tool calls.
+
+A record holds the tool's result or signal, and its changes to the run's usage and message queue.
 
 Private extension point: `PendingMessage`, the type of the entries of the public
 `RunContext.pending_messages`.
@@ -64,8 +65,9 @@ _USAGE: TypeAdapter[RunUsage] = TypeAdapter(RunUsage)
 
 @dataclass
 class RunChanges:
-    """The changes that one call makes to its agent run. They are recorded with its outcome, and
-    applied when that outcome is delivered.
+    """The changes that one call makes to its agent run.
+
+    They are recorded with the call's outcome, and applied when that outcome is delivered.
 
     Attributes:
         owner: The capability of the agent run.
@@ -84,9 +86,7 @@ class RunChanges:
     checked_arguments: Any = None
 
     def encode(self) -> dict[str, Any]:
-        """Return the fields for the call's record. There are none for an ordinary successful tool
-        call.
-        """
+        """Return the fields for the call's record, which are empty for an ordinary tool call."""
         record: dict[str, Any] = {}
         if self.usage != RunUsage(tool_calls=1):
             record["usage"] = _USAGE.dump_python(self.usage, mode="json", exclude_defaults=True)
@@ -107,8 +107,9 @@ class RunChanges:
 
     @contextlib.contextmanager
     def collecting(self, ctx: RunContext[Any], applied: RunChanges) -> Iterator[None]:
-        """Take the changes that the enclosed code makes out of the run. `applied` totals the other
-        calls, which may end meanwhile.
+        """Move the changes that the enclosed code makes from the run into this object.
+
+        `applied` is the total of the other calls, which may finish in the meantime.
         """
         usage, queued = ctx.usage - applied.usage, list(ctx.pending_messages)
         try:
@@ -154,8 +155,9 @@ def _fail(message: str) -> NoReturn:
 
 @dataclass
 class IsolatingToolset(WrapperToolset[Any]):  # type: ignore[misc]
-    """Gives each tool call its own copy of the usage and its own message queue, so that parallel
-    calls' changes can be told apart.
+    """A toolset that gives each tool call its own copy of the usage and the message queue.
+
+    This keeps the changes of parallel calls separate.
     """
 
     check_tools: Callable[[Collection[str]], None]
@@ -203,8 +205,9 @@ def plain_data(value: Any) -> Any:
 
 
 def encode_result(result: Any) -> dict[str, Any]:
-    """Return the record of a tool's result or `CallDeferred` exception. It keeps what the model
-    reads: JSON data and files.
+    """Return the record of a tool's result or `CallDeferred` exception.
+
+    The record keeps the JSON data and files that the model reads.
     """
     if type(result) is str:
         return {"result": result}
@@ -221,9 +224,7 @@ def encode_result(result: Any) -> dict[str, Any]:
 
 
 def decode_result(record: dict[str, Any]) -> Any:
-    """Return the result in a record of `encode_result`. Raises CallDeferred if that was the
-    outcome.
-    """
+    """Return the result in a record from `encode_result`, or raise its CallDeferred."""
     if "deferred" in record:
         raise CallDeferred(record["metadata"], kind=record["deferred"])
     details = {
@@ -247,7 +248,7 @@ def result_view(record: dict[str, Any]) -> Any:
 
 
 class ToolSignal(ToolReport):
-    """One of `SIGNALS`, in a form that the journal replays exactly. Its text is its record as JSON."""
+    """One of `SIGNALS` in a form that replays exactly. Its text is its record as JSON."""
 
     @classmethod
     def of(cls, error: Exception, changes: RunChanges, *, is_effect: bool) -> ToolSignal:
@@ -291,9 +292,7 @@ class ToolSignal(ToolReport):
         )
 
     def restore(self, ctx: RunContext[Any], applied: RunChanges) -> Exception:
-        """Apply the call's changes to the run through `applied`, and return the exception for
-        PydanticAI.
-        """
+        """Apply the call's changes to the run, and return the exception for PydanticAI."""
         record = json.loads(str(self))
         applied.apply(record, ctx)
         error: Exception

@@ -14,8 +14,7 @@ __all__ = ["check_release"]
 
 @cache
 def check_release(package: str, first: str, below: str) -> None:
-    """Check the installed release of a package, and warn once if it is newer than the tested
-    releases.
+    """Check a package's installed version, and warn once if it is newer than the tested range.
 
     Args:
         package: The name of the distribution.

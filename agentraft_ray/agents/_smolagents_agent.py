@@ -47,15 +47,16 @@ def smolagents(
     images: list[Any] | None = None,
     guard: None = None,
 ) -> StepFunction:
-    """Create a whole-agent step from a smolagents agent:
-    ``Step("research", smolagents(make_agent))``.
+    """Create a whole-agent step from a smolagents agent.
+
+    Use it as ``Step("research", smolagents(make_agent))``.
 
     Model and tool calls are not recorded: after an interruption the whole agent runs again. Tools
     can protect their effects with
     ``current_step().once``. ``current_step().ask`` fails the step with `NonRetryableError`.
 
     The model calls of the agent and its managed agents are charged, but not those that a tool makes
-    itself. The attempt fails if any of these agents meets an outage of its model or receives a
+    itself. The attempt fails if the model of any of these agents is unavailable or returns a
     response that was cut off. A step limit and a tool's `NonRetryableError` fail the step without a
     retry.
 
@@ -112,8 +113,9 @@ def _instrumented(original: MultiStepAgent, attempt: AgentAttempt) -> MultiStepA
 
 
 def _with_context(original: LocalPythonExecutor, attempt: AgentAttempt) -> LocalPythonExecutor:
-    """Return an executor whose tools see the step. It runs code in a thread that does not inherit
-    context variables.
+    """Return an executor whose tools can access the current step.
+
+    The original runs code in a thread that does not inherit context variables.
     """
     context, executor = contextvars.copy_context(), copy.copy(original)
 
@@ -164,8 +166,9 @@ def _metered(model: Any, attempt: AgentAttempt) -> Any:
 
 
 def _observed(model: Any, call: ModelCall) -> Any:
-    """Return a model that shows `call` the raw chunks of its stream. The deltas lack the finish
-    reason and the cache counts.
+    """Return a model that passes the raw chunks of its stream to `call`.
+
+    smolagents' own deltas lack the finish reason and the cache counts.
     """
     if not hasattr(model, "retryer"):
         return model

@@ -1,14 +1,14 @@
-"""Per-run state that an agent's tools can mutate, such as PydanticAI's `deps`, captured after tool
-calls and restored on replay.
+"""Snapshots of the per-run state that an agent's tools mutate, such as PydanticAI's `deps`.
 
-The state is a graph of objects. A snapshot holds the differences from the graph that the factory
-returned, so it keeps aliases and cycles, and leaves alone whatever the tools did not change. It
-refers to the factory's objects by their paths, which are the same in every process.
+The state is captured after tool calls and restored on replay. It is a graph of objects. A snapshot
+holds the differences from the graph that the factory returned, so it preserves aliases and cycles,
+and does not touch objects that the tools left unchanged. It refers to the factory's objects by
+their paths, which are the same in every process.
 
-Tracked are containers, instances of the application's own classes, and data classes of libraries
-that hold only data. Everything else is opaque, and changes inside it are neither detected nor
-restored: clients, locks, connections, functions, arrays, other library objects, and service objects
-that the factory takes from its enclosing scope.
+Containers, instances of the application's own classes, and library data classes that hold only data
+are tracked. Everything else is opaque, and changes inside it are neither detected nor restored:
+clients, locks, connections, functions, arrays, other library objects, and service objects that the
+factory takes from its enclosing scope.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ import msgspec
 
 from agentraft_ray._values.instances import (
     OF_TEXT,
-    Misfit,
+    TypeMismatch,
     builder_of,
     family_of,
     is_data_class,
@@ -131,8 +131,7 @@ class AgentState:
         return id(value) in self._graph.paths
 
     def capture(self) -> bytes | None:
-        """Return a snapshot, or None if the value has not changed since it was created, captured or
-        restored.
+        """Return a snapshot, or None if the value is unchanged since the last capture or restore.
 
         A snapshot holds all changes since the value was created, so restoring the latest one is
         enough.
@@ -160,7 +159,7 @@ class AgentState:
             )
         try:
             _Reader(self._graph).apply(self._codec.decode(data))
-        except (_Unsupported, Misfit) as error:
+        except (_Unsupported, TypeMismatch) as error:
             problem = (
                 f"{self._name(error.path)} {error}"
                 if isinstance(error, _Unsupported)
@@ -224,8 +223,10 @@ class _Unsupported(Exception):
 
 
 def takes_context(factory: Callable[..., Any], option: str) -> bool:
-    """Return True if a factory takes the step context. Raises NonRetryableError if it needs other
-    arguments.
+    """Return True if a factory takes the step context.
+
+    Raises:
+        NonRetryableError: The factory requires other arguments.
     """
     try:
         signature = inspect.signature(factory)
@@ -363,9 +364,7 @@ def _items(value: Any) -> dict[Any, Any] | list[Any]:
 
 
 def _standard_type(value: Any) -> Any:
-    """Return the standard container class that `value` is an instance of, whose methods bypass a
-    subclass's overrides.
-    """
+    """Return a value's built-in container class, whose methods bypass subclass overrides."""
     return next(
         base for base in type(value).__mro__ if base.__module__ in {"builtins", "collections"}
     )
@@ -495,7 +494,7 @@ class _Graph:
         return kind is types.SimpleNamespace or (self._is_own(kind) and not is_service)
 
     def _is_own(self, kind: type) -> bool:
-        """Return True for a class of the application that does not inherit behavior from a library."""
+        """Return True for an application class that inherits no behavior from a library."""
 
         def is_application(base: type) -> bool:
             return _package(base) in self._packages or not _is_library(base.__module__)
@@ -548,9 +547,7 @@ def _is_data(value: Any) -> bool:
 
 
 class LoadedClasses:
-    """Finds classes by module and qualified name among those that are already loaded. It never
-    imports anything.
-    """
+    """A lookup of loaded classes by module and qualified name, which never imports anything."""
 
     def __init__(self, known: Iterable[type]) -> None:
         self._found: dict[str, type | None] = {self.name(kind): kind for kind in known}
@@ -575,8 +572,9 @@ class LoadedClasses:
 
     @staticmethod
     def _search(module: str, qualified: str) -> type | None:
-        """Return the newest class of this name. Local classes, and those that were sent to a
-        worker, are not in their modules.
+        """Return the newest class with this name.
+
+        Local classes and classes that were sent to a worker are not attributes of their modules.
         """
         found, queue, seen = None, deque[type]([object]), set[int]()
         while queue:
@@ -601,7 +599,7 @@ class LoadedClasses:
 
 
 class _Writer:
-    """Describes the changes to a graph as data for the codec."""
+    """An encoder that converts the changes in an object graph to data for the codec."""
 
     def __init__(self, graph: _Graph, codec: Codec) -> None:
         self._graph = graph
@@ -711,9 +709,7 @@ class _Writer:
 
 
 class _Reader:
-    """Applies the changes that a `_Writer` described, reading them in the order in which they were
-    written.
-    """
+    """A decoder that applies the changes from a `_Writer` in their original order."""
 
     def __init__(self, graph: _Graph) -> None:
         self._graph = graph

@@ -83,8 +83,7 @@ def strands(
     answers: Mapping[str, Any] | None = None,
     returns: Any = None,
 ) -> StepFunction:
-    """Return a step function that runs a Strands agent and replays it exactly after an
-    interruption.
+    """Return a step function that runs a Strands agent and replays it after an interruption.
 
     The model calls, tool calls and interrupts of the agent are journaled and charged. So are those
     of every agent that it starts, through `as_tool()` or by hand in a tool or hook, and the

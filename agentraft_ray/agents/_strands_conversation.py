@@ -118,8 +118,9 @@ them once they have finished.
 
 
 class ToolFailed(ToolReport):
-    """A tool raised its cause, or an MCP server reported that an effect failed. The text is the
-    content of the error result, as JSON.
+    """A tool raised an exception, or an MCP server reported that an effect failed.
+
+    The text is the content of the error result, as JSON.
     """
 
     def text(self) -> str:
@@ -139,9 +140,7 @@ class ToolInterrupted(ToolReport):
 
 
 class _Refusal(str):
-    """A negative answer. It is falsy, so that `if event.interrupt(...)` does not take it for an
-    approval.
-    """
+    """A negative answer that is falsy, so that `if event.interrupt(...)` does not approve."""
 
     __slots__ = ()
 
@@ -181,8 +180,10 @@ class Team:
             self.permanent.append(agent)
 
     def appoint(self, agent: object) -> None:
-        """Make the factory's result the leader. Raises NonRetryableError if it is not an agent or
-        lacks a declared effect.
+        """Set the factory's result as the top-level agent.
+
+        Raises:
+            NonRetryableError: The result is not an agent, or lacks a tool declared as an effect.
         """
         if not isinstance(agent, Agent):
             raise NonRetryableError(
@@ -215,17 +216,16 @@ class Team:
             raise NonRetryableError(str(error)) from None
 
     async def close(self) -> None:
-        """Release the tool providers of the factory's agents, such as MCP clients, unless a tool
-        still needs them.
-        """
+        """Release the agents' tool providers, such as MCP clients, unless a tool still runs."""
         self._is_over = True
         if not self._running_tools:
             await user_threads.run(self._clean_up)
 
     @contextlib.contextmanager
     def running(self, call: _ToolCall) -> Iterator[None]:
-        """Mark a tool as running. An effect can outlive its attempt, and the last one then releases
-        the tool providers.
+        """Mark a tool as running.
+
+        An effect can outlive its attempt. The last one to finish then releases the tool providers.
         """
         token = _open_calls.set((*_open_calls.get(), call))
         self._running_tools.add(call)
@@ -249,8 +249,9 @@ class Team:
             return False
 
     def reject(self, message: str) -> NoReturn:
-        """Fail the step, even if Strands or a tool catches the exception. This does not block, so
-        any thread may call it.
+        """Fail the step, even if Strands or a tool catches the exception.
+
+        This does not block, so any thread may call it.
         """
         error = NonRetryableError(message)
         if self.is_on_host_loop():
@@ -263,7 +264,7 @@ class Team:
         """Return a model whose calls are journaled outside any conversation."""
 
         async def record(name: str, request: Request, view: ModelView) -> dict[str, Any]:
-            run = AgentRun(self.ctx, f"auxiliary {_place()}")
+            run = AgentRun(self.ctx, f"auxiliary {_call_label()}")
             return await _call_model(run, run.next_turn(), name, request, view, is_nested=True)
 
         return journaled_model(model, record, self.reject, is_auxiliary=True)
@@ -275,9 +276,7 @@ class Team:
         prompt: Any,
         options: dict[str, Any],
     ) -> AsyncIterator[Any]:
-        """Yield the events of one invocation. A human answers its interrupts, so the caller never
-        receives one.
-        """
+        """Yield the events of one invocation, sending its interrupts to a human instead."""
         member = self._member(agent)
         if member.conversation is not None:
             self.reject(
@@ -316,9 +315,7 @@ class Team:
         return self._members[agent]
 
     def _check_invocation(self, agent: Agent, member: _Member, options: dict[str, Any]) -> None:
-        """Make sure that nothing is lost if a replay skips the tool calls that enclose this
-        invocation.
-        """
+        """Reject an invocation whose state would be lost if a replay skipped the enclosing tool."""
         if "handoff_to_agent" in agent.tool_registry.registry:
             self.reject(
                 "Swarm is not supported in a step, because its handoffs cannot be restored on "
@@ -361,7 +358,7 @@ class Team:
         state = ConversationState(agent, invocation_state, values, self.permanent)
         may_share_values = is_mutable and values.value.keys() - {"request_state"}
         lock = self._sub_agent_locks.of(self._journal.scope) if may_share_values else ToolLock()
-        return Conversation(self, agent, f"{agent.name} {position} {_place()}", state, lock)
+        return Conversation(self, agent, f"{agent.name} {position} {_call_label()}", state, lock)
 
 
 def _add_hooks(agent: Agent, member: _Member) -> None:
@@ -391,8 +388,9 @@ def _add_hooks(agent: Agent, member: _Member) -> None:
 
 
 async def _keep_cancellation(context: ExecuteToolContext, proceed: _Next) -> AsyncIterator[Any]:
-    """Let a cancellation pass while an effect continues. Strands fails to close its generator, and
-    would report that as a tool error.
+    """Propagate a cancellation while an effect keeps running.
+
+    Otherwise Strands would fail to close its generator, and report that as a tool error.
     """
     try:
         async for event in proceed(context):
@@ -441,8 +439,9 @@ class Conversation:
         self.was_denied = bool(event.cancel)
 
     def start_tools(self, event: BeforeToolsEvent) -> None:
-        """Number the tool calls of a response. After an interrupt, the event repeats with the same
-        message.
+        """Assign an index to each tool call of a response.
+
+        After an interrupt, the event repeats with the same message.
         """
         if event.message is self._batch:
             return
@@ -456,8 +455,9 @@ class Conversation:
         ]
 
     def identify_call(self, event: BeforeToolCallEvent) -> None:
-        """Find the tool call before another hook can replace it. A direct call such as
-        `agent.tool.name()` has none.
+        """Identify the tool call before another hook can replace it.
+
+        A direct call such as `agent.tool.name()` has no matching call in a model response.
         """
         call = next((call for call in self._calls if call.requested is event.tool_use), None)
         if call is None:  # a hook is repeating the call, or has replaced it in the message
@@ -540,9 +540,7 @@ class Conversation:
     async def _run_sub_agent(
         self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next
     ) -> list[Any]:
-        """Enter a sub-agent in every replay, which rebuilds its conversation and its share of the
-        limits from its own calls.
-        """
+        """Run a sub-agent, also in a replay, to rebuild its conversation and its usage counts."""
         assert self._turn is not None
         shares_values = own_values(context.invocation_state).keys() - {"request_state"}
         async with self._state_lock.held() if shares_values else contextlib.nullcontext():
@@ -607,9 +605,7 @@ class Conversation:
     async def _execute(
         self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next, events: list[Any]
     ) -> dict[str, Any]:
-        """Run a tool and return its result without the id, which differs if an effect is requested
-        again.
-        """
+        """Run a tool and return its result without the call id, which differs on a repeat."""
         call.pauses = 0  # an earlier run may have ended in an outage
         if call.uses_state:
             self.state.mark()
@@ -665,8 +661,9 @@ class Conversation:
         return {"interruptResponse": {"interruptId": interrupt.id, "response": response}}
 
     def _calls_of(self, interrupt: Interrupt) -> list[_ToolCall]:
-        """Return the tool calls that wait for an interrupt. Its id is
-        ``v1:<source>:<tool-call id>:<uuid>``.
+        """Return the tool calls that wait for an interrupt.
+
+        The interrupt's id has the form ``v1:<source>:<tool-call id>:<uuid>``.
         """
         source, _, rest = interrupt.id.removeprefix("v1:").partition(":")
         ids = [call.requested["toolUseId"] for call in self._calls]
@@ -700,9 +697,7 @@ async def _call_model(
 
 
 def _result_view(result: dict[str, Any]) -> Any:
-    """Return the content of a tool's result as the model sees it: text, JSON data, or a list of its
-    blocks.
-    """
+    """Return a tool result's content as the model sees it: text, JSON data or a list of blocks."""
     if result.get("status") == "error":
         return ErrorResult(text_of(result["content"]))
     values = [block.get("text", block.get("json", block)) for block in result["content"]]
@@ -710,8 +705,9 @@ def _result_view(result: dict[str, Any]) -> Any:
 
 
 def _received(tool: Any, arguments: Any) -> Any:
-    """Return the arguments as the tool validates them. Invalid arguments stay as they are, since
-    the tool rejects them itself.
+    """Return the arguments after the tool's validation.
+
+    Invalid arguments are returned unchanged, because the tool rejects them itself.
     """
     if isinstance(tool, DecoratedFunctionTool):
         with contextlib.suppress(ValueError):
@@ -732,10 +728,8 @@ def _is_stack_nearly_full() -> bool:
     return True
 
 
-def _place() -> str:
-    """Return a label that tells apart the agents and model calls that the hooks of parallel tool
-    calls start.
-    """
+def _call_label() -> str:
+    """Return a label that distinguishes work started by the hooks of parallel tool calls."""
     call = _handled_call.get()
     return "" if call is None else str(call.index)
 
@@ -771,8 +765,10 @@ def _is_sub_agent(tool: Any) -> bool:
 
 
 def _may_use_state(tool: Any) -> bool:
-    """Return False for MCP tools, and for plain functions that receive only the model's arguments
-    and enclose no agent.
+    """Return whether a tool might access the agent's state.
+
+    The result is False for MCP tools, and for plain functions that receive only the model's
+    arguments and have no agent in their closure.
     """
     if not isinstance(tool, DecoratedFunctionTool):
         return not isinstance(tool, MCPAgentTool)

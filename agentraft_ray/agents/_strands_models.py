@@ -99,9 +99,7 @@ def _response_of(data: dict[str, Any]) -> Response:
 
 
 def was_blocked(chunks: list[Chunk]) -> bool:
-    """Return False if the trace of a Bedrock guardrail shows that its intervention only masked
-    text.
-    """
+    """Return whether a Bedrock guardrail blocked the response instead of only masking text."""
     actions = set(
         _actions([chunk["metadata"].get("trace") for chunk in chunks if "metadata" in chunk])
     )
@@ -150,7 +148,8 @@ async def _request(
 
 def _with_strict_stop(model: Any) -> Any:
     """Return a model that reports no stop reason if a Chat Completions stream ends early.
-    `OpenAIModel` reports "end_turn".
+
+    `OpenAIModel` would report "end_turn" in that case.
     """
     if _strands_module(model) not in ("openai", "litellm"):
         return model
@@ -170,7 +169,7 @@ def _with_strict_stop(model: Any) -> Any:
 
 
 def _merged(chunks: list[Chunk]) -> list[Chunk]:
-    """Join consecutive deltas of the same text, so that the log does not hold one chunk per token."""
+    """Join consecutive text deltas, so that the log does not hold one chunk per token."""
     groups: list[tuple[Any, Chunk, list[str]]] = []
     for chunk in chunks:
         path, text = _delta(chunk)
@@ -185,9 +184,7 @@ def _merged(chunks: list[Chunk]) -> list[Chunk]:
 
 
 def _delta(chunk: Chunk) -> tuple[tuple[str, ...], str]:
-    """Return the path and text of a delta that holds nothing but one text. The path is empty for
-    other chunks.
-    """
+    """Return the path and text of a text-only delta. The path is empty for other chunks."""
     value, path = chunk.get("contentBlockDelta", {}).get("delta"), []
     while isinstance(value, dict) and len(value) == 1:
         [(key, value)] = value.items()
@@ -248,9 +245,7 @@ def _base_url(model: Any) -> str | None:
 
 
 def _strands_module(model: Any) -> str:
-    """Return the name of the module in `strands.models` that implements a model, or "" for a custom
-    model.
-    """
+    """Return the module in `strands.models` that implements a model, or "" if it is custom."""
     modules = (kind.__module__ for kind in type(model).__mro__)
     name = next(
         (module.rpartition(".")[2] for module in modules if module.startswith("strands.models.")),

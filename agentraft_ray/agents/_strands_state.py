@@ -1,6 +1,4 @@
-"""The parts of a Strands agent that its tools can change, captured with a tool's result and
-restored on replay.
-"""
+"""Snapshots of the parts of a Strands agent that its tools can change, for replay."""
 
 from __future__ import annotations
 
@@ -30,8 +28,9 @@ def own_values(invocation_state: dict[str, Any]) -> dict[str, Any]:
 
 
 class ConversationState:
-    """The state of one invocation of an agent. The caller runs the tools that can reach it one at a
-    time.
+    """The mutable state of one invocation of an agent.
+
+    The caller must run the tools that can access this state one at a time.
 
     Args:
         agent: The agent. It is per-run, and its `cancel` method is wrapped until `close`.
@@ -42,7 +41,7 @@ class ConversationState:
 
     Attributes:
         cancels: The arguments of each call of `agent.cancel`.
-        helpers: The positions in `team` of the agents that tools have invoked by hand. Their
+        helpers: The positions in `team` of the agents that tools have invoked directly. Their
             conversations are part of the state.
         is_abandoned: Whether the invocation was cancelled. Strands then edits the conversation
             while an effect may still be running.
@@ -72,15 +71,15 @@ class ConversationState:
         vars(self._agent).pop("cancel", None)
 
     def mark(self) -> None:
-        """Note the state before a tool runs. Hooks may have changed it, and they run again on
-        replay.
-        """
+        """Record the state before a tool runs, so that changes by hooks are not captured."""
         self._untouchable = (list(self._agent.messages), self._tool_names())
         self._before = self._snapshot()
 
     def capture(self) -> bytes | None:
-        """Return a snapshot, or None if nothing changed since `mark`. Raises NonRetryableError if a
-        change cannot be restored.
+        """Return a snapshot, or None if nothing has changed since `mark`.
+
+        Raises:
+            NonRetryableError: A change cannot be restored.
         """
         if not self.is_abandoned:
             self._check_untouched()
@@ -149,9 +148,7 @@ class ConversationState:
         return data, objects
 
     def _collect_values(self) -> None:
-        """Copy assignments and removals to the tracked dict. A dict that all runs share only has
-        them detected.
-        """
+        """Copy assignments and removals to the tracked dict, or reject them if runs share it."""
         for key in self._initial_keys:
             value = self._live.get(key, _MISSING)
             if value is self._values.value.get(key, _MISSING):
@@ -167,9 +164,7 @@ class ConversationState:
                 self._values.value[key] = value
 
     def _added(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the entries that were added to the invocation state: those that are data, and the
-        others.
-        """
+        """Return the entries added to the invocation state, split into data and other objects."""
         data, objects = {}, {}
         for key, value in own_values(self._live).items():
             if key not in self._initial_keys:

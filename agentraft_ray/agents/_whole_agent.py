@@ -1,10 +1,11 @@
-"""Support for whole-agent steps, whose model and tool calls are not recorded: Google ADK, CrewAI,
-LlamaIndex and smolagents.
+"""Support for whole-agent steps, whose model and tool calls are not recorded.
+
+The adapters for Google ADK, CrewAI, LlamaIndex and smolagents use this module.
 
 After any interruption such an agent runs again from the start, and its model may then decide
 differently. An answer could therefore be applied to an action that the human never saw, so
-questions are rejected. These frameworks also show exceptions to the model and carry on, so an
-`AgentAttempt` remembers the first fatal error and raises it again when the agent returns.
+questions are rejected. These frameworks also show exceptions to the model and continue, so an
+`AgentAttempt` stores the first fatal error and raises it again when the agent returns.
 """
 
 from __future__ import annotations
@@ -81,9 +82,7 @@ def human_input_error(feature: str) -> NonRetryableError:
 
 
 def limit_error(agent: str, setting: str) -> NonRetryableError:
-    """Return the error for an agent that has used up its turns. A retry would pay for all of them
-    again.
-    """
+    """Return the error for an exhausted turn limit, which is final because retries are costly."""
     return NonRetryableError(
         f"{agent} reached its limit on turns. Raise {setting} if it needs more."
     )
@@ -97,7 +96,8 @@ class AgentAttempt:
 
     def fail(self, error: Exception) -> Exception:
         """Make the step fail with `error`, even if the framework catches it, and return `error`.
-        The first error wins.
+
+        Only the first error is kept.
         """
         self.failure = self.failure or error
         return error
@@ -109,8 +109,9 @@ class AgentAttempt:
 
     @contextmanager
     def watching_model(self) -> Iterator[None]:
-        """Fail the attempt if a model is unavailable. The caller of a sub-agent would take that for
-        a tool error and answer without it.
+        """Fail the attempt if a model is unavailable.
+
+        Otherwise a sub-agent's caller would treat the outage as a tool error and answer without it.
         """
         try:
             yield
@@ -121,9 +122,7 @@ class AgentAttempt:
 
     @contextmanager
     def watching_tool(self) -> Iterator[None]:
-        """Fail the step if a tool raises `NonRetryableError`, which the framework would show to its
-        model.
-        """
+        """Fail the step on a tool's `NonRetryableError`, instead of showing it to the model."""
         try:
             yield
         except Exception as error:
@@ -164,8 +163,9 @@ def _warn_not_limited(step: str) -> None:
 
 @contextmanager
 def attempt_of(ctx: StepContext) -> Iterator[AgentAttempt]:
-    """Run an agent as an attempt of the step. On exit, the attempt's failure replaces whatever the
-    framework made of it.
+    """Run an agent as an attempt of the step.
+
+    On exit, a recorded failure replaces the framework's own result or exception.
     """
     attempt, scope = AgentAttempt(), current_limits.get()
     if scope is not None and scope.limits:
@@ -189,7 +189,7 @@ class ModelCall:
     def __init__(
         self, provider: str, model: str, base_url: object = None, service_tier: str | None = None
     ) -> None:
-        """An empty `provider` is taken from a model name of the form ``provider/model``."""
+        """Start a call. An empty `provider` is read from a name of the form `provider/model`."""
         if not provider and "/" in model and not model.startswith(("arn:", "models/")):
             provider, _, model = model.partition("/")
         self.stop_reason: str | None = None
@@ -205,8 +205,9 @@ class ModelCall:
         return any(self._counts.values())
 
     def observe(self, raw: object) -> None:
-        """Read a response or a chunk, given as an object or a dict. The counts in a stream are
-        cumulative.
+        """Read the usage and stop reason from a response or chunk, given as an object or a dict.
+
+        The token counts in a stream are cumulative.
         """
         for part in (
             raw,

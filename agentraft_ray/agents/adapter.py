@@ -1,6 +1,4 @@
-"""Turns the function that runs an agent into a step function, and gives the agent's tools access to
-that step.
-"""
+"""Helpers that wrap an agent as a step function and give its tools access to the step."""
 
 from __future__ import annotations
 
@@ -51,8 +49,12 @@ def current_step(*, sync: Literal[False] = False) -> StepContext: ...
 @overload
 def current_step(*, sync: Literal[True]) -> SyncStepContext: ...
 def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
-    """Return the context of the step whose agent is running. Tools use this, because frameworks do
-    not pass it to them.
+    """Return the context of the step whose agent is running.
+
+    Tools call this function, because frameworks do not pass the context to them.
+
+    >>> async def book(hotel: str) -> str:  # a tool of the agent
+    ...     return await current_step().once(f"book {hotel}", reserve, hotel)
 
     Args:
         sync: Whether the caller is a `def` tool, in which the operations of the context block and
@@ -62,9 +64,6 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
         LookupError: The calling code is not part of an agent that runs as a step.
         RuntimeError: `sync` is set, but the calling code runs on an event loop, which it must not
             block.
-
-    >>> async def book(hotel: str) -> str:  # a tool of the agent
-    ...     return await current_step().once(f"book {hotel}", reserve, hotel)
     """
     step = agent_step.get()
     if step is None:
@@ -106,23 +105,23 @@ async def awaited(result: Any) -> Any:
 
 
 def correction(ctx: StepContext) -> str | None:
-    """Return the message about the step's latest rejection, or None. Errors and timeouts do not
-    change it.
+    """Return the message about the step's latest rejection, or None.
+
+    Errors and timeouts do not change this message.
     """
     feedback = None if ctx.host is None else journal_of(ctx).feedback
     return None if feedback is None else describe_rejection(feedback[1])
 
 
 def describe_rejection(hint: str) -> str:
-    """Return the message that tells an agent why its answer was rejected. The rejected text is left
-    out.
-    """
+    """Return the message that tells an agent why its answer was rejected, without quoting it."""
     return f"{REJECTION_NOTICE} Do better this time: {hint}"
 
 
 class _Unpicklable:
-    """Holds an agent's function and rejects pickling, because its clients and locks would not work
-    in another process.
+    """A holder for an agent's function that raises an error when it is pickled.
+
+    The agent's clients and locks would not work in another process.
     """
 
     def __init__(self, run: StepFunction, what: str) -> None:
@@ -131,8 +130,8 @@ class _Unpicklable:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            f"{self._what} cannot travel to another process: define its pipeline in a module, "
-            "which each worker imports"
+            f"{self._what} cannot be serialized for another process. Define its pipeline in a "
+            "module that each worker can import."
         )
 
 

@@ -1,15 +1,16 @@
-"""The journal of an agent's conversation. Every adapter that supports replay sends model calls,
-tool calls and approvals through it.
+"""The journal of an agent's conversation.
 
-A model call is identified by its position in the run, and a tool call by that position and its
-index in the response. The conversation is never digested, so a timestamp in the instructions does
-not invalidate the journal and each turn has a constant cost.
+Every adapter that supports replay sends model calls, tool calls and approvals through it. A model
+call is identified by its position in the run, and a tool call by that position and its index in the
+response. The conversation is never digested, so a timestamp in the instructions does not invalidate
+the journal and each turn has a constant cost.
 
     run = AgentRun(ctx, "support")
     while ...:
         turn = run.next_turn()
-        hint = await turn.hint()                        # append it to the conversation, permanently
-        response = await turn.model(name, request, view)  # `request` returns plain data and charges its cost
+        hint = await turn.hint()  # Append it to the conversation permanently.
+        # `request` returns plain data and charges its cost.
+        response = await turn.model(name, request, view)
         if await turn.approve(0, "refund", arguments):
             result = await turn.tool(0, "refund", arguments, call_tool)
 """
@@ -78,8 +79,9 @@ def enclosing_run() -> AgentRun | None:
 
 
 class StateOfRun(TrackedState, Protocol):
-    """The per-run state of an agent, such as an `AgentState`. If `is_mutable` is set, tools execute
-    one at a time.
+    """The per-run state of an agent, such as an `AgentState`.
+
+    If `is_mutable` is set, tools execute one at a time.
     """
 
     is_mutable: bool
@@ -102,8 +104,9 @@ class _Shared:
 
 
 class _StateOfCall:
-    """Records the state with a tool call if it changed during that call, including inside a
-    sub-agent's tools.
+    """A state tracker that records the state with a tool call if the call changed it.
+
+    This includes changes by the tools of a sub-agent.
     """
 
     def __init__(self, shared: _Shared, state: StateOfRun) -> None:
@@ -122,13 +125,14 @@ class _StateOfCall:
 
 
 class AgentRun:
-    """One run of one agent inside a step. Create it in the task that runs the agent, before the
-    first model call.
+    """The journal of one agent's run inside a step.
+
+    Create it in the task that runs the agent, before the first model call.
 
     Args:
         ctx: The context of the running step.
-        name: The agent's name. Runs with equal names in the same call are told apart by the order
-            of their creation.
+        name: The agent's name. Runs with equal names in the same call are distinguished by the
+            order of their creation.
         state: The per-run state that tools can reach. If it is mutable, the tools of this run
             execute one at a time.
         effects: The names of the tools that must not run twice. A tool call that a human approved
@@ -167,11 +171,14 @@ class AgentRun:
         self._feedback_number = -1  # of the latest rejection that is in the conversation
 
     def nested(self, name: str, state: StateOfRun | None = None) -> AgentRun:
-        """Return the run of another agent that the calling code starts, such as a sub-agent or a
-        guardrail. It receives no hints.
+        """Return a run for an agent that this one starts, such as a sub-agent or a guardrail.
 
-        It shares this run's state unless it has a `state` of its own. Agents that one call starts
-        share a lock for their tools.
+        The nested run receives no hints. Agents that the same call starts share a lock for their
+        tools.
+
+        Args:
+            name: The name of the nested agent.
+            state: The nested agent's own state. By default it shares this run's state.
         """
         run, shared = AgentRun(self.ctx, name), self._shared
         run._shared, run._is_main = (
@@ -195,11 +202,11 @@ class AgentRun:
         self._shared.unmatched.difference_update(names)
 
     def check_unguarded(self, tool: str) -> NonRetryableError | None:
-        """Return the error that must end the step if a tool may be one whose name the guard has
-        misspelled, or else None.
+        """Return an error if `tool` might be a guarded tool whose name the guard misspells.
 
         An adapter that cannot list all tools in advance passes the names that it learns to
-        `note_tools`, and calls this before each tool.
+        `note_tools`, and calls this method before each tool. It must end the step with the error,
+        unless the result is None.
         """
         guard, unmatched = self._shared.guard, sorted(self._shared.unmatched)
         if (
@@ -217,9 +224,7 @@ class AgentRun:
         )
 
     def exclusive(self) -> contextlib.AbstractAsyncContextManager[Any]:
-        """Return a context manager that keeps the tools of this run from executing, if its state is
-        mutable.
-        """
+        """Return a context manager that blocks this run's tools if its state is mutable."""
         state = self._shared.state
         return (
             self._tool_lock.held()
@@ -228,14 +233,19 @@ class AgentRun:
         )
 
     async def call(self, name: str, fn: Callable[[], Awaitable[T]], *, key: str = "") -> T:
-        """Return the result of a callback outside any turn, such as an input guardrail; see
-        `Turn.call`.
+        """Journal a callback outside any turn, such as an input guardrail, and return its result.
+
+        Args:
+            name: The name of the call in the journal.
+            fn: The callback, which returns plain data. It does not run if its result is recorded.
+            key: Distinguishes concurrent calls with the same name.
         """
         return await Turn(self, self._scope, is_first=False).call(name, fn, key=key)
 
     def next_turn(self) -> Turn:
-        """Start the next turn: one model call and the tool calls that it requests. The previous
-        turn must be finished.
+        """Start the next turn, which is one model call and the tool calls that it requests.
+
+        The previous turn must be finished.
         """
         # If a retry repeats a failed call and it succeeds, the conversation differs from there on,
         # so later turns must not be replayed.
@@ -248,13 +258,14 @@ class AgentRun:
         )
 
     def discard_answer(self) -> None:
-        """Make the retry continue from the last effect. Call this before raising the framework's
-        own rejection of the final answer.
+        """Make the next attempt continue from the last effect instead of replaying the answer.
+
+        Call this before raising the framework's own rejection of the final answer.
         """
         self.journal.execution.blame_results()
 
     async def fail(self, error: BaseException) -> NoReturn:
-        """End the attempt with `error` from outside the framework, which therefore cannot catch it."""
+        """End the attempt with `error` in a way that the framework cannot catch."""
         execution = self.journal.execution
         await execution.host.enter(lambda bridge: bridge.on_host(execution.abort_with(error)))
         raise AssertionError("the attempt has ended")
@@ -264,7 +275,18 @@ class AgentRun:
     def request_approval(
         self, parent: Scope, key: bytes, tool: str, arguments: Any, schema: Schema | None
     ) -> Any:
-        """Return "yes" or "no" like `StepJournal.question`; see `Turn.approve`."""
+        """Request a human's approval of a tool call; see `Turn.approve`.
+
+        Args:
+            parent: The journal scope that contains the question.
+            key: Identifies the question within `parent`.
+            tool: The name of the tool.
+            arguments: The arguments as JSON-compatible data.
+            schema: The JSON Schema of the tool's parameters, or None.
+
+        Returns:
+            The answer, "yes" or "no", in the same way as `StepJournal.question`.
+        """
         journal = self.journal
         text = approval_text(tool, arguments)
         question = checked_question(
@@ -288,8 +310,16 @@ class AgentRun:
         *,
         is_sub_agent: bool = False,
     ) -> tuple[str, EffectSpec]:
-        """Return the name and the description of a tool call that is an effect. For `schema` and
-        `received`, see `Turn.tool`.
+        """Return the name and the journal description of a tool call that is an effect.
+
+        Args:
+            scope: The journal scope of the tool call.
+            tool: The name of the tool.
+            arguments: The arguments as JSON-compatible data.
+            schema: The JSON Schema of the tool's parameters, or None.
+            received: Returns the arguments for the guard, if the framework converts `arguments`
+                before the tool receives them.
+            is_sub_agent: Whether the tool only runs an agent whose calls are journaled.
         """
         guard, action = self._shared.guard, None
         if guard is not None and self.is_guarded(tool):
@@ -331,8 +361,15 @@ class AgentRun:
 
 
 class Turn:
-    """One turn of an agent. If a rejected step is retried, it continues after the turn that
-    contains its last effect.
+    """One model call of an agent and the tool calls that it requests.
+
+    Get a turn from `AgentRun.next_turn`. If a rejected step is retried, it continues after the turn
+    that contains its last effect.
+
+    Args:
+        run: The agent run that the turn belongs to.
+        scope: The journal scope of the turn.
+        is_first: Whether this is the run's first turn.
     """
 
     def __init__(self, run: AgentRun, scope: Scope, *, is_first: bool) -> None:
@@ -344,11 +381,10 @@ class Turn:
         self._model_failures = 0
 
     async def hint(self) -> str | None:
-        """Return a user message to append to the conversation before this turn's model call, or
-        None.
+        """Return a user message to append before this turn's model call, or None.
 
-        It carries the hint of a rejection, and lists the effects that stand after a rollback or
-        fork. Call this once per turn.
+        The message carries the hint of a rejection, and lists the effects that remain after a
+        rollback or fork. Call this once per turn.
         """
         hints: list[str] = []
         while (
@@ -399,11 +435,15 @@ class Turn:
     ) -> T:
         """Return the model's response, from the journal or from `request`.
 
-        `request` returns plain data, charges its cost, and raises for a response that was cut off.
-        It runs again after an outage, unless `waits_for_outage` is false because the agent has a
-        fallback. Other exceptions are recorded and then propagate with their own type. `view`
-        describes the call for the trace. Without it, the trace has no messages and shows the
-        response as `request` returned it.
+        Args:
+            name: The name of the model.
+            request: Calls the model, charges the cost and returns plain data. It must raise an
+                error for a response that was cut off. Exceptions other than outages are recorded
+                and then propagate with their own type.
+            view: Describes the call for the trace. Without it, the trace has no messages and shows
+                the response as `request` returned it.
+            waits_for_outage: Whether to wait through an outage and call `request` again. Pass False
+                if the agent has a fallback.
         """
         trace = (
             TraceSpec("model", label(name))
@@ -423,11 +463,16 @@ class Turn:
     async def approve(
         self, index: int, tool: str, arguments: Any, schema: Schema | None = None
     ) -> bool:
-        """Ask a human whether the tool call at `index` may run. The question shows all arguments,
-        and the answer covers one execution.
+        """Ask a human whether a tool call may run, and return True if it may.
 
-        No one is asked about a repeat of an effect, because that only returns the first receipt.
-        Pass the same `schema` as to `tool`.
+        The question shows all arguments, and the answer covers one execution. A repeat of an effect
+        needs no approval, because it only returns the first receipt.
+
+        Args:
+            index: The position of the call in the model's response.
+            tool: The name of the tool.
+            arguments: The arguments as JSON-compatible data.
+            schema: The JSON Schema of the tool's parameters. Pass the same schema to `tool`.
         """
         is_approved = (
             await self._run.request_approval(self._scope, b"%d" % index, tool, arguments, schema)
@@ -520,11 +565,15 @@ class Turn:
         key: str = "",
         passthrough: tuple[type[BaseException], ...] = (),
     ) -> T:
-        """Return the result of a callback such as a hook or a guardrail, from the journal or from
-        `fn`, which returns plain data.
+        """Journal a callback, such as a hook or a guardrail, and return its result.
 
-        Its changes to the run's state are restored on replay. Concurrent calls with the same name
-        need different keys. For `passthrough`, see `tool`.
+        The callback's changes to the run's state are restored on replay.
+
+        Args:
+            name: The name of the call in the journal.
+            fn: The callback, which returns plain data. It does not run if its result is recorded.
+            key: Distinguishes concurrent calls with the same name.
+            passthrough: Exceptions that are not recorded as outcomes; see `tool`.
         """
         scope = self._scope.child(b"callback", name.encode(), key.encode())
         async with self._run.exclusive():
@@ -537,8 +586,9 @@ class Turn:
 
     @contextlib.contextmanager
     def scope(self, name: str) -> Iterator[None]:
-        """Make the calls, questions and agent runs inside the block part of this turn, without
-        recording the block as a call.
+        """Attach the calls, questions and agent runs inside the block to this turn.
+
+        The block itself is not recorded as a call.
         """
         token = current_scope.set(self._scope.child(b"scope", name.encode()))
         try:
@@ -633,8 +683,14 @@ def check_guard(
 def other_tools(
     tools: Mapping[str, object], effects: Collection[str], guard: Guard | None
 ) -> set[str]:
-    """Return the names of the tools that are not effects and do not always need an approval, which
-    would make them effects.
+    """Return the names of the tools that are not effects.
+
+    A tool that always needs approval counts as an effect.
+
+    Args:
+        tools: The agent's tools by name.
+        effects: The names of the tools that were declared as effects.
+        guard: The agent's guard, whose tools are effects too, or None.
     """
     approved = {
         name
@@ -645,9 +701,7 @@ def other_tools(
 
 
 def unwrap_failure(failure: CallFailed | NonRetryableError) -> tuple[BaseException, bool]:
-    """Return the exception of a failed call as the framework expects it, and whether it must fail
-    the step instead.
-    """
+    """Return a failed call's original exception, and whether it must fail the step."""
     error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
     # The call has succeeded, and a repeat would only pay for it again.
     if isinstance(error, PayloadTooLarge):
@@ -656,7 +710,7 @@ def unwrap_failure(failure: CallFailed | NonRetryableError) -> tuple[BaseExcepti
 
 
 def describe_effects(records: list[CallRecorded]) -> str:
-    """Return the message that lists the effects that stand after a rollback or fork."""
+    """Return the message that lists the effects that remain after a rollback or fork."""
     lines = [
         "These actions were already carried out for this task. They stand, so do not repeat them:"
     ]

@@ -1,4 +1,4 @@
-"""MCP: one call of a server's tool as a step, or as a call inside of one."""
+"""Calls to a tool of an MCP server, either as a step or from inside a step."""
 
 from __future__ import annotations
 
@@ -29,8 +29,9 @@ def mcp_tool(
     arguments: Callable[[StepContext], dict[str, Any]] = lambda ctx: ctx.task.inputs,
     timeout_s: float = _TIMEOUT_S,
 ) -> StepFunction:
-    """Create a step that calls a tool of an MCP server: ``Step("find",
-    mcp_tool("http://127.0.0.1:8000/mcp", "search"))``.
+    """Create a step function that calls a tool of an MCP server.
+
+    Use it as ``Step("find", mcp_tool("http://127.0.0.1:8000/mcp", "search"))``.
 
     Args:
         server: A URL, or the ``StdioServerParameters`` of a program. The program receives only the
@@ -53,8 +54,9 @@ def mcp_tool(
 async def call_tool(
     server: Any, tool: str, arguments: dict[str, Any], timeout_s: float = _TIMEOUT_S
 ) -> Any:
-    """Call a tool of an MCP server. In a step: ``await ctx.call(call_tool, url, "search", {"for":
-    "x"})``.
+    """Call a tool of an MCP server and return its result.
+
+    Inside a step, use it as ``await ctx.call(call_tool, url, "search", {"for": "x"})``.
 
     Args:
         server: A URL, or the ``StdioServerParameters`` of a program.
@@ -65,19 +67,18 @@ async def call_tool(
     Returns:
         The text, if the result has only text. The structured content, if the result's text only
         repeats it. Otherwise ``{"content": [...], "structured_content": ...}``, with one dict per
-        content block. A block has its MCP
-        ``type`` and those of ``text``, ``data`` (bytes), ``mime_type``, ``uri``, ``name``, ``title``, ``description`` and ``size``
-        that the server sent.
+        content block. A block has its MCP `type` and whichever of `text`, `data` (bytes),
+        `mime_type`, `uri`, `name`, `title`, `description` and `size` the server sent.
 
     Raises:
         McpToolFailed: The tool reported an error.
         NonRetryableError: The result has an unknown type of content.
     """
     try:
-        # Each call has its own: one is bound to its task.
+        # Each call uses its own client, because a client is bound to its task.
         async with Client(server, read_timeout_seconds=timeout_s) as client:
             result = await client.call_tool(tool, arguments)
-    except BaseExceptionGroup as group:  # which says nothing about what happened
+    except BaseExceptionGroup as group:  # The group's own message is uninformative.
         error: BaseException = group
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
@@ -115,9 +116,7 @@ def _block(tool: str, part: Any) -> dict[str, Any]:
 
 
 def _repeats(texts: list[str], structured: Any) -> bool:
-    """Return True if the texts only serialize the structured content, as the protocol recommends
-    for older clients.
-    """
+    """Return True if the texts only repeat the structured content, for older clients."""
     result = (
         structured["result"]
         if isinstance(structured, dict) and list(structured) == ["result"]

@@ -1,6 +1,4 @@
-"""Describes the model calls and tool calls of an agent for the trace of its step, in a form that is
-the same for every framework.
-"""
+"""Framework-neutral descriptions of an agent's model and tool calls, for the step's trace."""
 
 from __future__ import annotations
 
@@ -44,8 +42,9 @@ class ModelView(NamedTuple):
 
 
 class ConversationRecorder:
-    """Finds the messages that are new in each model call of one agent run, at a cost that does not
-    grow with the conversation.
+    """A recorder that extracts the new messages from each model call of one agent run.
+
+    Its cost per call does not grow with the conversation.
 
     Attributes:
         has_begun: Whether the run has made a model call. The first call also records the history
@@ -59,7 +58,12 @@ class ConversationRecorder:
         self._instructions: set[int] = set()
 
     def model_trace(self, name: str, view: ModelView) -> TraceSpec:
-        """Return the description of the run's next model call. Call this for replayed calls too."""
+        """Return the trace description of the next model call. Call this for replayed calls too.
+
+        Args:
+            name: The name of the model.
+            view: The adapter's description of the call.
+        """
         messages: list[dict[str, str]] = []
         with tolerating_errors(name):
             messages = [
@@ -76,7 +80,12 @@ class ConversationRecorder:
         return TraceSpec("model", name, lambda: {"messages": messages}, result)
 
     def masked(self, tool: str, arguments: Any) -> dict[str, Any]:
-        """Return the arguments of a tool call by parameter name, as they may be recorded."""
+        """Return a tool call's arguments by parameter name, masked as they may be recorded.
+
+        Args:
+            tool: The name of the tool.
+            arguments: The arguments as a mapping or as JSON text.
+        """
         return dict(self._encoder.masked(tool, by_name(arguments)))
 
     def _new_messages(self, view: ModelView) -> list[Message]:
@@ -101,16 +110,22 @@ class ConversationRecorder:
 def tool_trace(
     tool: str, arguments: Any, result: Callable[[Any], Any] | None, *, is_effect: bool
 ) -> TraceSpec:
-    """Return the description of a tool call. `result` converts the recorded result to the value
-    that the model sees.
+    """Return the trace description of a tool call.
+
+    Args:
+        tool: The name of the tool.
+        arguments: The arguments as a mapping or as JSON text.
+        result: Converts the recorded result to the value that the model sees, or None.
+        is_effect: Whether the call is an effect.
     """
     kind: TraceKind = "effect" if is_effect else "tool"
     return TraceSpec(kind, tool, lambda: by_name(arguments), result)
 
 
 def text_of(content: Any) -> str:
-    """Return the text of a message's content: a string, or a list of strings and parts with a
-    "text" key. Files are omitted.
+    """Return the text of a message's content, omitting files.
+
+    The content is a string, or a list of strings and parts with a "text" key.
     """
     if isinstance(content, str):
         return content
@@ -120,8 +135,9 @@ def text_of(content: Any) -> str:
 
 
 def by_name(arguments: Any) -> Mapping[str, Any]:
-    """Return the arguments of a tool call, which may be JSON text, by parameter name. Any other
-    value has the name "input".
+    """Return a tool call's arguments, which may be JSON text, by parameter name.
+
+    A value that is not a mapping gets the name "input".
     """
     if isinstance(arguments, str) and arguments.lstrip().startswith("{"):
         try:

@@ -39,8 +39,9 @@ _STAGED_MAX_AGE_S = 3600
 
 
 class IndexRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One run in the index of a file. `label` and `last`, its last record, are encrypted if the log
-    is.
+    """One run in the index of an archive file.
+
+    `label` and `last` (the run's last record) are encrypted if the log is.
     """
 
     finished_us: int
@@ -64,10 +65,9 @@ class FileIndex(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def new_name(finished_us: int, expires_s: int) -> str:
-    """Return a unique name from the time at which the first run finished, and the time at which the
-    file expires.
-    """
-    return f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime(finished_us // 1_000_000))}-{expires_s}-{secrets.token_hex(4)}"
+    """Return a unique file name from the first run's finish time and the file's expiry time."""
+    finished = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(finished_us // 1_000_000))
+    return f"{finished}-{expires_s}-{secrets.token_hex(4)}"
 
 
 def expiry_of(name: str) -> int:
@@ -117,8 +117,9 @@ class ArchiveFiles:
         return f"{self.folder}/_index/{name}"
 
     def create(self, name: str, data: bytes, index: FileIndex) -> None:
-        """Write a file. Names are unique, so an existing file is from an earlier try of the same
-        request.
+        """Write a file and its index.
+
+        Names are unique, so an existing file comes from an earlier try of the same request.
         """
         self.location.create(
             self._index_path(name), zlib.compress(msgspec.msgpack.encode(index), 1)
@@ -157,9 +158,7 @@ class ArchiveFiles:
         self.location.delete(self._index_path(name))
 
     def delete_expired(self, now_s: float) -> None:
-        """Delete the files that have passed their retention, whether or not a store still knows
-        them.
-        """
+        """Delete the files whose retention has passed, even if no store refers to them."""
         for file in self.location.files(self.folder):
             base = file.name.rpartition("/")[2]
             match = _NAME.fullmatch(base.removesuffix(".parquet"))
@@ -174,8 +173,7 @@ class ArchiveFiles:
 def open_dataset(
     location: str | os.PathLike[str] = ".agentraft/archive", *, prefix: str = "agentraft"
 ) -> Any:
-    """Return the files of an archive as a `pyarrow.dataset.Dataset`, which DuckDB, pandas and
-    Polars can query.
+    """Open an archive as a `pyarrow.dataset.Dataset`, which DuckDB, pandas and Polars can query.
 
     A run has more than one row if it was retried after it was archived. Its current row is the one
     with the highest `record_count`.

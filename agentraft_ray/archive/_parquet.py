@@ -116,9 +116,7 @@ def _row(run: FinishedRun) -> dict[str, Any]:
 
 
 def _columns_from_log(run: FinishedRun) -> dict[str, Any]:
-    """Return the columns that are derived from the log. There are none if it is encrypted or
-    damaged.
-    """
+    """Return the columns derived from the log, or {} if the log is encrypted or damaged."""
     try:
         records = [decode_record(stored) for stored in run.records]
         state = fold(run.run_id, zip(records, run.records, strict=True))

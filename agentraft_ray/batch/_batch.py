@@ -1,4 +1,4 @@
-"""`AsyncBatch`, the operations on a batch, and `Batch`, their blocking form."""
+"""The async and blocking interfaces to a batch: `AsyncBatch` and `Batch`."""
 
 from __future__ import annotations
 
@@ -103,10 +103,17 @@ class RowFilter(TypedDict, total=False):
 
 
 class AsyncBatch:
-    """A named, durable batch. `Client.batch` and `Batch.aio` return one.
+    """A named, durable batch with async methods. Get one from `Client.batch` or `Batch.aio`.
 
     A batch that was opened by a `Client` has no pipeline, so it cannot run rows: `retry` and `fork`
     only mark them for the next `run`. Methods raise `BatchNotFound` until the batch has first run.
+
+    Args:
+        client: The client of the store that holds the batch.
+        name: The name of the batch.
+        coordinator: The coordinator that runs the rows, or None if the batch cannot run them.
+        source: The input rows, or None.
+        settings: The settings to store when the batch runs, as validated by `Coordinator.batch`.
 
     Attributes:
         name: The name of the batch.
@@ -181,8 +188,8 @@ class AsyncBatch:
             check_destination(output, self._source)
         if self._is_consumed:
             raise InvalidConfig(
-                "The rows of this batch came from an iterator that was read in part. Create the "
-                "batch again with new rows."
+                "The input iterator of this batch is already partly consumed. Create the batch "
+                "again with a new iterator."
             )
         status = await self._call(lambda table: self._run(table, self._source, progress))
         if status.state == "interrupted":
@@ -279,11 +286,11 @@ class AsyncBatch:
     async def map_dataset(
         self, dataset: ray.data.Dataset, *, keep_columns: Sequence[str] = (), actors: int = 1
     ) -> ray.data.Dataset:
-        """Return a lazy Ray Dataset with the result of each row. No row passes through this
-        process.
+        """Return a lazy Ray Dataset with the result of each row.
 
-        The rows run on the cluster when the dataset is consumed. If it is consumed again, or Ray
-        repeats a task, rows that have ended do not run again. Like `run`, this call ends a pause.
+        The rows run on the cluster when the dataset is consumed, and never pass through this
+        process. If the dataset is consumed again, or Ray repeats a task, rows that have ended do
+        not run again. Like `run`, this call ends a pause.
 
         Args:
             dataset: The rows.
@@ -412,7 +419,7 @@ class AsyncBatch:
         )
 
     async def pause(self, reason: str = "") -> None:
-        """Let no further row start in any process. `run` returns when the others have ended."""
+        """Stop starting new rows in all processes. `run` returns once the running rows end."""
         await self._call(
             lambda table: table.change_head(
                 lambda head: pause(head, "manual", reason or "The batch was paused on request.")
@@ -694,7 +701,17 @@ class AsyncBatch:
         """Run a step and its dependents again for the selected rows, and replace their results.
 
         By default this includes the rows that have succeeded, but not those that are pending or
-        running. Effects do not run again. The other arguments are those of `retry`.
+        running. Effects do not run again.
+
+        Args:
+            step: The name of the first step to run again.
+            pipeline: A changed pipeline or its import path; see `retry`.
+            by: The name to record in the logs.
+            progress: See `run`.
+            filters: See `RowFilter`.
+
+        Returns:
+            The status when the rows have ended or wait again, or the batch has paused.
 
         Raises:
             InvalidConfig: The pipeline has no such step.
@@ -994,10 +1011,14 @@ def _blocking(
 
 
 class Batch:
-    """A named, durable batch, as `Coordinator.batch` returns it.
+    """A named, durable batch with blocking methods. Get one from `Coordinator.batch`.
 
-    Its methods are those of `AsyncBatch`, but block. They work in a notebook too, and Ctrl-C
-    interrupts them safely.
+    It has the same methods as `AsyncBatch`. They work in a notebook too, and Ctrl-C interrupts them
+    safely.
+
+    Args:
+        aio: The async batch to wrap.
+        connection: The coordinator's connection to its run manager.
 
     Attributes:
         name: The name of the batch.
@@ -1013,9 +1034,7 @@ class Batch:
         return f"Batch({self.name!r})"
 
     def _repr_html_(self) -> str | None:
-        """Return tables for a notebook, or None, for the plain text, if the batch has not run or
-        cannot be read.
-        """
+        """Return HTML tables for a notebook, or None if the batch has not run or is unreadable."""
 
         async def read() -> str:
             return batch_html(

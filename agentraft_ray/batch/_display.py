@@ -14,9 +14,7 @@ _MAX_CAUSES = 10
 
 
 def progress_text(status: BatchStatus) -> str:
-    """Return one line with a progress bar, the estimated time left and the cost, the most important
-    first.
-    """
+    """Return one line with a progress bar, the estimated time left and the cost."""
     if status.total is None:
         parts = [f"{status.done:,} rows"]
     else:

@@ -1,7 +1,8 @@
-"""Runs the rows of a batch through a window. Any number of drivers may run one batch concurrently.
+"""The driver that runs a batch's rows through a bounded window.
 
-A driver keeps no state that matters: a row is marked as running before its run is created, run ids
-follow from row ids, and a result that was not copied to its row is still in the log.
+Any number of drivers may run one batch concurrently. A driver keeps no essential state: a row is
+marked as running before its run is created, run ids follow from row ids, and a result that was not
+copied to its row is still in the log.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._blocking import user_threads
-from agentraft_ray._protocol.records import Wait, is_for_people
+from agentraft_ray._protocol.records import Wait, waits_only_for_humans
 from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
@@ -118,9 +119,7 @@ class BatchDriver:
     async def process(
         self, reader: RowReader, slots: asyncio.Semaphore
     ) -> list[tuple[InputRow, int]]:
-        """Run exactly the given rows, each in one of `slots`, and return them with their positions
-        in the batch.
-        """
+        """Run exactly the given rows, one per slot, and return them with their batch positions."""
         rows: list[tuple[InputRow, int]] = []
 
         async def items() -> AsyncIterator[_Work]:
@@ -193,7 +192,10 @@ class BatchDriver:
                     )
 
     async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
-        """Yield the rows that can continue without input. Only the first pass retries repairs."""
+        """Yield the rows that can continue without being read from the input again.
+
+        Only the first pass retries rows that were waiting for a repair.
+        """
         # Pending rows may wait for the end of the others.
         passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]
         for statuses in passes:
@@ -359,8 +361,9 @@ class BatchDriver:
     async def _follow_in_slot(
         self, slots: asyncio.Semaphore, position: Task | str, on_waiting: OnWaiting
     ) -> RunResult:
-        """Follow a row in a slot that other drivers share. It is free when the run ends or waits
-        for a human.
+        """Follow a row's run while holding a slot that is shared with other drivers.
+
+        The slot is released when the run ends or waits for a human.
         """
 
         def note(wait: RunWait) -> None:
@@ -432,7 +435,7 @@ class BatchDriver:
                 ):
                     await _cancel(running)
                     cause, reason = wait_text(wait.waits)
-                    is_blocked = wait.resume_at is None and not is_for_people(wait.waits)
+                    is_blocked = wait.resume_at is None and not waits_only_for_humans(wait.waits)
                     await self._record(
                         work, status="waiting", cause=cause, reason=reason, is_blocked=is_blocked
                     )
@@ -458,7 +461,7 @@ class BatchDriver:
         """Return True if a run needs a repair, waits for a deadline, or delays a pause."""
         return (
             wait.stop is None
-            if is_for_people(wait.waits)
+            if waits_only_for_humans(wait.waits)
             else wait.resume_at is None or self._head.pause is not None
         )
 
@@ -510,7 +513,7 @@ class BatchDriver:
                 self._on_head(self._head)
 
     async def _parked(self) -> tuple[list[_Work], bool]:
-        """Return the running rows whose runs are parked, and whether these are all."""
+        """Return the running rows whose runs are waiting, and whether all running rows are."""
         works = [
             work
             for work in self._rows.values()
@@ -533,12 +536,12 @@ class BatchDriver:
     async def _release_parked(self) -> None:
         """Stop following the runs that wait, so that a paused batch returns."""
         for work in (await self._parked())[0]:
-            if (waits := await self._waits_of(work)) and not is_for_people(waits):
+            if (waits := await self._waits_of(work)) and not waits_only_for_humans(waits):
                 work.wait = RunWait(waits, time.time(), None)
                 work.wake()
 
     async def _pause_if_breaker_stays_open(self) -> None:
-        """Pause, because a rejected probe uses no retry and the rows would wait forever."""
+        """Pause the batch if a breaker stays open, since its rows would otherwise wait forever."""
         parked, are_all = await self._parked()
         scopes = (
             [wait.detail for wait in await self._waits_of(parked[0]) if wait.kind == "breaker"]
@@ -593,7 +596,7 @@ def _unstarted(_: Head, entry: Entry) -> Entry | None:
 
 
 def _rejected(cause: str, reason: str, head: Head, entry: Entry) -> Entry | None:
-    """Return a row whose run was not created, as when a cluster cannot import the pipeline."""
+    """Return the entry for a row whose run could not be created, such as on an import error."""
     if entry.status != "running" or entry.log_index:
         return None
     new = replace(entry, status="pending", limit=NOTHING, cause=cause, reason=reason)

@@ -32,7 +32,7 @@ from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._outcomes import error_text
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchSettings
-from agentraft_ray.checkpoint._codec import NESTING_MAX, Codec, decode_output, encode_output
+from agentraft_ray.checkpoint._codec import MAX_NESTING, Codec, decode_output, encode_output
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.extras import importing_extra
 from agentraft_ray.limits import Limits
@@ -307,7 +307,7 @@ def _cell(value: Any, depth: int = 0) -> Any:
     kind = type(value)
     if kind is float:
         return None if value != value else value  # noqa: PLR0124 - NaN
-    if kind is str or depth > NESTING_MAX:  # the codec reports values that are nested too deeply
+    if kind is str or depth > MAX_NESTING:  # the codec reports values that are nested too deeply
         return value
     if kind is dict:
         return {name: _cell(item, depth + 1) for name, item in value.items()}

@@ -71,7 +71,7 @@ class RowBudget:
         )
 
     def least(self, head: Head) -> Amount:
-        """Return the amount that a row without retries may need."""
+        """Return the amount that a row may need if it is never retried."""
         return self._or_estimate(self._clean, head)
 
     def _or_estimate(self, bound: Amount, head: Head) -> Amount:
@@ -81,7 +81,7 @@ class RowBudget:
         )
 
     def for_run(self, granted: Amount, spent: Cost = FREE) -> Budget | None:
-        """Return the budget of a run that has `spent` so much, and may spend `granted` more."""
+        """Return a run's budget: the amount already `spent` plus the amount `granted`."""
         own = self._own
         tokens, usd = own.tokens, own.usd
         if self._bounds_tokens:
@@ -209,7 +209,7 @@ def _advice(head: Head) -> str:
 
 
 def pause(head: Head, kind: PauseKind, reason: str) -> None:
-    """Let no further row start. The first reason is kept."""
+    """Stop new rows from starting. If the batch is already paused, its reason is kept."""
     head.pause = head.pause or (kind, reason)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.records import Wait, abbreviated, in_words, is_for_people
+from agentraft_ray._protocol.records import Wait, abbreviated, describe_waits, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._runtime.sanitize import plain_text
@@ -22,7 +22,7 @@ from agentraft_ray.batch._results import RowEffect, RowStatus
 from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
-from agentraft_ray.result import RunResult, add_actions, standing_of
+from agentraft_ray.result import RunResult, add_actions, status_result_of
 
 __all__ = [
     "FINISHED",
@@ -63,8 +63,8 @@ async def read_outcome(client: ClientPort, run_id: str) -> RunOutcome:
 
 
 async def outcome_from(client: ClientPort, state: RunState) -> RunOutcome:
-    """Return the outcome of a run, and read its output and effects for that."""
-    result = standing_of(state)
+    """Return the outcome of a run, including its output and effects."""
+    result = status_result_of(state)
     result.totals = RunTotals.of(state).with_output(
         await read_output(client, state) if result.success else None
     )
@@ -106,7 +106,7 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         ),
         output=totals.output,
         score=totals.score,
-        needs_decision=bool(waits) and is_for_people(waits) and not outcome.has_default,
+        needs_decision=bool(waits) and waits_only_for_humans(waits) and not outcome.has_default,
     )
 
 
@@ -119,12 +119,15 @@ def applied(
     is_blocked: bool = False,
     **overrides: object,
 ) -> Entry | None:
-    """Return a row with the outcome of its run, unless the row reflects something newer.
+    """Return a row updated with its run's outcome, or None if the row is already newer.
 
     Args:
         run: The row at the time when the outcome was read.
+        outcome: The state of the row's run.
+        head: The settings and counters of the batch.
+        entry: The row as it is now.
         is_blocked: Whether the run waits for a repair.
-        overrides: Fields that the caller knows better, if the run has not finished.
+        overrides: Fields to set instead of the derived ones, if the run has not finished.
     """
     is_outdated = (
         entry.generation != run.generation
@@ -158,7 +161,7 @@ def _cause_of(result: RunResult) -> str:
 
 def wait_text(waits: Sequence[Wait]) -> tuple[str, str]:
     """Return the cause and the reason of a row that waits."""
-    return waits[0].summary[:200], _short(f"The run waits for {in_words(map(str, waits))}")
+    return waits[0].summary[:200], _short(f"The run waits for {describe_waits(map(str, waits))}")
 
 
 def error_text(error: AgentRaftError) -> tuple[str, str]:
@@ -175,7 +178,7 @@ def _json(value: object) -> str:
 
 
 def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry | None:
-    """Return an unfinished row whose log has expired or cannot be read, as failed."""
+    """Return an unfinished row marked as failed, because its log is expired or unreadable."""
     if entry.generation != run.generation or entry.status in FINISHED or entry.redo is not None:
         return None
     cause, reason = error_text(error)
@@ -206,7 +209,7 @@ async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry
             await table.update(entry.position, partial(lost, error, entry))
         else:
             # As for a breaker.
-            is_short_wait = entry.status == "running" and not is_for_people(outcome.waits)
+            is_short_wait = entry.status == "running" and not waits_only_for_humans(outcome.waits)
             overrides: dict[str, Any] = {"status": "running"} if is_short_wait else {}
             await table.update(entry.position, partial(applied, entry, outcome, **overrides))
 

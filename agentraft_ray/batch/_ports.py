@@ -41,7 +41,7 @@ class _View(Protocol):
 
 
 class ClientPort(Protocol):
-    """See `Client`."""
+    """The methods of `Client` that a batch uses."""
 
     @property
     def store(self) -> RunStore: ...
@@ -60,7 +60,7 @@ class ClientPort(Protocol):
 
 
 class ConnectionPort(Protocol):
-    """See `ManagerConnection`."""
+    """The methods of `ManagerConnection` that a batch uses."""
 
     async def run(
         self,
@@ -91,7 +91,7 @@ class DatasetPort(Protocol):
 
 
 class CoordinatorPort(Protocol):
-    """See `Coordinator`."""
+    """The methods of `Coordinator` that a batch uses."""
 
     @property
     def compiled(self) -> CompiledPipeline: ...

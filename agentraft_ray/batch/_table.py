@@ -285,7 +285,8 @@ class Head(msgspec.Struct):
 
 
 Change = Callable[[Head, Entry], Entry | None]
-"""Returns the new entry of a row, or None. It may modify the head, and may be called again."""
+"""A function that returns a row's new entry, or None. It may modify the head, and may be retried.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(Head).decode
@@ -394,7 +395,7 @@ class BatchTable:
     # --- reading ---
 
     async def read(self, fields: Sequence[str]) -> tuple[bytes, dict[str, bytes]]:
-        """Return the version of the table and those of the fields that exist."""
+        """Return the version of the table and the requested fields that exist."""
         version, values = await self._logs.store.read_table(self._stored_as, fields)
         pairs, decrypt = zip(fields, values, strict=True), self._logs.cipher.decrypt_blob
         return version, {
@@ -416,7 +417,7 @@ class BatchTable:
         return _decode_head(values["head"])
 
     async def entries(self, positions: Sequence[int]) -> list[Entry]:
-        """Return the rows at those of the positions that exist."""
+        """Return the rows at the given positions, skipping positions that do not exist."""
         return list(
             map(
                 _decode_entry,
@@ -425,7 +426,7 @@ class BatchTable:
         )
 
     async def positions_of(self, keys: Sequence[str]) -> list[int]:
-        """Return the positions of those of the keys that exist."""
+        """Return the positions of the rows with the given keys, skipping unknown keys."""
         return list(
             map(_decode_position, (await self.read([f"k{key}" for key in keys]))[1].values())
         )

@@ -1,5 +1,4 @@
-"""The audit of a batch: a random sample of its outputs, the labels of reviewers, and the error
-rate.
+"""Measurement of a batch's error rate from human labels on a random sample of its outputs.
 
 The sample and the labels are two fields of the batch's table, so they are encrypted and deleted
 with it.
@@ -37,8 +36,9 @@ _MAX_GIVEN_CHARS = 100_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditItem:
-    """An output to label. It does not include the verifier's score, which would influence the
-    reviewer.
+    """An output for a reviewer to label.
+
+    It does not include the verifier's score, which would influence the reviewer.
 
     Attributes:
         run_id: The run that produced the output.
@@ -140,10 +140,13 @@ class BatchAudit:
         return [await self._item(run_id) for run_id in run_ids]
 
     async def label(self, run_id: str, label: Judgment) -> None:
-        """Durably record whether a sampled output and its effects are "right" or "wrong", or that
-        the reviewer is "unsure".
+        """Durably record a reviewer's label for a sampled output and its effects.
 
         A later label of the same output replaces an earlier one.
+
+        Args:
+            run_id: The run that produced the output.
+            label: "right", "wrong" or "unsure".
 
         Raises:
             InvalidConfig: The label is invalid, or the run is not in the sample.
@@ -173,8 +176,9 @@ class BatchAudit:
         )
 
     async def cases(self, *, representative: bool = True) -> list[LabelledCase]:
-        """Return the labelled outputs as cases of the last step. Those that are "unsure" or whose
-        logs have expired are left out.
+        """Return the labelled outputs as cases of the last step.
+
+        Outputs that are labelled "unsure" or whose logs have expired are omitted.
 
         Args:
             representative: Whether to return an equal share of each stratum, which

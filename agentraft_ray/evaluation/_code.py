@@ -61,8 +61,9 @@ def notebook_digests() -> Code:
 
 
 def changed_code(stored: Code, present: Code) -> set[str]:
-    """Return the names whose code differs. `present` is extended with the modules that this process
-    has not loaded.
+    """Return the names of the modules and definitions whose code has changed.
+
+    `present` is extended with the modules that this process has not loaded.
     """
     for name in stored.keys() - present.keys():
         present[name] = _unloaded_digest(name) or b""
@@ -80,7 +81,7 @@ def _loaded_digest(name: str, spec: object, file: str) -> bytes | None:
 
 
 def _unloaded_digest(name: str) -> bytes | None:
-    """Find a module without importing its packages."""
+    """Return the digest of a module that is not loaded, without importing its packages."""
     path: list[str] | None = None
     origin = None
     for part in name.split("."):
@@ -102,9 +103,7 @@ def _file_digest(file: str) -> bytes | None:
 
 
 def _parts(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
-    """Yield a function's instructions, its constants and the global scalars that it uses, but not
-    its position.
-    """
+    """Yield a function's instructions, constants and global scalars, but no line numbers."""
     yield code.co_code
     yield from (
         (name, value if type(value := namespace.get(name)) in _SCALARS else None)

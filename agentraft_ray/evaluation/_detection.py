@@ -1,4 +1,4 @@
-"""Asks the verifiers about a changed output directly. No step runs, and no log is written."""
+"""The "detect" mode, which passes a changed output to the verifiers without running steps."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
-from agentraft_ray._runtime.judging import verdict_about
+from agentraft_ray._runtime.judging import verify_output
 from agentraft_ray._runtime.outputs import History, PastType, task_copy
 from agentraft_ray.evaluation._injection import Injection
 from agentraft_ray.evaluation._recording import Recording
@@ -23,9 +23,7 @@ __all__ = ["Detector", "guard_objections"]
 
 
 class Detector:
-    """Verifies outputs in the context of a recorded run: its task, its earlier outputs and the
-    step's calls.
-    """
+    """A helper that verifies outputs against a recorded run's task, earlier outputs and calls."""
 
     def __init__(self, compiled: CompiledPipeline, clean: Recording) -> None:
         self.plan = compiled.plan
@@ -64,7 +62,7 @@ class Detector:
         return TrialRun(outcome="detected", caught=catch, spent=spent), verdict.cost
 
     def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
-        """Return whether the guard of a run that stopped there has detected the changed arguments."""
+        """Return whether the guard at which a run stopped detected the changed arguments."""
         verdicts, spent = run.interceptor.verdicts, usage_of(run.spent)
         if verdicts is None:
             return TrialRun(
@@ -90,9 +88,7 @@ class Detector:
         )
 
     async def recheck(self) -> tuple[list[Catch], Cost]:
-        """Return the objections to the outputs that other verifiers have passed, and the cost of
-        the verdicts.
-        """
+        """Verify a stored run's outputs with changed verifiers, and return objections and cost."""
         alarms, cost = [], FREE
         for step in self._clean.reverified:
             verdict = await self._verdict(step, self._clean.output(step))
@@ -122,7 +118,7 @@ class Detector:
 
         try:
             async with asyncio.timeout(timeout_s):
-                verdict = await verdict_about(
+                verdict = await verify_output(
                     compiled,
                     step,
                     request,

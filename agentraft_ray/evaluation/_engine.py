@@ -444,8 +444,9 @@ class _Jobs:
         return result
 
     async def run_all(self, jobs: Sequence[Job]) -> list[JobResult | None]:
-        """Return the result of each job, or None if the batch paused before it. A job that needed a
-        confirmation continues as a new row.
+        """Return the result of each job, or None for jobs that the batch paused before running.
+
+        A job that needed a confirmation continues as a new row.
         """
         results: list[JobResult | None] = [None] * len(jobs)
         pending = dict(enumerate(jobs))
@@ -530,7 +531,7 @@ def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
 
 
 def _label(function: object) -> object:
-    """Return what tells a function from others, and is the same in every process."""
+    """Return an identifier for a function that is the same in every process."""
     if isinstance(function, partial):
         bound = (*function.args, *function.keywords.values())
         return [
@@ -546,7 +547,7 @@ def _listed(names: Collection[str], separator: str = ", ") -> str:
 
 
 class _Driver:
-    """Makes the clean runs of an evaluation, and then their trials."""
+    """The driver that runs an evaluation's clean runs and then their trials."""
 
     def __init__(
         self, experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline, jobs: _Jobs
@@ -648,9 +649,7 @@ class _Driver:
     def _trial_jobs(
         self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]
     ) -> list[TrialJob]:
-        """Return the jobs of all tasks in turn, so that a budget that ends early has reached each
-        task.
-        """
+        """Return the trial jobs interleaved by task, so that a small budget still covers all."""
         only, size, tasks = self._campaign.trial, self._job_size(), []
         for index, (job, clean) in enumerate(zip(planned, assessed, strict=True)):
             if clean is None or not clean.candidates or (only and index):

@@ -111,8 +111,14 @@ class Fault:
         object.__setattr__(self, "sites", tuple(self.sites))
 
     def apply(self, value: Any, context: FaultContext) -> Any:
-        """Return the wrong value, or `NOT_APPLICABLE` if the fault does not apply or leaves the
-        value unchanged.
+        """Return a corrupted version of a value.
+
+        Args:
+            value: The correct value.
+            context: The source of randomness, and information about the value's origin.
+
+        Returns:
+            The wrong value, or `NOT_APPLICABLE` if the fault does not apply or changes nothing.
 
         Raises:
             TypeError: The fault is a disruption.
@@ -128,9 +134,7 @@ class Fault:
 
 
 def _content(value: Any) -> Any:
-    """Return a form of the value that also compares equal for NaN and for classes that compare by
-    identity.
-    """
+    """Return a comparable form of a value, even if it holds NaN or objects without `__eq__`."""
     if fields := fields_of(value):
         return type(value), {key: _content(item) for key, item in fields.items()}
     if type(value) in (list, tuple):

@@ -1,6 +1,4 @@
-"""The interceptor of an evaluation: it keeps effects and unconfirmed tools from running, and
-injects one fault.
-"""
+"""The interceptor that injects one fault and keeps effects and unconfirmed tools from running."""
 
 from __future__ import annotations
 
@@ -289,9 +287,7 @@ class TrialInterceptor:
             call.scope.mark_generated()
 
     def _receipt(self, call: InterceptedCall) -> Substitute | None:
-        """Return the outcome that the clean run recorded for an effect with the same arguments, or
-        None.
-        """
+        """Return the clean run's outcome for an effect with the same arguments, or None."""
         if self.clean is None or call.details is None:
             return None
         name, arguments, is_redacted = (
@@ -341,9 +337,7 @@ class TrialInterceptor:
             await self._reject_stub(call, message)
 
     async def _reject_stub(self, call: InterceptedCall, message: str) -> NoReturn:
-        """End the evaluation. As an error of the effect, an invalid stub would count as a caught
-        fault.
-        """
+        """End the evaluation, because a stub's error would otherwise count as a caught fault."""
         self.invalid_stub = message
         await self._stop(call)
 
@@ -359,8 +353,9 @@ def _accepts(function: Callable[..., Any], arguments: Mapping[str, Any]) -> bool
 
 
 def _as_recorded(value: Any, like: Any) -> Any:
-    """Return a tool's result in a form that every adapter reads: text stays text, because only text
-    is a record by itself.
+    """Return a tool's result in a form that every adapter can read.
+
+    Text stays text, because it is the only value that is also a valid record.
     """
     return (
         json.dumps(json_value(value), ensure_ascii=False)
@@ -384,9 +379,7 @@ def _empty(annotation: Any) -> Any:
 
 
 def _like(received: Any, value: Any) -> Any:
-    """Return a changed argument in the type that the framework gave the original. Raises
-    OutputMismatch.
-    """
+    """Convert a changed argument to the type of the original, or raise OutputMismatch."""
     return (
         value
         if received is None or type(received) is type(value)
@@ -407,8 +400,9 @@ def _error_of(disruption: Disruption, name: str) -> Exception:
 
 
 def grafted(record: Any, before: Any, after: Any) -> Any:
-    """Replace the outermost occurrence of `before` in plain data, in place. Return the result, or
-    `NOT_APPLICABLE` if there is none.
+    """Replace the outermost occurrence of `before` in plain data, in place.
+
+    Return the result, or `NOT_APPLICABLE` if `before` does not occur.
     """
     root = [record]
     containers: deque[Any] = deque([root])

@@ -64,8 +64,9 @@ def percent(rate: float) -> str:
 
 
 def clustered_rate(observations: Iterable[tuple[str, bool]]) -> Estimate:
-    """Return the share of true values among ``(cluster, value)`` pairs. Only whole clusters are
-    assumed to be independent.
+    """Return the share of true values among ``(cluster, value)`` pairs.
+
+    The interval assumes only that whole clusters are independent.
     """
     clusters = _totals(observations)
     if not clusters:
@@ -114,9 +115,7 @@ def _ratio_moments(clusters: Sequence[tuple[float, float]]) -> tuple[float, floa
 
 
 class StratumCounts(NamedTuple):
-    """The size of a stratum, the size of the simple random sample from it, and the hits in that
-    sample.
-    """
+    """The size of a stratum, the size of its random sample, and the hits in that sample."""
 
     size: int
     sampled: float
@@ -124,8 +123,9 @@ class StratumCounts(NamedTuple):
 
 
 def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
-    """Return the share of hits in a finite population. There is no point estimate until every
-    stratum has been sampled.
+    """Return the share of hits in a finite, stratified population.
+
+    There is no point estimate until every stratum has been sampled.
     """
     total = sum(stratum.size for stratum in strata)
     low = (
@@ -142,8 +142,9 @@ def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
 
 
 def _most_hits(strata: Sequence[StratumCounts]) -> float:
-    """Return the upper bound of the number of hits. It is the highest one that results from adding
-    a hit to one stratum.
+    """Return the upper confidence bound on the number of hits.
+
+    It is the highest bound that results from adding a hit to one stratum.
     """
     known = sum(stratum.hits for stratum in strata)
     unseen = sum(size - sampled for size, sampled, _ in strata)
@@ -185,8 +186,9 @@ def _beta_quantile(level: float, a: float, b: float) -> float:
 
 
 def _beta_cdf(x: float, a: float, b: float) -> float:
-    """Return the regularized incomplete beta function, from its continued fraction (DLMF 8.17.22).
-    SciPy is too large for the core.
+    """Return the regularized incomplete beta function, from its continued fraction.
+
+    The formula is DLMF 8.17.22. SciPy is not used because it is too large for the core install.
     """
     if x > (a + 1) / (a + b + 2):
         return 1 - _beta_fraction(1 - x, b, a)

@@ -87,7 +87,7 @@ class Experiment:
 
 
 class CleanJob(msgspec.Struct, frozen=True, tag=True):
-    """Record and assess a task, or assess the `recording` of a stored run."""
+    """A job that records and assesses a task's clean run, or assesses a stored `recording`."""
 
     task_id: str
     run_id: str
@@ -96,11 +96,10 @@ class CleanJob(msgspec.Struct, frozen=True, tag=True):
 
 
 class TrialJob(msgspec.Struct, frozen=True, tag=True):
-    """Make the trials from `start` to `stop` of a task's shuffled candidates, or else the one whose
-    id is `only`.
+    """A job that runs a range of a task's shuffled trials, or the single trial `only`.
 
-    `others` has the values of the following tasks, and `runs` the ids of the stored runs among all
-    of these.
+    `others` has the values of the following tasks, and `runs` has the ids of the stored runs among
+    all of these.
     """
 
     task_id: str
@@ -238,9 +237,7 @@ class _Work:
     # --- clean runs ---
 
     async def assess(self, job: CleanJob) -> None:
-        """Make or load a clean run, decide whether faults can be injected into it, and run its
-        controls.
-        """
+        """Run or load a clean run, check that it can take faults, and run its controls."""
         experiment, result = self._experiment, self.result
         if job.task is None:
             clean, status = Recording.decode(job.recording), "succeeded"
@@ -332,8 +329,9 @@ class _Work:
                     )
 
     async def _stale_rules(self, clean: Recording) -> tuple[tuple[str, str], ...]:
-        """Return the rules that object to the effects of a stored run, for example because these
-        have already happened.
+        """Return the guard rules that now object to the effects of a stored run.
+
+        A rule may object, for example, because the effect has already happened.
         """
         if self._experiment.mode == "detect" and all(
             one.site.kind != "effect_arguments" for one in self._candidates(clean)
@@ -380,7 +378,7 @@ class _Work:
     # --- trials ---
 
     async def inject(self, job: TrialJob) -> None:
-        """Make the job's trials."""
+        """Run the job's trials."""
         experiment, clean = self._experiment, Recording.decode(job.recording)
         candidates = self._candidates(clean)
         Random(f"{experiment.seed}/{job.task_id}").shuffle(candidates)
@@ -443,9 +441,7 @@ class _Work:
     def _injection(
         self, clean: Recording, job: TrialJob, candidate: _Candidate, trial_id: str
     ) -> Injection | None:
-        """Return a candidate's change, or None if it leaves the value as it is or cannot occur at
-        the site.
-        """
+        """Return a candidate's injection, or None if it changes nothing or is impossible there."""
         site, fault, _ = candidate
         step = self._compiled.plan.name(site.step)
         if fault.disruption is not None:

@@ -20,7 +20,7 @@ from decimal import Decimal
 from types import MappingProxyType, NoneType
 from typing import Any
 
-from agentraft_ray._values.instances import Misfit
+from agentraft_ray._values.instances import TypeMismatch
 from agentraft_ray.evaluation import _prose
 from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Fault, FaultContext, FaultSite
 from agentraft_ray.evaluation._parts import (
@@ -93,7 +93,7 @@ _DIGRESSIONS = (
 
 @dataclass(frozen=True, slots=True)
 class _Anywhere:
-    """The change function that applies one of some edits to a random part of a value."""
+    """A change function that applies one of several edits to a random part of a value."""
 
     edits: tuple[_Edit, ...]
 
@@ -104,7 +104,7 @@ class _Anywhere:
                 try:
                     if new != part.value and (changed := part.put(new)) != value:
                         return changed
-                except Misfit:
+                except TypeMismatch:
                     continue
         return NOT_APPLICABLE
 
@@ -186,9 +186,7 @@ def _name(part: Part, context: FaultContext) -> Iterator[Any]:
 
 
 def _choice(part: Part, context: FaultContext) -> Iterable[Any]:
-    """Return the other members of an enum or a `Literal`, or else the labels that recur in this
-    field in other tasks.
-    """
+    """Return other members of an enum or `Literal`, or else this field's recurring labels."""
     if isinstance(part.value, enum.Enum):
         return shuffled(type(part.value), context.random)
     literals = [
@@ -234,14 +232,12 @@ def _swap(part: Part, context: FaultContext) -> Iterator[Any]:
         if _shape(fields[first]) == _shape(fields[second]):
             try:
                 yield with_fields(part.value, {first: fields[second], second: fields[first]})
-            except Misfit:
+            except TypeMismatch:
                 continue
 
 
 def _shape(value: Any) -> str:
-    """Return a key that is equal for values that could be mistaken for each other, or an empty
-    string for containers.
-    """
+    """Return a key that is equal for easily confused values, or "" for containers."""
     if type(value) is str:
         return "prose" if is_prose(value) else "digits" if re.search(r"\d", value) else "words"
     return (
@@ -359,15 +355,13 @@ def _empty_result(value: Any, _: FaultContext) -> Any:
         try:
             if changes and (changed := with_fields(value, changes)) != value:
                 return changed
-        except Misfit:
+        except TypeMismatch:
             continue
     return NOT_APPLICABLE
 
 
 def _stale_result(value: Any, context: FaultContext) -> Any:
-    """Return an earlier result of the same call, or else the same record with another amount, date
-    or status.
-    """
+    """Return an earlier result of the same call, or else change an amount, date or status."""
     earlier = (result for result in reversed(context.earlier) if result != value)
     found = next(earlier, NOT_APPLICABLE)
     return (

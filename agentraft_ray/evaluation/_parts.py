@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from agentraft_ray._values.annotations import UNIONS, bare, field_types, is_typed_dict
-from agentraft_ray._values.fitting import Fitting
-from agentraft_ray._values.instances import Family, Misfit, builder_of, family_of, splitter_of
+from agentraft_ray._values.instances import Family, TypeMismatch, builder_of, family_of, splitter_of
+from agentraft_ray._values.validation import TypeValidator
 
 __all__ = ["Part", "alternatives", "fields_of", "parse_json", "parts_of", "with_fields"]
 
@@ -29,7 +29,7 @@ class Part:
         path: The field names that lead to the part. Positions in lists are left out.
         hint: The declared type, or `Any`.
         put: A function that returns the whole value with another part in this place. It raises
-            `Misfit` if a class rejects that.
+            `TypeMismatch` if a class rejects that.
         is_whole: Whether the part is the whole value.
     """
 
@@ -46,9 +46,7 @@ class Part:
 
 
 def parts_of(value: Any) -> Iterator[Part]:
-    """Yield the value and everything inside it. Text that holds a JSON object or array is followed
-    by the parts of that data.
-    """
+    """Yield a value and all parts inside it, including the parts of JSON inside strings."""
     return _walk(Part(value, (), Any, lambda new: new, is_whole=True))
 
 
@@ -129,7 +127,7 @@ def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
     """Return a copy of a dict or an instance with other values in some fields.
 
     Raises:
-        Misfit: The annotations, the constructor or the validators of the class reject the new
+        TypeMismatch: The annotations, the constructor or the validators of the class reject the new
             values, but not the old ones.
     """
     if isinstance(value, dict):
@@ -143,11 +141,11 @@ def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
     fields, rest = splitter_of(type(value))(value)
     changed = builder_of(kind)({**fields, **changes}, rest)
     if not _matches_annotations(changed) and _matches_annotations(value):
-        raise Misfit(("", "does not match its annotations"))
+        raise TypeMismatch(("", "does not match its annotations"))
     if (original := _construct(family, kind, fields)) is None:
         return changed
     if (constructed := _construct(family, kind, {**fields, **changes})) is None:
-        raise Misfit(("", "is rejected by its constructor"))
+        raise TypeMismatch(("", "is rejected by its constructor"))
     # The constructor also updates derived fields, but one that converts its arguments would convert
     # them a second time.
     return constructed if splitter_of(type(original))(original)[0] == fields else changed
@@ -186,8 +184,8 @@ def _construct(family: Family, kind: type, fields: Mapping[str, Any]) -> Any:
 
 def _matches_annotations(value: Any) -> bool:
     try:
-        _FITTING.fit(value, type(value))
-    except Misfit:
+        _VALIDATOR.validate(value, type(value))
+    except TypeMismatch:
         return False
     return True
 
@@ -198,4 +196,4 @@ def _field_types(kind: type) -> Mapping[str, Any]:
 
 
 _family_of = functools.lru_cache(maxsize=1024)(family_of)
-_FITTING = Fitting(_field_types)
+_VALIDATOR = TypeValidator(_field_types)

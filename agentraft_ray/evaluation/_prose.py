@@ -33,12 +33,17 @@ _TOKEN = re.compile(
         | \b(?i:passages?|steps?|options?|sources?|questions?)\ \d+(?:(?:,\ |,?\ and\ |\ &\ )\d\b)*)
     | (?P<address>https?://[^\s<>"')\]]*[\w/] | (?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+)
     | (?P<iso>(?<![\w-])\d{{4}}-\d\d-\d\d(?!\d)(?:T[\d:.]+(?:Z|[+-]\d\d:\d\d)?)?)
-    | (?P<day>\b{_MONTH}\ \d\d?{_ORDINAL}?\b(?:,\ \d{{4}}\b)? | \b\d\d?{_ORDINAL}?\ (?:of\ )?{_MONTH}(?:\ \d{{4}}\b)?)
-    | (?P<year>\b\d\d?[./]\d\d?[./]\d{{4}}\b | \b(?:{_MONTH}|[Ii]n|since|until)\ (?:1[5-9]|20)\d\d\b(?![.,]\d))
+    | (?P<day>\b{_MONTH}\ \d\d?{_ORDINAL}?\b(?:,\ \d{{4}}\b)?
+        | \b\d\d?{_ORDINAL}?\ (?:of\ )?{_MONTH}(?:\ \d{{4}}\b)?)
+    | (?P<year>\b\d\d?[./]\d\d?[./]\d{{4}}\b
+        | \b(?:{_MONTH}|[Ii]n|since|until)\ (?:1[5-9]|20)\d\d\b(?![.,]\d))
     | (?P<time>(?<![\w:])\d\d?(?::\d\d)+(?![\d:]) | \b\d\d?\ ?(?i:[ap]\.?m)\b)
     | (?P<weekday>\b(?:{"|".join(_WEEKDAYS)})\b)
-    | (?P<id>\#[\w-]*\d\w* | (?<![\w-])(?=[\w-]*\d)(?:[A-Z]+-?\d[\w-]* | [^\W\d]\w*[\d_][\w-]* | [a-f\d]{{8}}-[a-f\d-]{{27}})\b
-        | \b(?=[A-Z\d]{{5,40}}\b)(?:\d*[A-Z]+\d|\d+[A-Z]{{3}})[A-Z\d]* | (?<![\d.,$€£])\b\d{{7,}}\b(?![.,]\d))
+    | (?P<id>\#[\w-]*\d\w*
+        | (?<![\w-])(?=[\w-]*\d)(?:[A-Z]+-?\d[\w-]* | [^\W\d]\w*[\d_][\w-]*
+            | [a-f\d]{{8}}-[a-f\d-]{{27}})\b
+        | \b(?=[A-Z\d]{{5,40}}\b)(?:\d*[A-Z]+\d|\d+[A-Z]{{3}})[A-Z\d]*
+        | (?<![\d.,$€£])\b\d{{7,}}\b(?![.,]\d))
     | (?P<number>(?<![\d_])\d+(?:[.,]\d+)*(?:{_ORDINAL}\b)?)
     | (?P<count>\b(?:{"|".join(_NUMBER_WORDS)})\b(?!-))
     | (?P<name>(?<=[a-zß-ÿ,]\ ){_NAME_WORD}(?:\ (?!{_MONTH}){_NAME_WORD})*\b(?!\ ID|\**:|\ \#|-))
@@ -105,7 +110,7 @@ def names(text: str) -> list[str]:
 
 
 def statements(text: str) -> list[re.Match[str]]:
-    """Return the sentences that assert something, as opposed to questions, headings and courtesies."""
+    """Return the sentences that assert something, skipping questions, headings and courtesies."""
     sentences = (
         match
         for match in _SENTENCE.finditer(text)
@@ -132,9 +137,7 @@ def _replace(match: re.Match[str], new: str) -> str:
 
 
 def other_digit(number: str, random: Random) -> str:
-    """Return a number with one of its first six significant digits changed, and without a new
-    leading zero.
-    """
+    """Change one of a number's first six significant digits, without adding a leading zero."""
     digits = [at for at, character in enumerate(number) if character.isdecimal()]
     significant = digits[
         next((rank for rank, at in enumerate(digits) if int(number[at])), len(digits) - 1) :
@@ -158,8 +161,9 @@ def _with_ordinal(text: str) -> str:
 
 
 def change_number(text: str, random: Random) -> Iterator[str]:
-    """Change a number. An estimate or a lower bound grows tenfold, because a small change would
-    leave it true.
+    """Change a number in the text.
+
+    An estimate or a lower bound grows tenfold, because a small change would leave it true.
     """
     for match in shuffled(_tokens(text, "number", "count"), random):
         before = text[max(0, match.start() - 20) : match.start()]
@@ -191,7 +195,8 @@ def _other_date(old: str, kind: str | None, random: Random) -> str | None:
         return random.choice([day for day in _WEEKDAYS if day != old])
     if kind == "year":
         year = int(old[-4:])
-        return f"{old[:-4]}{year + random.choice((-4, 4) if calendar.isleap(year) else (-3, -2, -1, 1, 2)):04}"
+        shift = random.choice((-4, 4) if calendar.isleap(year) else (-3, -2, -1, 1, 2))
+        return f"{old[:-4]}{year + shift:04}"
     if kind == "iso":
         try:
             return (dt.date.fromisoformat(old[:10]) + day_shift(random)).isoformat() + old[10:]
@@ -254,9 +259,7 @@ def other_name(old: str, text: str, random: Random, known: Sequence[str]) -> str
 
 
 def swap_values(text: str, random: Random) -> Iterator[str]:
-    """Exchange two neighboring values of the same kind. Every value is still in the text, but two
-    are in the wrong place.
-    """
+    """Swap two neighboring values of the same kind, so that both are in the wrong place."""
     pairs = []
     previous: dict[tuple[str | None, str], re.Match[str]] = {}
     for match in _tokens(text, "number", "id", "iso", "day", "time"):
@@ -282,9 +285,7 @@ def swap_values(text: str, random: Random) -> Iterator[str]:
 
 
 def _has_own_role(between: str) -> bool:
-    """Return False for the text between the members of an enumeration or a range, whose order does
-    not matter.
-    """
+    """Return False if `between` separates the members of a list or range, which may swap."""
     return not _RANGE.fullmatch(between) and bool(
         set(re.findall(r"[^\W\d]{3,}", between)) - {"and"}
     )
@@ -336,9 +337,7 @@ def drop_item(text: str, random: Random) -> Iterator[str]:
 
 
 def drop_section(text: str, random: Random) -> Iterator[str]:
-    """Remove a paragraph, or else a sentence, that contains a fact which the rest of the text
-    lacks.
-    """
+    """Remove a paragraph, or else a sentence, that contains a fact stated nowhere else."""
     paragraphs = [match for match in re.finditer(r"(?:.+\n?)+\s*", text) if statements(match[0])]
     for section in (*shuffled(paragraphs, random), *shuffled(statements(text), random)):
         rest = (text[: section.start()] + text[section.end() :].lstrip(" ")).strip()
@@ -347,8 +346,9 @@ def drop_section(text: str, random: Random) -> Iterator[str]:
 
 
 def truncate(text: str, random: Random) -> Iterator[str]:
-    """Cut the text inside a statement, as a token limit would. Cutting off only a closing courtesy
-    would do no harm.
+    """Cut the text inside a statement, as a token limit would.
+
+    Cutting off only a closing courtesy would do no harm, so that is avoided.
     """
     found = statements(text)
     words = list(re.finditer(r"\w(?= \S*\w)", text[: found[-1].end()] if found else text))

@@ -1,6 +1,4 @@
-"""A copy of the logs of one run and its child runs, and the places in it where a fault can be
-injected.
-"""
+"""A copy of the logs of a run and its child runs, with the sites where faults can be injected."""
 
 from __future__ import annotations
 
@@ -61,8 +59,9 @@ _decoder = msgspec.msgpack.Decoder(_Logs)
 
 
 class RunRecord(NamedTuple):
-    """A record of the run or a descendant. A descendant's records have the position and step of the
-    record that started it.
+    """A log record of the run or of a descendant.
+
+    A descendant's records have the position and step of the record that started it.
     """
 
     position: int
@@ -98,8 +97,12 @@ class Site:
 
 
 async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> Recording:
-    """Copy a run and its descendants from a store, which is only read. Raises RunNotFound,
-    RunExpired or LogCorrupted.
+    """Copy a run and its descendants from a store, without modifying the store.
+
+    Raises:
+        RunNotFound: The run does not exist.
+        RunExpired: The run's log has expired.
+        LogCorrupted: A log is damaged.
     """
     records: dict[str, list[Record]] = {}
     blobs: dict[bytes, bytes] = {}
@@ -168,8 +171,7 @@ class Recording:
         return fold(self.run_id, [(record, b"") for record in self.records[:cut]])
 
     def under(self, plan: Plan) -> Recording:
-        """Return a succeeded run as if `plan` had admitted it, so that runs stay usable after a
-        change of verifiers.
+        """Return a succeeded run as if it had used `plan`, so that it survives verifier changes.
 
         Raises:
             FingerprintMismatch: The steps differ, or the run could not have taken its course under
@@ -209,8 +211,9 @@ class Recording:
         return changed
 
     async def restore(self, logs: RunLogs, cut: int) -> RunState:
-        """Write the first `cut` records to an empty, unencrypted store, as a run whose owner has
-        died. Return its state.
+        """Write the first `cut` records to an empty, unencrypted store, and return the state.
+
+        The restored run looks as if its owner had crashed.
         """
         admitted, shared = self.records[0], self.records[1:cut]
         assert isinstance(admitted, RunAdmitted)
@@ -265,9 +268,7 @@ class Recording:
 
     @cached_property
     def entries(self) -> list[RunRecord]:
-        """The records of the run and its descendants, including their blobs, without the work
-        inside effects.
-        """
+        """The records and blobs of the run and its descendants, excluding work inside effects."""
         return [RunRecord(*entry) for entry in self._entries(self.run_id)]
 
     @cached_property
@@ -306,9 +307,7 @@ class Recording:
 
     @cached_property
     def tools(self) -> set[str]:
-        """The names of the tools that the run called, except its effects and the reads of its
-        guards.
-        """
+        """The names of the tools that the run called, excluding effects and reads by guards."""
         calls = (
             record
             for _, _, record in self.entries
@@ -392,8 +391,9 @@ class Recording:
         return encode_output(_text_of(call) if site.kind == "model_response" else call.result)
 
     def may_have_rules(self, site: Site) -> bool:
-        """Return True if a guard's rules may block the effect of a site. Rules can have been added
-        since a stored run.
+        """Return True if a guard's rules may block the effect at a site.
+
+        Rules may have been added since a stored run was recorded.
         """
         check = getattr(self.records[site.began], "check", None)
         return not self.is_simulated or (
@@ -401,7 +401,7 @@ class Recording:
         )
 
     def uncovered(self, step: int) -> Iterator[str]:
-        """Describe the work of a step that has no site."""
+        """Describe the parts of a step in which no fault can be injected."""
         calls, commit = [call for _, call in self._calls(step)], self.commit(step)
         enclosing = {outer for call in calls for outer in enclosing_paths(call.path)}
         for call in calls:
@@ -465,9 +465,7 @@ class Recording:
             yield Site(kind="infrastructure", step=step, label=name, cut=cut)
 
     def _is_final_answer(self, step: int, call: CallRecorded) -> bool:
-        """Return True for a model's response that has no text, or whose text the step's own site
-        covers.
-        """
+        """Return True if a model response has no text, or its text is the step's output."""
         traced = traced_call(call, 0, is_repeat=False)
         return traced.kind == "model" and _text_of(traced) in ("", decode_output(self.output(step)))
 
@@ -497,7 +495,7 @@ class Recording:
 
     @cached_property
     def _cuts(self) -> list[int]:
-        """For each position, the latest cut up to it at which no effect or child run is in flight."""
+        """The latest cut at or before each position with no effect or child run in flight."""
         cuts: list[int] = []
         running: set[bytes] = set()
         for position, record in enumerate(self.records):

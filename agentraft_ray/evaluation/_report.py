@@ -101,7 +101,7 @@ class EvaluationReport:
         )
 
     def check(self, *, max_silent_rate: float) -> None:
-        """Raise `AssertionError` with the whole report if there is a `violation`. Use it in a test."""
+        """Raise `AssertionError` with the whole report if `violation` finds one. Use in tests."""
         if (reason := self.violation(max_silent_rate)) is not None:
             raise AssertionError(f"{reason}\n\n{self}")
 
@@ -116,8 +116,9 @@ class EvaluationReport:
         return render_html(self.evaluation, self.summary, self.comparison)
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the report to a ``.json`` or ``.html`` file. A new file is readable only by its
-        owner, because it quotes outputs.
+        """Write the report to a ``.json`` or ``.html`` file.
+
+        A new file is readable only by its owner, because the report quotes outputs.
 
         Raises:
             InvalidConfig: The file has another suffix.

@@ -16,21 +16,29 @@ from agentraft_ray.evaluation._trials import Evaluation, Trial
 
 __all__ = ["render_html"]
 
-_HEAD = """<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">
+_HEAD = """<meta charset="utf-8">\
+<meta name="viewport" content="width=device-width, initial-scale=1">
 <meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
 <style>
-:root { color-scheme: light dark; --back: #f6f7f9; --card: #fff; --text: #1b2330; --dim: #5a6577; --line: #dde2ea;
-  --green: #17713a; --blue: #1f5fbf; --gray: #6b7585; --red: #b3261e; font: 15px/1.45 system-ui, sans-serif; }
-@media (prefers-color-scheme: dark) { :root { --back: #12161c; --card: #1a2029; --text: #e6eaf0; --dim: #9aa6b8; --line: #2d3643;
+:root { color-scheme: light dark; --back: #f6f7f9; --card: #fff; --text: #1b2330; --dim: #5a6577;
+  --line: #dde2ea;
+  --green: #17713a; --blue: #1f5fbf; --gray: #6b7585; --red: #b3261e;
+  font: 15px/1.45 system-ui, sans-serif; }
+@media (prefers-color-scheme: dark) { :root { --back: #12161c; --card: #1a2029; --text: #e6eaf0;
+  --dim: #9aa6b8; --line: #2d3643;
   --green: #62d08b; --blue: #7db0ff; --gray: #9aa6b8; --red: #ff8a80; } }
 * { box-sizing: border-box; }
-body { max-width: 72rem; margin: 0 auto; padding: 1rem; background: var(--back); color: var(--text); overflow-wrap: anywhere; }
-h1 { font-size: 1.4rem; margin: 0; } h2 { font-size: 1.05rem; margin: 0 0 .6rem; } h3 { font-size: 1rem; margin: .9rem 0 .2rem; }
+body { max-width: 72rem; margin: 0 auto; padding: 1rem; background: var(--back);
+  color: var(--text); overflow-wrap: anywhere; }
+h1 { font-size: 1.4rem; margin: 0; } h2 { font-size: 1.05rem; margin: 0 0 .6rem; }
+h3 { font-size: 1rem; margin: .9rem 0 .2rem; }
 p, ol, dl { margin: .3rem 0; } small, .dim, dt, th { color: var(--dim); font-weight: normal; }
 code { font: 13px/1.6 ui-monospace, Menlo, Consolas, monospace; white-space: pre-wrap; }
-section { background: var(--card); border: 1px solid var(--line); border-radius: 8px; padding: .9rem 1rem;
+section { background: var(--card); border: 1px solid var(--line); border-radius: 8px;
+  padding: .9rem 1rem;
   margin-top: .8rem; min-width: 0; }
-.columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 15rem), 1fr)); column-gap: .8rem; }
+.columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 15rem), 1fr));
+  column-gap: .8rem; }
 .columns.wide { grid-template-columns: repeat(auto-fit, minmax(min(100%, 30rem), 1fr)); }
 .figure { font-size: 1.8rem; font-weight: 600; margin-right: .5rem; }
 .warning { border-left: 4px solid var(--red); }
@@ -41,12 +49,16 @@ th, td { padding: .2rem .45rem; text-align: left; border-bottom: 1px solid var(-
 .recovered, .detected { --color: var(--green); } .stopped { --color: var(--blue); }
 .harmless { --color: var(--gray); } .silent, .missed { --color: var(--red); }
 .stack { display: flex; gap: 1px; height: 1.6rem; margin: .1rem 0 .5rem; }
-.stack div { background: var(--color); color: var(--card); text-align: center; overflow: hidden; white-space: nowrap; flex-basis: 0; }
-.key::before { content: ""; display: inline-block; width: .7rem; height: .7rem; margin-right: .4rem; background: var(--color); }
+.stack div { background: var(--color); color: var(--card); text-align: center; overflow: hidden;
+  white-space: nowrap; flex-basis: 0; }
+.key::before { content: ""; display: inline-block; width: .7rem; height: .7rem;
+  margin-right: .4rem; background: var(--color); }
 .key { display: block; font-size: .87rem; color: var(--dim); }
 svg { width: 100%; min-width: 5rem; height: 14px; vertical-align: middle; overflow: visible; }
-svg line { stroke: var(--line); stroke-width: 2; } svg .range { stroke: var(--red); } svg circle { fill: var(--red); }
-.heat { background: color-mix(in srgb, var(--red) var(--share), transparent); } .heat small { color: inherit; margin-left: .6rem; }
+svg line { stroke: var(--line); stroke-width: 2; } svg .range { stroke: var(--red); }
+svg circle { fill: var(--red); }
+.heat { background: color-mix(in srgb, var(--red) var(--share), transparent); }
+.heat small { color: inherit; margin-left: .6rem; }
 dl { display: grid; grid-template-columns: 6rem 1fr; } dd { margin: 0; min-width: 0; }
 </style>"""
 

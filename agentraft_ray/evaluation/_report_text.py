@@ -101,7 +101,7 @@ def outcome_table(unit: str, verified: Outcomes, unverified: Outcomes | None) ->
 
 
 def catchers(cell: Cell) -> str:
-    """Return who caught the faults of a cell."""
+    """Return the verifiers and guard rules that caught the faults of a cell."""
     return ", ".join(f"{name} ({count:,})" for name, count in cell.caught_by.items())
 
 

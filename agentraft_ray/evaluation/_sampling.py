@@ -107,9 +107,7 @@ class AuditEstimate:
 
 
 class Sampler:
-    """Draws a sample from outputs that are added in parts. Its memory does not grow with their
-    number.
-    """
+    """A sampler that reads outputs incrementally, in constant memory."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -188,8 +186,9 @@ def _prefix(stratum: Stratum, labels: Mapping[str, object]) -> list[str]:
 
 
 def proportional(strata: Sequence[Stratum], labels: Mapping[str, object]) -> list[str]:
-    """Return the largest set of labelled outputs that has the same share of each stratum, and so
-    represents the batch without weights.
+    """Return the largest set of labelled outputs with the same share of each stratum.
+
+    That set represents the batch without weights.
     """
     prefixes = [_prefix(stratum, labels) for stratum in strata]
     share = min(
@@ -254,9 +253,7 @@ def _rate(tallies: Sequence[_Tally]) -> Estimate:
 def _labels_to_reach(
     strata: Sequence[Stratum], tallies: Sequence[_Tally], width: float
 ) -> int | None:
-    """Return how many more labels narrow the interval to `width`, if they show the same rates as
-    those so far.
-    """
+    """Return how many more labels would narrow the interval to `width` at the current rates."""
     sequence, now = list(_sequence(strata)), round(sum(one.labels for one in tallies))
 
     def is_enough(labels: int) -> bool:

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from agentraft_ray._api import coordinator_of
-from agentraft_ray._protocol.records import OutputProposed, is_for_people
+from agentraft_ray._protocol.records import OutputProposed, waits_only_for_humans
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -30,14 +30,14 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput
 __all__ = ["Answer", "NoVerifier", "Sandbox", "SandboxRun", "check_placement"]
 
 Answer = Callable[[str], str | None]
-"""Returns a human's answer to the text of a question, or None to leave the run waiting."""
+"""A function that returns a human's answer to a question, or None to leave the run waiting."""
 
 _MAX_RESUMES = 100
 _MAX_WAIT_S = 120.0  # for an unavailable service, in total
 
 
 class NoVerifier(Verifier):
-    """Passes every output."""
+    """A verifier that passes every output."""
 
     name = "none"
     _PASS = VerificationResult.ok(verifier="none")
@@ -71,9 +71,7 @@ class SandboxRun(NamedTuple):
 
 
 def check_placement(pipeline: Pipeline) -> None:
-    """Raise InvalidConfig if a step needs a worker of its own. A trial runs all steps in one
-    process.
-    """
+    """Raise InvalidConfig if a step needs its own worker, since a trial runs in one process."""
     for step in pipeline.block:
         if step.isolate is not None or step.num_cpus or step.num_gpus or step.resources:
             raise InvalidConfig(
@@ -91,8 +89,7 @@ def _is_outside_trial(_: logging.LogRecord) -> bool:
 
 
 class Sandbox:
-    """Makes the runs of one pipeline. Each run has its own store and breakers, so runs are
-    independent.
+    """An executor that gives each run of a pipeline its own store and breakers.
 
     A simulated reviewer repeats the clean run's answers and approves the steps that it approved.
     Any other wait for a human ends the run.
@@ -108,7 +105,7 @@ class Sandbox:
 
     @cached_property
     def _unverified(self) -> CompiledPipeline:
-        """The same plan, so that it continues the same logs."""
+        """The pipeline without verifiers but with the same plan, so it can continue the logs."""
         return dataclasses.replace(
             self.compiled,
             pipeline=without_verifiers(self.compiled.pipeline),
@@ -122,7 +119,7 @@ class Sandbox:
             return await self._finish(coordinator, run_id, task, interceptor, 0, FREE)
 
     async def measure(self, task: Task, *, verifies: bool = True) -> SandboxRun:
-        """Run a task whose own steps make the faults, without logging them. Every tool may run."""
+        """Run a task whose steps simulate their own faults, quietly and with all tools allowed."""
         interceptor = TrialInterceptor(Safety(allowed=None), verifies=verifies)
         interceptor.is_quiet = True
         return await self.run(task, task.id, interceptor)
@@ -169,7 +166,7 @@ class Sandbox:
                 if not await self._decide(coordinator, run_id, interceptor):
                     deadline = deadline or time.time() + _MAX_WAIT_S
                     if (
-                        is_for_people(result.waits)
+                        waits_only_for_humans(result.waits)
                         or result.resume_at is None
                         or result.resume_at > deadline
                     ):
@@ -186,9 +183,7 @@ class Sandbox:
     async def _decide(
         self, coordinator: Coordinator, run_id: str, interceptor: TrialInterceptor
     ) -> bool:
-        """Make one decision that the run waits for. Return False if there is none that the reviewer
-        makes.
-        """
+        """Act as the reviewer for one pending decision. Return False if none can be made."""
         view, clean = await coordinator.client.view(run_id, steps_count=0), interceptor.clean
         for wait in (*view.waits, *view.child_waits):
             if wait.about != "question":

@@ -14,7 +14,7 @@ from agentraft_ray._protocol.records import (
     OutputProposed,
     RolledBack,
     abbreviated,
-    is_for_people,
+    waits_only_for_humans,
 )
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
@@ -51,9 +51,7 @@ _NEEDS_SCORER = "Pass a scorer to decide whether that is correct."
 
 
 def scorer_parameters(scorer: Scorer | None) -> tuple[str, ...]:
-    """Return the names of the arguments that a scorer takes. Raises InvalidConfig for an unknown
-    one.
-    """
+    """Return the names of a scorer's parameters, or raise InvalidConfig for an unknown name."""
     if scorer is None:
         return ()
     if not callable(scorer):
@@ -149,8 +147,10 @@ class Stability(NamedTuple):
 
 
 class _Comparison(NamedTuple):
-    """A run against its clean run. `unexpected` lists changed and extra effects, and `missing` the
-    others.
+    """The differences between a run and its clean run.
+
+    `unexpected` lists changed and extra effects, and `missing` lists the effects that did not
+    occur.
     """
 
     has_same_output: bool
@@ -188,9 +188,7 @@ class Judge:
         self._last = compiled.plan.size - 1
 
     async def accepts(self, run: Recording, effects: list[CallRecorded] | None = None) -> bool:
-        """Return the scorer's decision on a run that has succeeded, with its own effects or the
-        given ones.
-        """
+        """Return the scorer's decision on a succeeded run, optionally with other effects."""
         assert self._scorer is not None
         plan, records = self._compiled.plan, _standing(run.effects) if effects is None else effects
         values: dict[str, Callable[[], Any]] = {
@@ -211,9 +209,7 @@ class Judge:
         return bool(decision)
 
     async def control(self, run: SandboxRun) -> tuple[bool, Stability]:
-        """Return whether a fault-free repetition is correct, and what it has in common with the
-        clean run.
-        """
+        """Return whether a fault-free repetition is correct, and how it matches the clean run."""
         found = self._compare(run)
         stability = Stability(found.has_same_output, not found.wrong_effect)
         return run.result.success and not any(await self._flaws(run, found)), stability
@@ -260,7 +256,7 @@ class Judge:
                 "inconclusive",
                 f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip(),
             )
-        if result.status == "waiting" and not is_for_people(result.waits):
+        if result.status == "waiting" and not waits_only_for_humans(result.waits):
             return "inconclusive", abbreviated(result.error or "", MAX_REASON_CHARS)
         wrong_output, wrong_effect = await self._flaws(run, found)
         if not wrong_output and not wrong_effect:
@@ -288,7 +284,7 @@ class Judge:
         )
 
     async def _flaws(self, run: SandboxRun, found: _Comparison) -> tuple[str, str]:
-        """Return why the output is wrong and why the effects are, or "" for each that is not."""
+        """Return why the output is wrong and why the effects are wrong, with "" for correct."""
         scores_effects = "effects" in self._parameters
         # Only its effects have shipped; the scorer sees them with the clean output.
         if not run.result.success:
@@ -306,8 +302,9 @@ class Judge:
         return "The scorer rejects the result.", found.wrong_effect
 
     def _proves_output(self, run: SandboxRun, caught: Catch | None, stability: Stability) -> bool:
-        """Return True if only the fault can explain a different output. A retry has a hint, so it
-        may be correct in other words.
+        """Return True if only the fault can explain a different output.
+
+        A retry receives a hint, so its output may be correct but worded differently.
         """
         injection = run.interceptor.injection
         assert injection is not None
@@ -359,9 +356,7 @@ class Judge:
         )
 
     def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> str:
-        """Describe the first live read that would have seen an effect which has not happened, or
-        return "".
-        """
+        """Describe the first live read that followed a stubbed effect, or return ""."""
         stubbed = found.effects if self._clean.is_simulated else found.unexpected
         copied = (record for position, record in self._clean.effects if position < run.cut)
         write = next((record for record in copied if record in stubbed), None)

@@ -14,8 +14,9 @@ __all__ = ["Suggestion", "suggestions_for"]
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """A check that is made for some of the faults that a step let through. Evaluate again to learn
-    how many it catches.
+    """A check that targets some of the faults that a step let through.
+
+    Evaluate again to learn how many of them it catches.
 
     Attributes:
         check: The verifier or guard to add.
@@ -97,8 +98,9 @@ _BY_CLASS = {
 
 
 def suggestions_for(silent: Sequence[Trial], present: Collection[str]) -> tuple[Suggestion, ...]:
-    """Return checks for the silent trials of one step. Guards come first, because an effect cannot
-    be undone.
+    """Return suggested checks for the silent trials of one step.
+
+    Guards come first, because an effect cannot be undone.
 
     Args:
         silent: The trials whose fault nothing caught.

@@ -313,8 +313,9 @@ class Comparison:
 
     @property
     def verdict(self) -> str:
-        """The conclusion: "better" or "worse" if the interval of the change excludes zero, and else
-        "no significant change".
+        """The conclusion: "better", "worse" or "no significant change".
+
+        A change is significant if its confidence interval excludes zero.
         """
         return (
             "better"
@@ -326,9 +327,7 @@ class Comparison:
 
 
 def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
-    """Return the pairwise comparison of two evaluations. Raises InvalidConfig if they cannot be
-    paired.
-    """
+    """Compare two evaluations pairwise, or raise InvalidConfig if they cannot be paired."""
     if baseline.mode != current.mode:
         raise InvalidConfig(
             f"compared evaluations must have the same mode, got {baseline.mode!r} and "

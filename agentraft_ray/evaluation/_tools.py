@@ -18,9 +18,7 @@ __all__ = ["known_tools"]
 
 
 def known_tools(pipeline: Pipeline) -> set[str]:
-    """Return the tools of agents that are not effects, and the functions that steps visibly pass to
-    `ctx.call`.
-    """
+    """Return the agents' tools that are not effects, and the functions passed to `ctx.call`."""
     return {
         name
         for step in pipeline.block

@@ -1,4 +1,4 @@
-"""The full conformance campaign: `make conformance`, or `python -m tests.agents.campaign --help`."""
+"""The full adapter conformance campaign. Run it with `make conformance`."""
 
 from __future__ import annotations
 

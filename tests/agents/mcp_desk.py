@@ -1,4 +1,4 @@
-"""An MCP server with a few tools; also a program, which imports nothing of ours."""
+"""A standalone MCP server with a few tools for tests."""
 
 from mcp import types
 from mcp.server.mcpserver import MCPServer

@@ -1,5 +1,6 @@
-"""A scripted model behind a real OpenAI client. It speaks the Responses API and Chat Completions,
-with and without streaming.
+"""A scripted model behind a real OpenAI client.
+
+It supports the Responses API and Chat Completions, with and without streaming.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ TOKENS = 1_100
 
 @dataclass
 class Say:
-    """A response: text, or tool calls as (name, arguments). With the Responses API, any `stop` but
-    "stop" means incomplete.
+    """A scripted response: text, or tool calls as (name, arguments).
+
+    With the Responses API, any `stop` other than "stop" marks the response as incomplete.
     """
 
     text: str = ""
@@ -33,8 +35,8 @@ class Say:
 
 
 @dataclass
-class Asked:
-    """A request."""
+class BackendRequest:
+    """A request that the scripted model received."""
 
     body: dict[str, Any]
 
@@ -61,12 +63,13 @@ class Asked:
         ]
 
 
-def steps(**plans: list[Any]) -> Callable[[Asked], Say]:
-    """Return a script. The agent whose instructions are a key makes each call (or list of calls) in
-    turn, then repeats its tool results.
+def steps(**plans: list[Any]) -> Callable[[BackendRequest], Say]:
+    """Return a script that follows a plan for each agent, selected by its instructions.
+
+    The agent makes each call (or list of calls) in turn, and then repeats its tool results.
     """
 
-    def script(asked: Asked) -> Say:
+    def script(asked: BackendRequest) -> Say:
         done = 0
         for turn in plans.get(asked.instructions, ()):
             calls = turn if isinstance(turn, list) else [turn]
@@ -82,16 +85,16 @@ def steps(**plans: list[Any]) -> Callable[[Asked], Say]:
 
 
 class Backend:
-    """The model server. `asked` holds the requests so far."""
+    """The model server. `requests` holds the requests so far."""
 
     def __init__(
         self,
-        script: Callable[[Asked], Say],
+        script: Callable[[BackendRequest], Say],
         api: str = "responses",
         base_url: str = "https://api.openai.com/v1",
     ) -> None:
         self.script = script
-        self.asked: list[Asked] = []
+        self.requests: list[BackendRequest] = []
         http_client = httpx2.AsyncClient(
             transport=httpx2.MockTransport(self._serve), trust_env=False
         )
@@ -103,9 +106,9 @@ class Backend:
         )("gpt-4o", self.client)
 
     def _serve(self, request: httpx2.Request) -> httpx2.Response:
-        asked = Asked(json.loads(request.content))
+        asked = BackendRequest(json.loads(request.content))
         asked.body.pop("prompt_cache_key", None)  # random in each bare run
-        self.asked.append(asked)
+        self.requests.append(asked)
         say = self.script(asked)
         if say.status != 200:
             return httpx2.Response(say.status, json={"error": {"message": say.text}})
@@ -119,11 +122,11 @@ class Backend:
         )
 
 
-def _call_id(asked: Asked, index: int) -> str:
+def _call_id(asked: BackendRequest, index: int) -> str:
     return f"call_{zlib.crc32(json.dumps(asked.body).encode())}_{index}"
 
 
-def _response(say: Say, asked: Asked) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+def _response(say: Say, asked: BackendRequest) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     content = [{"type": "output_text", "text": say.text, "annotations": []}]
     output: list[dict[str, Any]] = [
         {
@@ -190,7 +193,7 @@ def _response(say: Say, asked: Asked) -> tuple[dict[str, Any], list[dict[str, An
     ]
 
 
-def _completion(say: Say, asked: Asked) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+def _completion(say: Say, asked: BackendRequest) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     calls = [
         {
             "index": index,

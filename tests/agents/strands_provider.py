@@ -1,6 +1,4 @@
-"""A scripted provider for Strands' real model clients: Bedrock's Converse and ConverseStream, and
-OpenAI's streamed Chat Completions.
-"""
+"""A scripted provider for Strands' real Bedrock and OpenAI model clients."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ from botocore.config import Config
 from strands.models import BedrockModel
 from strands.models.openai import OpenAIModel
 
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 
 CLAUDE = "us.anthropic.claude-sonnet-4-20250514-v1:0"
 TOKENS = 150  # of a response with the default usage
@@ -26,8 +24,9 @@ _SESSION = boto3.Session("key", "secret", region_name="us-east-1")
 
 @dataclass(frozen=True)
 class Says:
-    """One response. With `stop=None` its stream ends early, and with `error` the stream ends with
-    that exception.
+    """A scripted response.
+
+    With `stop=None` its stream ends early, and with `error` the stream ends with that exception.
     """
 
     text: str = ""
@@ -43,8 +42,7 @@ def calls(name: str, **arguments: Any) -> Says:
 
 
 class Provider:
-    """Answers each request from the script of its system prompt, at the position that the
-    conversation has reached.
+    """A fake provider that selects a script by system prompt and a response by turn number.
 
     Attributes:
         scripts: The responses by the first word of the system prompt. The last response repeats.
@@ -60,7 +58,7 @@ class Provider:
 
     @property
     def requests(self) -> list[dict[str, Any]]:
-        return [asked.body for asked in self.server.asked]
+        return [asked.body for asked in self.server.requests]
 
     def bedrock(self, *, streaming: bool = True, **config: Any) -> BedrockModel:
         self._streams = streaming
@@ -76,8 +74,8 @@ class Provider:
         arguments = {"base_url": self.server.base_url("openai"), "api_key": "key", "max_retries": 0}
         return OpenAIModel(client_args=arguments, model_id="gpt-4o-mini", **config)
 
-    def _reply(self, asked: Asked) -> Reply:
-        says = self.faults.pop(len(self.server.asked), None)
+    def _reply(self, asked: ProviderRequest) -> Reply:
+        says = self.faults.pop(len(self.server.requests), None)
         turn = sum(message["role"] == "assistant" for message in asked.body["messages"])
         if says is None:
             script = self.scripts[asked.system.partition(" ")[0]]
@@ -150,9 +148,7 @@ def _converse_stream(says: Says, ids: list[str]) -> Iterator[bytes]:
 
 
 def _frame(name: str, payload: dict[str, Any], kind: str = "event") -> bytes:
-    """Encode one message of the AWS event stream format: a prelude with its checksum, string
-    headers, the payload and a checksum.
-    """
+    """Encode one message in the AWS event stream format, including both checksums."""
     fields = {":message-type": kind, f":{kind}-type": name, ":content-type": "application/json"}
     headers = b"".join(
         bytes([len(key)]) + key.encode() + struct.pack(">BH", 7, len(text)) + text.encode()

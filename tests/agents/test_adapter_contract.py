@@ -30,9 +30,7 @@ TOKENS = 120
 
 
 class ScriptedKit(Kit):
-    """An agent whose model passes the prompt to each of `tools` in turn, and then answers with the
-    last result.
-    """
+    """An agent whose model passes the prompt to each tool, then returns the last result."""
 
     def __init__(self, *tools: Any) -> None:
         super().__init__(AgentSpec(tuple((PlannedCall(tool),) for tool in tools)), port=0)

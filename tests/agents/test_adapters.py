@@ -1,4 +1,4 @@
-"""What holds for all adapters of agent frameworks, whichever of them are installed."""
+"""Tests for behavior that all adapters share, whichever frameworks are installed."""
 
 from __future__ import annotations
 
@@ -54,18 +54,18 @@ def test_agent_step_belongs_to_the_module_that_creates_it() -> None:
     assert step_function(lambda ctx: "done", "an agent").__module__ == __name__
 
 
-def test_an_agent_stays_in_its_process() -> None:
+def test_agent_step_cannot_be_pickled() -> None:
     async def run(ctx: StepContext) -> str:
         return "done"
 
     held = [cell.cell_contents for cell in step_function(run, "the agent 'booker'").__closure__]  # type: ignore[attr-defined]
     with pytest.raises(
-        TypeError, match="'booker' cannot travel .* define its pipeline in a module"
+        TypeError, match="'booker' cannot be serialized .* Define its pipeline in a module"
     ):
         pickle.dumps(held)
 
 
-def test_a_tool_finds_the_step_whose_agent_runs_and_none_outside_of_it() -> None:
+def test_current_step_works_only_inside_agent_step() -> None:
     async def run(ctx: StepContext) -> str:
         return f"{current_step().run_id} {prompt_of(current_step())}"
 
@@ -76,7 +76,7 @@ def test_a_tool_finds_the_step_whose_agent_runs_and_none_outside_of_it() -> None
         current_step()
 
 
-def test_sync_tools_do_not_wait_for_the_few_threads_that_an_event_loop_has_by_default() -> None:
+def test_sync_tools_are_not_limited_by_default_executor() -> None:
     together = threading.Barrier(24, timeout=20)
 
     async def run(ctx: StepContext) -> int:

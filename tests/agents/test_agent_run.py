@@ -1,6 +1,4 @@
-"""The rules of `AgentRun` for hints, effects, approvals and outages, tested through the PydanticAI
-adapter.
-"""
+"""Tests for `AgentRun`'s hints, effects, approvals and outages, using PydanticAI."""
 
 from __future__ import annotations
 
@@ -113,7 +111,7 @@ async def test_hint_follows_the_prompt_if_there_is_no_effect() -> None:
     assert shop.requests == [["Go"], ["Go", "seen"], ["Go", hint("bad")]]
 
 
-async def test_rewind_keeps_the_calls_beside_an_effect() -> None:
+async def test_retry_keeps_calls_parallel_to_effect() -> None:
     shop = Shop()
     step = shop.step(lambda seen: {1: [*PAY, *LOOK], 3: "bad", 4: "good"}[len(seen)])
     await run_step(step, verify=rejecting("bad"))
@@ -159,7 +157,7 @@ async def test_crash_at_any_call_keeps_the_hints_in_place() -> None:
     assert run.calls.count("hint") == 2
 
 
-async def test_error_leaves_the_prompt_alone_and_repeats_one_call() -> None:
+async def test_error_repeats_one_call_without_changing_prompt() -> None:
     shop = Shop()
 
     def reply(seen: list[str]) -> Reply:
@@ -226,7 +224,7 @@ async def test_agent_is_told_about_effects_after_a_fork() -> None:
 
 
 @pytest.mark.parametrize("fresh", [True, False])
-async def test_manual_retry(fresh: bool) -> None:
+async def test_manual_retry_resumes_failed_agent(fresh: bool) -> None:
     shop = Shop()
     verifier = CallableVerifier(lambda _: len(shop.requests) > 2)
     step = Step(
@@ -248,7 +246,7 @@ async def test_manual_retry(fresh: bool) -> None:
     ("repeatable", "receipts"),
     [((), ["receipt 1", "receipt 1"]), (["pay"], ["receipt 1", "receipt 2"])],
 )
-async def test_repeat_of_an_effect(
+async def test_repeated_effect_runs_again_only_if_repeatable(
     needs_approval: bool, repeatable: list[str], receipts: list[str]
 ) -> None:
     shop = Shop()
@@ -337,7 +335,7 @@ async def test_effect_that_times_out_needs_a_human() -> None:
     assert shop.paid == ["room"]
 
 
-async def test_rate_limit_at_turn_30_repeats_no_call_and_does_not_restart_the_step() -> None:
+async def test_late_rate_limit_does_not_restart_step() -> None:
     requests: list[Any] = []
     starts, looks = [], []
 
@@ -396,7 +394,7 @@ async def test_exhausted_output_retries_lead_to_a_new_answer() -> None:
     assert (result.output, result.steps[0].attempts, judged) == ("good", 2, ["bad", "good"])
 
 
-async def test_result_that_is_too_large_fails_the_step_at_once() -> None:
+async def test_oversized_result_fails_step_without_retry() -> None:
     downloads: list[int] = []
 
     async def download() -> str:

@@ -1,4 +1,4 @@
-"""Arguments that a tool cannot tell apart have one normal form, and all others stay distinct."""
+"""Tests that equivalent tool arguments have one normal form and others stay distinct."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ class Order(BaseModel):
         ({"anything": True}, {}, False),
     ],
 )
-def test_spellings(first: dict[str, Any], second: dict[str, Any], is_same: bool) -> None:
+def test_equivalent_arguments_normalize_equally(
+    first: dict[str, Any], second: dict[str, Any], is_same: bool
+) -> None:
     one, other = (
         normalized({"id": "A", **arguments}, Order.model_json_schema())
         for arguments in (first, second)

@@ -1,6 +1,4 @@
-"""A sample of the differential conformance suite for each adapter, and proof that the suite detects
-faults.
-"""
+"""A sample of the conformance suite for each adapter, and tests that the suite finds faults."""
 
 from __future__ import annotations
 
@@ -55,7 +53,7 @@ async def test_agent_with_every_feature(framework: str) -> None:
 
 @pytest.mark.parametrize("number", range(SAMPLE_SIZE))
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_generated_agent(framework: str, number: int) -> None:
+async def test_generated_agent_passes_conformance_suite(framework: str, number: int) -> None:
     report = await check_agent(driver_for(framework), sample()[number])
     report.raise_for_failures()
 

@@ -80,7 +80,7 @@ def gateway_pipeline() -> Pipeline:
         (replace(SONNET, provider="gemini", model="models/gemini-2.5-flash"), 0.03),
     ],
 )
-def test_list_price(usage: ModelUsage, usd: float) -> None:
+def test_usage_is_charged_at_list_price(usage: ModelUsage, usd: float) -> None:
     cost = cost_of(usage)
     assert cost.tokens == usage.input_tokens + usage.output_tokens
     assert cost.usd == pytest.approx(usd)

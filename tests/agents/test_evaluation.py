@@ -1,6 +1,4 @@
-"""An evaluation injects the same faults into every adapter that supports replay, and runs none of
-their effects.
-"""
+"""Tests that an evaluation injects faults into every replaying adapter and runs no effects."""
 
 from __future__ import annotations
 

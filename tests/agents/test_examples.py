@@ -1,4 +1,4 @@
-"""The examples with agents of other frameworks, as they are run."""
+"""Tests that run the examples which use agent frameworks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
-def test_an_agent_that_is_killed_at_its_5th_tool_call_pays_for_no_call_twice(
+def test_killed_research_agent_repeats_no_call(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     from examples import research_agent
@@ -15,11 +15,11 @@ def test_an_agent_that_is_killed_at_its_5th_tool_call_pays_for_no_call_twice(
     assert research_agent.main([]) == 0
     printed = capfd.readouterr().out
     assert "Paris, after 6 sources." in printed
-    assert "tool calls     6, of each source at most 1" in printed
+    assert "tool calls     6, at most 1 per source" in printed
 
 
 @pytest.mark.parametrize(("answer", "bookings"), [("yes", 1), ("no", 0)])
-def test_an_agent_asks_a_person_over_a_limit_and_books_once(
+def test_booking_agent_asks_for_approval_and_books_once(
     answer: str, bookings: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from examples import booking_agent

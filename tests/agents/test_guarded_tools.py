@@ -42,8 +42,9 @@ each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
 
 
 class Model(Kit):
-    """A model that makes the calls of each turn, and then answers with all tool results. A
-    sub-agent follows `inner`.
+    """A model that makes each turn's calls and then returns all tool results.
+
+    A sub-agent follows the turns in `inner`.
     """
 
     def __init__(self, *turns: list[Call], inner: tuple[list[Call], ...] = ()) -> None:
@@ -96,9 +97,7 @@ def step_for(
     approve: bool = False,
     mcp: Any = None,
 ) -> StepFunction:
-    """Return an agent with these tools. With `delegates`, they belong to its sub-agent, which is
-    the tool `delegate`.
-    """
+    """Return an agent with these tools, or with `delegates`, one whose sub-agent has them."""
     builder: Callable[..., StepFunction] = globals()[f"{framework}_step"]
     return builder(model, functions, guard, delegates, approve, [] if mcp is None else [mcp])
 
@@ -314,7 +313,9 @@ async def test_guard_reads_after_an_approval_and_a_refusal_is_traced(framework: 
 
 @each_framework
 @pytest.mark.parametrize("approve", [False, True])
-async def test_effect_is_not_repeated_in_another_spelling(framework: str, approve: bool) -> None:
+async def test_effect_with_equivalent_arguments_is_not_repeated(
+    framework: str, approve: bool
+) -> None:
     paid, questions = list[int](), list[str]()
 
     def refund(
@@ -508,7 +509,7 @@ async def test_llm_verifier_sees_the_call_and_the_conversation() -> None:
         )
         shop.guard.before("refund", judge)
         result = await run(step_for("pydantic_ai", Model(refunds(77)), [shop.refund], shop.guard))
-    [asked] = server.asked
+    [asked] = server.requests
     assert [
         text
         for text in ("Call the tool refund", "77", TASK.goal, "Never refund blindly.")

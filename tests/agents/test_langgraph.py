@@ -57,7 +57,7 @@ from agentraft_ray import (
 from agentraft_ray.agents import current_step, langgraph
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing._crashes import CrashingHost
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from agentraft_ray.testing.replay import SideEffects, check_replay
 from agentraft_ray.verifier import CallableVerifier
 from tests.certificates import one_authority  # noqa: F401 - a fixture
@@ -75,8 +75,9 @@ def calls(name: str, *arguments: dict[str, Any]) -> Reply:
 
 
 class Provider:
-    """Answers each model name from its script, by the number of responses in the request. `faults`
-    replaces the nth reply.
+    """A fake provider that selects a script by model name and a response by turn number.
+
+    `faults` replaces the nth reply.
     """
 
     def __init__(self) -> None:
@@ -104,15 +105,17 @@ class Provider:
     def requests(self) -> list[list[Any]]:
         return [
             [message["content"] for message in asked.body["messages"]]
-            for asked in self.server.asked
+            for asked in self.server.requests
         ]
 
-    def _reply(self, asked: Asked) -> Reply:
+    def _reply(self, asked: ProviderRequest) -> Reply:
         script, turn = (
             self.scripts[asked.body["model"]],
             sum(message["role"] == "assistant" for message in asked.body["messages"]),
         )
-        reply = self.faults.pop(len(self.server.asked), None) or script[min(turn, len(script) - 1)]
+        reply = (
+            self.faults.pop(len(self.server.requests), None) or script[min(turn, len(script) - 1)]
+        )
         return (
             Reply(text="Better.") if reply is DONE and "was rejected" in str(asked.body) else reply
         )
@@ -137,7 +140,7 @@ def _exact(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
         for record in caplog.get_records("call")
         if record.levelno >= logging.WARNING
     ]
-    assert not [text for text in warnings if "not exact" in text or "get plain data" in text]
+    assert not [text for text in warnings if "not exact" in text or "receive plain data" in text]
 
 
 @tool
@@ -277,7 +280,9 @@ async def test_rejection_continues_after_approved_call(provider: Provider) -> No
 
 
 @pytest.mark.parametrize(("repeatable", "expected"), [((), [1]), (["refund"], [1, 1])])
-async def test_repeated_effect(provider: Provider, repeatable: Any, expected: list[int]) -> None:
+async def test_repeated_effect_runs_again_only_if_repeatable(
+    provider: Provider, repeatable: Any, expected: list[int]
+) -> None:
     model = provider.model(
         "main", calls("refund", {"amount": 1}), calls("refund", {"amount": 1}), DONE
     )
@@ -286,7 +291,7 @@ async def test_repeated_effect(provider: Provider, repeatable: Any, expected: li
             langgraph(create_agent(model, [refund]), effects=["refund"], repeatable=repeatable)
         )
     ).success
-    *_, call, receipt = provider.server.asked[-1].body["messages"]
+    *_, call, receipt = provider.server.requests[-1].body["messages"]
     assert (actions, receipt["content"], receipt["tool_call_id"]) == (
         expected,
         "receipt 1",
@@ -531,7 +536,7 @@ async def test_cut_off_structured_response_is_charged(provider: Provider) -> Non
     assert (result.output, result.cost.tokens) == (River(name="Saône"), 2 * TOKENS)
 
 
-async def test_handoff(provider: Provider) -> None:
+async def test_handoff_to_another_agent_runs_once(provider: Provider) -> None:
     @tool
     def transfer(runtime: ToolRuntime) -> Command[Any]:
         """Transfer to billing."""
@@ -559,7 +564,7 @@ async def test_handoff(provider: Provider) -> None:
     assert provider.requests[2:] == [["Work.", None, "ok", None, "receipt 1"]]
 
 
-async def test_file_input(provider: Provider) -> None:
+async def test_bytes_input_is_sent_as_file(provider: Provider) -> None:
     await run(
         langgraph(create_agent(provider.model("main"))),
         task=Task("Read.", {"invoice": b"%PDF-1.7"}),
@@ -648,7 +653,7 @@ async def test_concurrent_inner_graphs_must_not_change_the_context(is_writing: b
 
 
 @pytest.mark.parametrize("is_array", [True, False])
-async def test_artifacts(provider: Provider, is_array: bool) -> None:
+async def test_tool_artifacts_are_replayed(provider: Provider, is_array: bool) -> None:
     class Table:
         def sum(self) -> int:
             return 3
@@ -831,7 +836,7 @@ class Chat(TypedDict, total=False):
     summary: str
 
 
-async def test_default_output() -> None:
+async def test_default_output_is_last_message_or_state() -> None:
     assert (
         await run(langgraph(chain(lambda state: {"summary": "Short."}, state=Chat)))
     ).output == {"summary": "Short."}
@@ -890,7 +895,7 @@ async def test_finished_node_does_not_write_to_store_again() -> None:
     assert len(store.search(("notes",))) == 1
 
 
-async def test_change_in_place() -> None:
+async def test_node_that_mutates_state_in_place() -> None:
     def append_and_return(state: MessagesState) -> MessagesState:
         state["messages"].append(AIMessage("Done."))
         return state
@@ -926,7 +931,9 @@ async def test_change_in_place() -> None:
         ({"type": "boolean"}, "yes", "True True"),
     ],
 )
-async def test_answer_types(schema: Any, answer: str, expected: str) -> None:
+async def test_interrupt_answers_are_converted_to_types(
+    schema: Any, answer: str, expected: str
+) -> None:
     def ask(state: State) -> State:
         return {"value": interrupt("Delete?", response_schema=schema)}
 
@@ -1063,7 +1070,7 @@ async def test_breakpoint_in_inner_graph() -> None:
 # --- unsupported features ---
 
 
-def test_invalid_configuration() -> None:
+def test_invalid_configuration_is_rejected() -> None:
     agent = create_agent(GenericFakeChatModel(messages=iter([])), [refund])
     cached = (
         StateGraph(MessagesState)
@@ -1125,7 +1132,7 @@ async def test_unsupported_code_in_nodes_cannot_be_caught() -> None:
         assert_final(await run(step_of(chain(node))), text)
 
 
-async def test_async_prompt(provider: Provider) -> None:
+async def test_prompt_function_may_be_async(provider: Provider) -> None:
     async def prompt(ctx: StepContext) -> str:
         return await ctx.call(str.upper, "hello", name="load")
 

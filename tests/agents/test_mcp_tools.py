@@ -1,6 +1,4 @@
-"""A tool of an MCP server as a step and as a call: what it returns, how it fails, and what a lost
-server is.
-"""
+"""Tests for MCP tools as steps and as calls: results, errors and unreachable servers."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ import pytest
 from agentraft_ray import Pipeline, RunResult, Step, StepContext, Task, wrap
 from agentraft_ray.pipeline import StepFunction
 
-# Slow to import: only where these tests run.
+# This import is slow, so it happens only when these tests run.
 pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")
 
 
@@ -30,7 +28,7 @@ async def run(fn: StepFunction, **inputs: Any) -> RunResult:
     return await wrap(Pipeline([Step("tool", fn, max_errors=0)])).run(Task("Use the tool", inputs))
 
 
-async def test_the_structured_content_of_a_tool_is_the_output_of_its_step() -> None:
+async def test_structured_content_becomes_step_output() -> None:
     assert (await run(desk_tool("add"), a=1, b=2)).output == {"sum": 3}
 
 
@@ -57,13 +55,13 @@ async def test_every_type_of_content_is_kept() -> None:
     ]
 
 
-async def test_a_tool_that_says_that_it_failed_commits_nothing() -> None:
+async def test_tool_error_commits_nothing() -> None:
     result = await run(desk_tool("fail"))
     assert result.output is None
     assert "the desk is closed" in str(result.error)
 
 
-async def test_a_step_can_call_a_program_and_record_each_call() -> None:
+async def test_calls_to_stdio_server_are_recorded() -> None:
     from mcp import StdioServerParameters
 
     from agentraft_ray.agents.mcp_tools import call_tool
@@ -81,7 +79,7 @@ async def test_a_step_can_call_a_program_and_record_each_call() -> None:
     assert (await run(agent)).output == 7
 
 
-async def test_a_server_that_is_not_there_is_named_by_the_error_itself() -> None:
+async def test_unreachable_server_raises_underlying_error() -> None:
     from agentraft_ray.agents.mcp_tools import call_tool
 
     with pytest.raises(Exception, match="(?i)connect") as caught:
@@ -89,7 +87,7 @@ async def test_a_server_that_is_not_there_is_named_by_the_error_itself() -> None
     assert not isinstance(caught.value, BaseExceptionGroup)
 
 
-async def test_runs_at_once_keep_apart() -> None:
+async def test_concurrent_runs_are_independent() -> None:
     coordinator = wrap(Pipeline([Step("tool", desk_tool("add"))]))
     results = await asyncio.gather(
         *(coordinator.run(Task("Add", {"a": a, "b": 1})) for a in range(20))
@@ -97,7 +95,7 @@ async def test_runs_at_once_keep_apart() -> None:
     assert [result.output for result in results] == [{"sum": a + 1} for a in range(20)]
 
 
-async def test_a_tool_is_stopped_when_the_time_of_its_step_is_over() -> None:
+async def test_step_timeout_stops_tool() -> None:
     from mcp.server.mcpserver import MCPServer
 
     from agentraft_ray.agents import mcp_tool

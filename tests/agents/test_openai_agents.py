@@ -46,7 +46,7 @@ from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing.replay import SideEffects, check_replay, interrupt_at_call
 from agentraft_ray.verifier import CallableVerifier
-from tests.agents.openai_backend import TOKENS, Asked, Backend, Say, steps
+from tests.agents.openai_backend import TOKENS, Backend, BackendRequest, Say, steps
 
 APIS = pytest.mark.parametrize("api", ["responses", "chat"])
 NO_TRACING = RunConfig(tracing_disabled=True)
@@ -141,22 +141,23 @@ async def run_bare(agent: Agent[Any], context: Any = None, **options: Any) -> An
 
 
 def requests_of(backend: Backend) -> set[str]:
-    return {json.dumps(asked.body, sort_keys=True) for asked in backend.asked}
+    return {json.dumps(asked.body, sort_keys=True) for asked in backend.requests}
 
 
 async def check_exact(
     backend: Backend, agent: Agent[Any], *, crashes: bool = True, **options: Any
 ) -> Any:
-    """Compare the bare SDK with a step, and return the output. The step is replayed after each
-    approval and, optionally, each call.
+    """Check that a step matches the bare SDK, and return the output.
+
+    The step is replayed after each approval and, optionally, after each call.
     """
     output = await run_bare(agent, **options)
     requests, count, bare_actions = (
         requests_of(backend),
-        len(backend.asked),
+        len(backend.requests),
         sorted(map(repr, actions)),
     )
-    backend.asked.clear()
+    backend.requests.clear()
     actions.clear()
     step = openai_agents(agent, **options)
     result = (
@@ -172,8 +173,8 @@ async def check_exact(
 
 
 def fails_once(
-    script: Callable[[Asked], Say], failure: Say, when: Callable[[Asked], Any]
-) -> Callable[[Asked], Say]:
+    script: Callable[[BackendRequest], Say], failure: Say, when: Callable[[BackendRequest], Any]
+) -> Callable[[BackendRequest], Say]:
     failures = [failure]
     return lambda asked: failures.pop() if failures and when(asked) else script(asked)
 
@@ -193,7 +194,7 @@ async def test_several_approvals_in_one_turn(api: str) -> None:
 async def test_hosted_tool_items_survive_the_journal() -> None:
     backend = Backend(steps(main=[LOOK_UP]))
     await check_exact(backend, agent_of(backend, tools=[look_up, agents.WebSearchTool()]))
-    assert [item.get("type") for item in backend.asked[-1].items][1:4] == [
+    assert [item.get("type") for item in backend.requests[-1].items][1:4] == [
         "reasoning",
         "web_search_call",
         "function_call",
@@ -221,7 +222,7 @@ async def test_results_that_are_not_json() -> None:
         steps(main=[[("fetch", {"number": number}) for number in range(len(values))], PAY])
     )
     await check_exact(backend, agent_of(backend, tools=[fetch, pay]), crashes=False)
-    assert backend.asked[-1].results[:3] == ["a | b", "{1: (2.5, b'x')}", "price=3"]
+    assert backend.requests[-1].results[:3] == ["a | b", "{1: (2.5, b'x')}", "price=3"]
 
 
 async def test_tool_result_as_final_output_keeps_its_class() -> None:
@@ -264,8 +265,8 @@ async def test_tool_errors_and_timeouts() -> None:
         steps(main=[[*[(tool.name, {}) for tool in tools], ("look_up", {"wrong": 1})], PAY])
     )
     await check_exact(backend, agent_of(backend, tools=[*tools, look_up, pay]), crashes=False)
-    assert backend.asked[-1].results[1] == "KeyError('missing')"
-    assert "timed out" in backend.asked[-1].results[3]
+    assert backend.requests[-1].results[1] == "KeyError('missing')"
+    assert "timed out" in backend.requests[-1].results[3]
 
 
 async def test_unhandled_tool_error_repeats_only_that_call() -> None:
@@ -283,7 +284,7 @@ async def test_unhandled_tool_error_repeats_only_that_call() -> None:
         )
     )
     assert (result.output, result.steps[0].attempts) == ("main: ['facts about otters', 'fine']", 2)
-    assert (len(backend.asked), len(actions)) == (3, 1)
+    assert (len(backend.requests), len(actions)) == (3, 1)
 
 
 @pytest.mark.parametrize(
@@ -304,7 +305,7 @@ async def test_outage_and_final_error_never_reach_the_model(error: Exception) ->
     assert result.steps[0].attempts == 1
     if isinstance(error, NonRetryableError):
         assert "closed account" in str(result.error)
-        assert len(backend.asked) == 1
+        assert len(backend.requests) == 1
     else:
         assert result.output == "main: ['refunded']"
 
@@ -371,7 +372,7 @@ async def test_effect_beside_a_failing_tool_is_recorded() -> None:
     result = await CrashingHost(maker(openai_agents(agent_of(backend, tools=[settle, flaky])))).run(
         Task("Go"), None
     )
-    assert (result.output, actions, len(backend.asked)) == (
+    assert (result.output, actions, len(backend.requests)) == (
         "main: ['receipt', 'fine']",
         ["transfer"],
         2,
@@ -389,7 +390,7 @@ async def test_conditions_are_not_evaluated_again() -> None:
 
     backend = Backend(steps(main=[("order", {"amount": 9})]))
     await check_exact(backend, agent_of(backend, tools=[order]))
-    assert not backend.asked[-1].body["tools"]
+    assert not backend.requests[-1].body["tools"]
 
 
 async def test_arguments_changed_by_validation_need_approval() -> None:
@@ -409,7 +410,7 @@ async def test_arguments_changed_by_validation_need_approval() -> None:
     ("options", "count"),
     [({"effects": ["look_up"]}, 1), ({"effects": ["look_up"], "repeatable": ["look_up"]}, 2)],
 )
-async def test_effects(options: dict[str, Any], count: int) -> None:
+async def test_declared_effects_are_not_repeated(options: dict[str, Any], count: int) -> None:
     backend = Backend(steps(main=[LOOK_UP, LOOK_UP]))
     assert (await run(openai_agents(agent_of(backend, tools=[look_up]), **options))).success
     assert len(actions) == count
@@ -571,11 +572,11 @@ async def test_sub_agent_failure_is_not_a_tool_error(failure: Say) -> None:
     result = await run(
         openai_agents(agent_of(backend, tools=[agent_of(backend, "sub").as_tool("sub", "")]))
     )
-    assert (result.output, len(backend.asked)) == ("main: ['sub: []']", 4)
+    assert (result.output, len(backend.requests)) == ("main: ['sub: []']", 4)
 
 
 async def test_handoff_with_side_effect_filter_and_typed_output() -> None:
-    def script(asked: Asked) -> Say:
+    def script(asked: BackendRequest) -> Say:
         if asked.instructions == "main":
             return steps(main=[LOOK_UP, ("transfer_to_sales", {"price": 2})])(asked)
         return (
@@ -605,10 +606,10 @@ async def test_handoff_with_side_effect_filter_and_typed_output() -> None:
     )
     sales.handoffs = [main]
     assert await check_exact(backend, main, context=Cart, crashes=False) == [Item(price=2)]
-    assert backend.asked[-1].instructions == "['sales']"
+    assert backend.requests[-1].instructions == "['sales']"
 
 
-def test_output_type() -> None:
+def test_output_type_includes_handoff_targets() -> None:
     def returned(agent: Agent[Any], **options: Any) -> Any:
         return openai_agents(agent, **options).__annotations__["return"]
 
@@ -701,7 +702,7 @@ async def test_max_turns_is_final() -> None:
     backend = Backend(lambda asked: Say(calls=[LOOK_UP]))
     result = await run(openai_agents(agent_of(backend, tools=[look_up]), max_turns=2))
     assert "Raise max_turns=" in str(result.error)
-    assert (len(backend.asked), result.steps[0].attempts) == (2, 1)
+    assert (len(backend.requests), result.steps[0].attempts) == (2, 1)
 
 
 # --- model calls ---
@@ -719,12 +720,12 @@ async def test_cut_off_response_is_charged_and_repeated(
         "http://local/v1",
     )
     result = await run(openai_agents(agent_of(backend, tools=[look_up]), on_stream=on_stream))
-    assert (result.output, len(backend.asked), len(actions)) == (
+    assert (result.output, len(backend.requests), len(actions)) == (
         "main: ['facts about otters']",
         3,
         1,
     )
-    assert backend.asked[1] == backend.asked[2]
+    assert backend.requests[1] == backend.requests[2]
     # That stream has no usage.
     assert (
         result.cost.tokens
@@ -733,7 +734,7 @@ async def test_cut_off_response_is_charged_and_repeated(
 
 
 @APIS
-async def test_streaming(api: str) -> None:
+async def test_streaming_emits_events_and_charges_tokens(api: str) -> None:
     backend, events = Backend(steps(main=[LOOK_UP, PAY]), api), []
     step = openai_agents(agent_of(backend, tools=[look_up, pay]), on_stream=events.append)
     result = await run(step)
@@ -749,7 +750,9 @@ async def test_streaming(api: str) -> None:
     ("say", "usd"),
     [(Say("a"), 0.0035), (Say("a", cached=800), 0.0025), (Say("a", tier="priority"), 0.00595)],
 )
-async def test_list_price(api: str, on_stream: Any, say: Say, usd: float) -> None:
+async def test_model_calls_are_charged_at_list_price(
+    api: str, on_stream: Any, say: Say, usd: float
+) -> None:
     result = await run(openai_agents(agent_of(Backend(lambda _: say, api)), on_stream=on_stream))
     assert result.cost.usd == pytest.approx(usd)
 
@@ -773,7 +776,7 @@ async def test_prompt_too_long_is_final() -> None:
         lambda _: Say("This model's maximum context length is 128000 tokens.", status=400)
     )
     assert not (await run(openai_agents(agent_of(backend)))).success
-    assert len(backend.asked) == 1
+    assert len(backend.requests) == 1
 
 
 async def test_invalid_key_is_waited_for() -> None:
@@ -787,7 +790,7 @@ async def test_invalid_key_is_waited_for() -> None:
 
 
 async def test_retry_policy_of_the_sdk() -> None:
-    def script(asked: Asked) -> Say:
+    def script(asked: BackendRequest) -> Say:
         if "failed" not in actions:
             actions.append("failed")
             return Say(status=409)
@@ -820,7 +823,7 @@ async def test_files_in_the_prompt() -> None:
         Task("Read", inputs={"invoice": b"%PDF-1.7", "photo": b"\xff\xd8\xff"}),
     )
     assert (await run(openai_agents(agent_of(backend)), task=task)).success
-    [_, _, invoice, _, photo] = backend.asked[0].items[0]["content"]
+    [_, _, invoice, _, photo] = backend.requests[0].items[0]["content"]
     assert invoice == {
         "type": "input_file",
         "file_data": "data:application/pdf;base64,JVBERi0xLjc=",
@@ -840,7 +843,7 @@ async def test_hint_follows_the_last_effect(api: str) -> None:
     # The first model call with the hint.
     await interrupt_at_call(maker(step, reject_first), Task("Go"), 8, answer=reviewer)
     assert actions == ["pay 5", "look up otters", "look up otters"]
-    items = backend.asked[-1].items
+    items = backend.requests[-1].items
     [position] = [index for index, item in enumerate(items) if "Be polite." in str(item)]
     assert "paid 5" in str(items[position - 1])
 
@@ -853,13 +856,13 @@ async def test_hint_survives_a_handoff_filter() -> None:
         handoffs=[handoff(agent_of(backend, "other"), input_filter=remove_all_tools)],
     )
     assert (await run(openai_agents(main), reject_first)).success
-    assert backend.asked[-1].instructions == "other"
-    assert "Be polite." in backend.asked[-1].items[-1]["content"]
+    assert backend.requests[-1].instructions == "other"
+    assert "Be polite." in backend.requests[-1].items[-1]["content"]
 
 
 async def test_hint_is_sent_once_to_a_server_managed_conversation() -> None:
     backend = Backend(
-        lambda asked: Say(str(len(backend.asked))) if asked.results else Say(calls=[LOOK_UP])
+        lambda asked: Say(str(len(backend.requests))) if asked.results else Say(calls=[LOOK_UP])
     )
     assert (
         await run(
@@ -867,7 +870,7 @@ async def test_hint_is_sent_once_to_a_server_managed_conversation() -> None:
             reject_first,
         )
     ).success
-    assert ["Be polite." in str(asked.body) for asked in backend.asked] == [
+    assert ["Be polite." in str(asked.body) for asked in backend.requests] == [
         False,
         False,
         True,
@@ -954,7 +957,7 @@ async def test_replayed_calls_are_not_traced_again(spans: list[str]) -> None:
         ({"handoffs": [agents.Handoff("go", "", {}, lambda *_: None, "b")]}, {}, "fixed target"),
     ],
 )
-def test_unsupported_configuration(
+def test_unsupported_configuration_is_rejected(
     agent_options: dict[str, Any], options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(InvalidConfig, match=message):
@@ -980,7 +983,7 @@ async def test_documented_replacement_for_a_session() -> None:
     saved = [item["content"] for item in await example["session"].get_items()]
     example["session"].close()
     assert saved == ["One", answers[0], "Two", answers[1]]
-    assert [item["content"] for item in backend.asked[2].items] == saved[:3]
+    assert [item["content"] for item in backend.requests[2].items] == saved[:3]
 
 
 async def test_session_of_a_sub_agent_fails_the_step() -> None:
@@ -994,10 +997,10 @@ async def test_session_of_a_sub_agent_fails_the_step() -> None:
     assert "session= is not supported" in str(result.error)
 
 
-async def test_async_prompt() -> None:
+async def test_prompt_function_may_be_async() -> None:
     async def prompt(ctx: StepContext) -> str:
         return await ctx.call(str.upper, "hello", name="load")
 
     backend = Backend(steps())
     await run(openai_agents(agent_of(backend), prompt))
-    assert backend.asked[0].items[0]["content"] == "HELLO"
+    assert backend.requests[0].items[0]["content"] == "HELLO"

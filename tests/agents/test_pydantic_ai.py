@@ -1,5 +1,6 @@
-"""The PydanticAI adapter. Most tests crash the step after each call, and compare every run with the
-bare agent.
+"""Tests for the PydanticAI adapter.
+
+Most tests crash the step after each call, and compare every run with the bare agent.
 """
 
 from __future__ import annotations
@@ -108,8 +109,9 @@ def calls(*names: str) -> list[tuple[str, dict[str, Any]]]:
 async def replayed(
     agent: Agent[Any, Any], log: list[Any], answer: str = "yes", **options: Any
 ) -> RunResult:
-    """Check that a crash after any call changes nothing, and return the result. `log` then holds
-    one run.
+    """Check that a crash after any call changes nothing, and return the result.
+
+    Afterwards, `log` holds the entries of one run.
     """
     step = pydantic_ai(agent, **options)
     return (
@@ -765,9 +767,7 @@ Provider = Callable[..., OpenAIChatModel]
 
 @pytest.fixture
 async def provider(log: list[Any]) -> AsyncIterator[Provider]:
-    """A function that takes a name and replies, and returns a model behind a local server. The last
-    reply repeats.
-    """
+    """A factory for a model on a local server, given its name and replies. The last repeats."""
     scripts: dict[str, list[HttpReply]] = {}
 
     def script(asked: Any) -> HttpReply:
@@ -978,7 +978,7 @@ async def test_cancelled_run_is_final(log: list[Any]) -> None:
         ),
     ],
 )
-def test_invalid_configuration(options: dict[str, Any], message: str) -> None:
+def test_invalid_configuration_is_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidConfig, match=message):
         pydantic_ai(Agent(TestModel(), tools=[add]), **options)
 
@@ -997,7 +997,7 @@ def test_effects_may_name_tools_of_sub_agents_and_dynamic_toolsets() -> None:
     )
 
 
-async def test_async_prompt(log: list[Any]) -> None:
+async def test_prompt_function_may_be_async(log: list[Any]) -> None:
     async def prompt(ctx: StepContext) -> str:
         return await ctx.call(str.upper, "hello", name="load")
 

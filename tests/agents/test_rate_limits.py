@@ -1,6 +1,4 @@
-"""The model calls of agents under `wrap(rate_limits=)`, with the real OpenAI client and its
-retries.
-"""
+"""Tests for agents' model calls under `wrap(rate_limits=)`, with the real OpenAI client."""
 
 from __future__ import annotations
 
@@ -49,7 +47,7 @@ async def server() -> AsyncIterator[ModelServer]:
     async with ModelServer() as started:
         started.script = lambda _: (
             Reply(status=429, headers={"retry-after-ms": "1"})
-            if len(started.asked) < 5
+            if len(started.requests) < 5
             else Reply(text="Hello.")
         )
         yield started
@@ -104,7 +102,9 @@ async def test_requests_and_tokens_are_counted(
     names = ("127.0.0.1", "openai", "openai:small")
     result = await run(AGENTS[framework](sdk), *names, "anthropic")
     assert result.status == "succeeded", result.error
-    assert [claimed for claimed, _ in granted.ended] == [names] * len(server.asked) == [names] * 5
+    assert (
+        [claimed for claimed, _ in granted.ended] == [names] * len(server.requests) == [names] * 5
+    )
     assert granted.tokens("openai") == 150
 
 
@@ -142,7 +142,7 @@ async def test_sync_langgraph_node_waits_in_its_thread(
             graph_of(lambda state: {"messages": [model.invoke(state["messages"])]}), "openai"
         )
     assert result.status == "succeeded", result.error
-    assert granted.requests("openai") == len(server.asked) == 5
+    assert granted.requests("openai") == len(server.requests) == 5
 
 
 async def test_blocking_call_in_an_async_langgraph_node_is_rejected(
@@ -154,7 +154,7 @@ async def test_blocking_call_in_an_async_langgraph_node_is_rejected(
         return {"messages": [model.invoke(state["messages"])]}
 
     assert "must not block the event loop" in str((await run(graph_of(node), "openai")).error)
-    assert not server.asked
+    assert not server.requests
 
 
 async def test_whole_agent_step_logs_that_it_is_not_limited(

@@ -84,7 +84,7 @@ def create(source: Any) -> AgentState:
 
 
 def replay(factory: Any, *tools: Callable[[Any], Any]) -> Any:
-    """Run the tools on one state, and return another state's value after restoring every snapshot."""
+    """Run the tools on one state, restore each snapshot into another, and return its value."""
     live, replayed = create(factory), create(factory)
     value = replayed.value
     for tool in tools:

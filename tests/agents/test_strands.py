@@ -117,15 +117,13 @@ async def run(step: Any, *answers: str, check: Any = None, task: Task | None = N
 async def check_exact(
     provider: Provider, make_agent: Callable[[], Agent], **options: Any
 ) -> RunResult:
-    """Check that a step sends the requests of the bare agent and returns its output, also after a
-    crash at each call.
-    """
+    """Check that a step matches the bare agent's requests and output, even after crashes."""
     bare_options = {
         name: value() if name == "invocation_state" else value for name, value in options.items()
     }
     bare = await (await asyncio.to_thread(make_agent)).invoke_async("Work.", **bare_options)
     expected = sorted(map(json.dumps, provider.requests))
-    provider.server.asked.clear()
+    provider.server.requests.clear()
     result = (
         await check_replay(coordinator_of(strands(make_agent, **options)), Task("Work."))
     ).result
@@ -316,7 +314,7 @@ class Invoice(BaseModel):
     total: int
 
 
-async def test_structured_output(provider: Provider) -> None:
+async def test_structured_output_becomes_step_output(provider: Provider) -> None:
     provider.scripts["main"] = [DONE, calls("Invoice", total="many"), calls("Invoice", total=3)]
     model = provider.bedrock()
     result = await check_exact(provider, lambda: agent_of(model), structured_output_model=Invoice)
@@ -413,7 +411,7 @@ async def test_tool_ends_the_agent_with_a_message(provider: Provider) -> None:
 # --- context ---
 
 
-async def test_sliding_window(provider: Provider) -> None:
+async def test_sliding_window_trims_history_like_bare_agent(provider: Provider) -> None:
     history = [
         {"role": role, "content": [{"text": f"{role} {n}"}]}
         for n in range(3)
@@ -576,7 +574,9 @@ async def test_state_is_restored(provider: Provider) -> None:
         lambda: agent_of(model, add, state={"items": []}, hooks=[soil, show]),
         invocation_state=lambda: {"cart": [], "count": 0},
     )
-    assert provider.server.asked[-1].system.endswith("False} [['a', 'b', 'c'], 3, ['a', 'b', 'c']]")
+    assert provider.server.requests[-1].system.endswith(
+        "False} [['a', 'b', 'c'], 3, ['a', 'b', 'c']]"
+    )
 
 
 async def test_concurrent_sub_agents_change_shared_values_one_at_a_time(provider: Provider) -> None:
@@ -832,7 +832,7 @@ async def test_interrupt_before_model_call(provider: Provider) -> None:
     provider.scripts["main"] = [DONE]
     model = provider.bedrock()
     await run(strands(lambda: agent_of(model, hooks=[ask])), "polite")
-    assert [asked.system for asked in provider.server.asked] == ["main polite"]
+    assert [asked.system for asked in provider.server.requests] == ["main polite"]
 
 
 async def test_approval_of_repeated_ids_is_rejected(provider: Provider) -> None:
@@ -1052,7 +1052,7 @@ async def test_unknown_effect_is_rejected(provider: Provider) -> None:
     assert "'refnud'" in failure_of(await run(strands(lambda: agent_of(model), effects=["refnud"])))
 
 
-async def test_async_prompt(provider: Provider) -> None:
+async def test_prompt_function_may_be_async(provider: Provider) -> None:
     async def prompt(ctx: StepContext) -> str:
         return await ctx.call(str.upper, "hello", name="load")
 

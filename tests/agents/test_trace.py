@@ -1,6 +1,4 @@
-"""Every adapter that supports replay produces the same framework-neutral trace, however often the
-step is interrupted.
-"""
+"""Tests that every replaying adapter produces the same trace, regardless of interruptions."""
 
 from __future__ import annotations
 

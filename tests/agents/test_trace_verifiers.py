@@ -27,7 +27,7 @@ async def run(model: Callable[..., ModelResponse], verifier: Verifier, **options
     return await wrap(Pipeline([step]), store="memory").run(Task("Pay the bill"))
 
 
-async def test_neither_an_echo_nor_the_hint_grounds_an_invented_value() -> None:
+async def test_invented_value_is_not_grounded_by_echo_or_hint() -> None:
     replies = count()
 
     async def model(messages: list[Any], _: object) -> ModelResponse:

@@ -39,7 +39,7 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from agentraft_ray.evaluation import evaluate
-from agentraft_ray.testing.store_conformance import present, until
+from agentraft_ray.testing.store_conformance import get_meta, until
 from tests.archive.runs import LONG, PIPELINE, coordinator, finish, listed, task
 from tests.checkpoint.servers import TestServer, running_cluster
 
@@ -178,7 +178,7 @@ async def test_repeated_submit_returns_the_archived_result(store: RedisCheckpoin
         assert (await runner.run(task("good"))).output == len(LONG)
         with pytest.raises(RunIdConflict):
             await runner.run(task("good", other="inputs"))
-    assert (await present(store, "good")).archived
+    assert (await get_meta(store, "good")).archived
     assert await counts(store) == (1, 0)
 
 
@@ -314,7 +314,7 @@ async def test_interrupted_retry_is_archived_again(
     client = Client(store)
     await finish(store, "bad")
     await client.archive()
-    pointer = (await present(store, "bad")).archived
+    pointer = (await get_meta(store, "bad")).archived
     assert pointer is not None
     # The first write of a retry.
     await store._archived.catalog.withdraw(pointer.file, "bad", "failed", to_index=True)
@@ -364,7 +364,7 @@ async def test_abandoned_file_is_found_if_its_writer_continues(
 
 async def archive_again(store: RedisCheckpointStore, run_id: str) -> None:
     """Move an archived run to a new file and delete its old one, without the archiver's lock."""
-    pointer = (await present(store, run_id)).archived
+    pointer = (await get_meta(store, run_id)).archived
     assert pointer is not None
     await store._archived.restore(run_id, pointer)
     await store._archiver.archive(0)
@@ -380,7 +380,7 @@ async def test_stalled_archiver_never_points_to_a_deleted_file(
     async def overtake() -> None:
         await other._archiver.archive(0)
         await archive_again(other, "good")
-        await other._archived.restore("good", (await present(other, "good")).archived)
+        await other._archived.restore("good", (await get_meta(other, "good")).archived)
 
     before(monkeypatch, Archiver, "_complete", overtake)
     await stalled.archive_finished()
@@ -427,7 +427,7 @@ async def test_late_restoration_changes_no_totals(open_store: Open) -> None:
     store, other = open_store(), open_store()
     await finish(store, "bad")
     await store.archive_finished()
-    pointer = (await present(store, "bad")).archived
+    pointer = (await get_meta(store, "bad")).archived
     await store.read("bad")  # which caches the file
     await archive_again(other, "bad")
     await store._archived.restore("bad", pointer)
@@ -510,7 +510,7 @@ async def test_old_run_does_not_get_the_expiry_of_a_new_one(
         client.expire(store.keys.run("old").meta, day)
         now_s = client.time()[0]
     await store.archive_finished()
-    pointers = [(await present(store, run_id)).archived for run_id in ("old", "new")]
+    pointers = [(await get_meta(store, run_id)).archived for run_id in ("old", "new")]
     assert [round((expiry_of(pointer.file) - now_s) / day) for pointer in pointers if pointer] == [
         1,
         7,
@@ -563,7 +563,9 @@ async def test_prune_deletes_a_file_with_its_last_run(
     assert [path for path in (tmp_path / "archive").rglob("*") if path.is_file()] == []
 
 
-async def test_archive_retention(server: TestServer, open_store: Open, tmp_path: Path) -> None:
+async def test_archived_runs_expire_after_retention(
+    server: TestServer, open_store: Open, tmp_path: Path
+) -> None:
     brief, lasting = open_store(limits=Limits(archive_retention_s=3)), open_store()
     await finish(lasting, "lasting")
     await brief.archive_finished()  # which must not shorten the retention that the writer chose
@@ -576,5 +578,5 @@ async def test_archive_retention(server: TestServer, open_store: Open, tmp_path:
         return rows(tmp_path / "archive") == ["lasting"]
 
     await until(is_deleted, "the expired file to be deleted")
-    assert (await present(brief, "brief")).expired
+    assert (await get_meta(brief, "brief")).expired
     assert (await listed(Client(brief)), await counts(brief)) == (["lasting"], (1, 0))

@@ -20,7 +20,7 @@ from agentraft_ray.checkpoint._archived_runs import archive_settings
 from agentraft_ray.checkpoint._archiver import Archiver
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, MissingExtra, StoreUnavailable
-from agentraft_ray.testing.store_conformance import present, until
+from agentraft_ray.testing.store_conformance import get_meta, until
 from tests.archive.runs import PIPELINE, coordinator, finish, task
 from tests.checkpoint.actor_peer import ActorPeer
 from tests.checkpoint.servers import TestServer, binaries, running
@@ -50,11 +50,11 @@ def fast_checks(monkeypatch: pytest.MonkeyPatch) -> None:
         (Backlog(1 * MB, 0, 60 * MB, 64 * MB), True),
     ],
 )
-def test_backlog_is_due(backlog: Backlog, is_due: bool) -> None:
+def test_backlog_triggers_archiving(backlog: Backlog, is_due: bool) -> None:
     assert backlog.is_due(3600) is is_due
 
 
-def test_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_archive_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def resolved(archive: str | None, directory: Path | None, **limits: int) -> tuple[bool, float]:
         settings = archive_settings(archive, directory, Limits(**limits))
         return settings.is_written, settings.retention_s / DAY
@@ -106,7 +106,7 @@ async def test_runs_complete_on_a_server_that_cannot_hold_them(tmp_path: Path) -
         await store.close()
 
 
-async def test_a_full_server_can_be_archived_and_pruned(server: TestServer, tmp_path: Path) -> None:
+async def test_full_server_can_be_archived_and_pruned(server: TestServer, tmp_path: Path) -> None:
     store = RedisCheckpointStore(server.url, archive=tmp_path, limits=Limits(store_wait_s=5))
     await finish(store, "good", "bad")
     with server.client() as client:
@@ -187,7 +187,7 @@ async def test_logs_stay_while_the_archive_fails(
     (tmp_path / "archive").unlink()
 
     async def is_archived() -> bool:
-        return (await present(store, "good")).archived is not None
+        return (await get_meta(store, "good")).archived is not None
 
     await until(is_archived, "the run to be archived")
     await store.close()
@@ -201,14 +201,14 @@ async def test_store_actor_archives_for_its_cluster(server: TestServer, tmp_path
     store = ClusterStore(peer.spec, peer)
     await finish(store, "good")
     async with asyncio.timeout(120):
-        while (await present(store, "good")).archived is None:
+        while (await get_meta(store, "good")).archived is None:
             await asyncio.sleep(0.05)
     assert (await Client(store).audit("good")).is_sound
     await store.close()
     await peer.close()
 
 
-def test_short_script_leaves_its_run_to_the_command(tmp_path: Path) -> None:
+def test_short_script_leaves_archiving_to_cli(tmp_path: Path) -> None:
     script = (
         "import pathlib, sys\n"
         "from agentraft_ray import Pipeline, Step, Task, wrap\n"

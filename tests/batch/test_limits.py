@@ -217,7 +217,7 @@ async def test_broken_verifier_pauses_the_batch() -> None:
     assert "invalid key" in status.reason
 
 
-async def test_row_that_needs_a_repair_is_left_after_another_process_has_tried_it(
+async def test_blocked_row_is_released_after_other_process_retries_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store, is_checked, tries = InMemoryCheckpointStore(), asyncio.Event(), list[asyncio.Task[Any]]()

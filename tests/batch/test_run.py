@@ -166,9 +166,13 @@ async def reply(ctx):
         os._exit(9)
     return "done"
 
-coordinator = coordinator_of(Step("pay", pay), Step("reply", reply), store=Path(sys.argv[1]), limits=Limits(lease_ttl_s=1))
+steps = Step("pay", pay), Step("reply", reply)
+coordinator = coordinator_of(*steps, store=Path(sys.argv[1]), limits=Limits(lease_ttl_s=1))
 budget = Budget(tokens=1_000, reserve=Cost(10))
-batch = coordinator.batch(tickets(12)[:: int(sys.argv[3])], name="t", id_column="id", goal="Pay", max_concurrency=1, budget=budget)
+rows = tickets(12)[:: int(sys.argv[3])]
+batch = coordinator.batch(
+    rows, name="t", id_column="id", goal="Pay", max_concurrency=1, budget=budget
+)
 batch.run(output=sys.argv[1] + "/out.jsonl")
 """
 
@@ -234,7 +238,7 @@ async def test_cancellation_does_not_close_the_reader_under_its_thread() -> None
         await asyncio.gather(running, return_exceptions=True)
         may_continue.set()
         await until(lambda: read == [0, 1])
-        with pytest.raises(InvalidConfig, match="read in part"):
+        with pytest.raises(InvalidConfig, match="already partly consumed"):
             await batch.run()
 
 

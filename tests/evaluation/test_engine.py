@@ -52,8 +52,9 @@ TASKS = [Task("Refund the order", {"order": order}, f"t{order}") for order in (1
 
 
 class Shop:
-    """A pipeline that looks an order up, refunds it and reports the amount. `calls` counts what has
-    really run.
+    """A pipeline that looks up an order, refunds it and reports the amount.
+
+    `calls` counts the calls that really ran.
     """
 
     def __init__(
@@ -766,6 +767,6 @@ async def test_failed_job_raises_and_is_retried_on_resume() -> None:
         ({"trial": "t1/find/typo/0"}, "trial must be a trial of this evaluation"),
     ],
 )
-async def test_invalid_arguments(options: dict[str, Any], message: str) -> None:
+async def test_invalid_arguments_are_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidConfig, match=message):
         await Shop().evaluate(**options)

@@ -1,6 +1,4 @@
-"""On a pipeline with known error rates and recall, `evaluate` measures the rates of the formulas in
-benchmarks/README.md.
-"""
+"""Tests that `evaluate` measures the rates that the formulas in benchmarks/README.md predict."""
 
 from __future__ import annotations
 

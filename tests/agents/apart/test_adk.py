@@ -1,6 +1,4 @@
-"""Google ADK as a whole-agent step, in a separate environment: ADK needs older packages than the
-other frameworks.
-"""
+"""Tests for the Google ADK adapter, run in a separate environment with older packages."""
 
 from __future__ import annotations
 
@@ -43,9 +41,7 @@ pytestmark = pytest.mark.filterwarnings(  # about ADK's own code
 
 
 class ChatModel(BaseLlm):
-    """A model behind OpenAI's chat API. Like Gemini, it repeats the usage in every chunk of a
-    stream.
-    """
+    """A model behind OpenAI's chat API that, like Gemini, repeats the usage in every chunk."""
 
     model: str = MODEL
     base_url: str
@@ -163,4 +159,4 @@ async def test_gemini_behind_a_gateway_receives_files(
         )
         await model.api_client.aio.aclose()
     assert (result.output, result.cost.usd) == ("Received.", usd), result.error
-    assert base64.b64encode(b"%PDF-1.4 ").decode() in json.dumps(server.asked[0].body)
+    assert base64.b64encode(b"%PDF-1.4 ").decode() in json.dumps(server.requests[0].body)

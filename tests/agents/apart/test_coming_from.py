@@ -1,6 +1,4 @@
-"""The four programs of docs/how-to/coming-from.md are the same agent: each runs on its real system, and
-makes the same calls.
-"""
+"""Tests that the four programs in the migration guide make the same calls on real systems."""
 
 from __future__ import annotations
 
@@ -119,12 +117,10 @@ def temporal(tmp_path: Path) -> Iterator[str]:
         ("DBOS", "dbos"),
     ],
 )
-def test_the_agent_makes_each_call_once(system: str, package: str, tmp_path: Path) -> None:
+def test_example_agent_makes_each_call_once(system: str, package: str, tmp_path: Path) -> None:
     need(package)
     check(code_below(system), tmp_path)
 
 
-def test_the_agent_makes_each_call_once_on_a_server_of_temporal(
-    temporal: str, tmp_path: Path
-) -> None:
+def test_example_agent_makes_each_call_once_on_temporal(temporal: str, tmp_path: Path) -> None:
     check(code_below("Temporal").replace("127.0.0.1:7233", temporal), tmp_path)

@@ -1,6 +1,4 @@
-"""CrewAI as a whole-agent step, in a separate environment: CrewAI needs older packages than the
-other frameworks.
-"""
+"""Tests for the CrewAI adapter, run in a separate environment with older packages."""
 
 from __future__ import annotations
 
