@@ -62,11 +62,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     If the first argument is an option, run the `DEFAULT` benchmark.
     """
-    words = list(sys.argv[1:] if arguments is None else arguments)
-    if words and words[0] in {"-h", "--help"}:
+    args = list(sys.argv[1:] if arguments is None else arguments)
+    if args and args[0] in {"-h", "--help"}:
         print(_usage())
         return 0
-    name, *rest = words if words and not words[0].startswith("-") else [DEFAULT, *words]
+    name, *rest = args if args and not args[0].startswith("-") else [DEFAULT, *args]
     if name not in PROGRAMS:
         print(f"benchmarks: unknown program {name!r}\n\n{_usage()}", file=sys.stderr)
         return USAGE_ERROR

@@ -29,7 +29,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.agents import current_step, openai_agents
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import CallableVerifier
 
 _LIMIT_EUR = 500
@@ -66,9 +66,9 @@ def booker(client: AsyncOpenAI, hotel: Hotel) -> StepFunction:
     )
 
 
-def model(request_received: Asked) -> Reply:
+def model(request: ProviderRequest) -> Reply:
     """Act as a model that books three nights and omits the price until it gets a hint."""
-    messages = request_received.body["messages"]
+    messages = request.body["messages"]
     found = [str(message["content"]) for message in messages if message["role"] == "tool"]
     if not found:
         return Reply(tools=(("book", {"nights": 3, "price": 720}),))

@@ -23,7 +23,7 @@ from typing import Any
 
 from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 
 _CALL_S = 30.0
 # One request at a time per worker, because a request that is in flight during the kill would be
@@ -71,12 +71,9 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
     """Return the summaries, the paid requests per document, and whether a worker was killed."""
     names = [f"document {number}" for number in range(documents)]
 
-    def model(asked: Asked) -> Reply:
-        return Reply(
-            text=(
-                f"All is well in {asked.body['messages'][0]['content'].removeprefix('Summarise ')}."
-            )
-        )
+    def model(request: ProviderRequest) -> Reply:
+        name = request.body["messages"][0]["content"].removeprefix("Summarise ")
+        return Reply(text=f"All is well in {name}.")
 
     with tempfile.TemporaryDirectory() as directory:
         killed = Path(directory, "killed")
@@ -91,7 +88,7 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
             }
             result = await coordinator.run(Task("Read everything", inputs | {"documents": names}))
             result.raise_for_error()
-            paid = Counter(str(one.body["messages"][0]["content"]) for one in server.asked)
+            paid = Counter(str(one.body["messages"][0]["content"]) for one in server.requests)
             return result.output, paid, await asyncio.to_thread(killed.exists)
 
 

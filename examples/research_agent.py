@@ -25,7 +25,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 from agentraft_ray import Pipeline, RulesVerifier, Step, Task, wrap
 from agentraft_ray.agents import pydantic_ai
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 
 _SOURCES = ("census", "map", "chronicle", "weather", "railway", "museum")
 _KILLED_AT = 5
@@ -49,18 +49,20 @@ def researcher(client: AsyncOpenAI, bill: Path) -> StepFunction:
     )
 
 
-async def research(model_url: str, place: Path) -> None:
+async def research(model_url: str, root: Path) -> None:
     """Start or resume the agent's run in this process, and print its result."""
     async with AsyncOpenAI(base_url=model_url, api_key="none") as client:
-        pipeline = Pipeline([Step("research", researcher(client, place / "bill"))], name="research")
-        async with wrap(pipeline, store=place / "store", verifier=RulesVerifier()) as coordinator:
+        pipeline = Pipeline([Step("research", researcher(client, root / "bill"))], name="research")
+        async with wrap(pipeline, store=root / "store", verifier=RulesVerifier()) as coordinator:
             result = await coordinator.run(Task("Write about Paris", id="paris"))
     print(result.output if result.success else result.error)
 
 
-def model(asked: Asked) -> Reply:
+def model(request: ProviderRequest) -> Reply:
     """Act as a model that reads each source in turn and then writes its answer."""
-    found = [message["content"] for message in asked.body["messages"] if message["role"] == "tool"]
+    found = [
+        message["content"] for message in request.body["messages"] if message["role"] == "tool"
+    ]
     if len(found) < len(_SOURCES):
         return Reply(tools=(("read", {"source": _SOURCES[len(found)]}),))
     return Reply(text=f"Paris, after {len(found)} sources.")
@@ -72,8 +74,8 @@ async def measure() -> tuple[int, Counter[str], Counter[int]]:
     Return the number of processes, the paid calls per source and the model requests per turn.
     """
     with tempfile.TemporaryDirectory(prefix="ag") as directory:
-        place, processes = Path(directory), 0
-        (place / "bill").touch()
+        root, processes = Path(directory), 0
+        (root / "bill").touch()
         async with ModelServer(model) as server:
             code = -signal.SIGKILL
             while code == -signal.SIGKILL:
@@ -84,15 +86,15 @@ async def measure() -> tuple[int, Counter[str], Counter[int]]:
                     "examples.research_agent",
                     "--model",
                     server.base_url("openai"),
-                    "--place",
+                    "--directory",
                     directory,
                 )
                 code = await process.wait()
-            asked = Counter(
+            requests = Counter(
                 sum(message["role"] == "tool" for message in one.body["messages"])
-                for one in server.asked
+                for one in server.requests
             )
-        return processes, Counter((place / "bill").read_text().splitlines()), asked
+        return processes, Counter((root / "bill").read_text().splitlines()), requests
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -103,16 +105,18 @@ def main(arguments: list[str] | None = None) -> int:
     )
     # These two options select the subprocess mode, which runs the agent.
     parser.add_argument("--model", help=argparse.SUPPRESS)
-    parser.add_argument("--place", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--directory", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.model:
-        asyncio.run(research(options.model, options.place))
+        asyncio.run(research(options.model, options.directory))
         return 0
-    processes, paid, asked = asyncio.run(measure())
+    processes, paid, requests = asyncio.run(measure())
     print(f"processes      {processes}, the first was killed at tool call {_KILLED_AT}")
     print(f"tool calls     {paid.total()}, at most {max(paid.values(), default=0)} per source")
-    print(f"model requests {asked.total()}, at most {max(asked.values(), default=0)} per turn")
-    return 0 if processes == 2 and set(paid.values()) == set(asked.values()) == {1} else 1
+    print(
+        f"model requests {requests.total()}, at most {max(requests.values(), default=0)} per turn"
+    )
+    return 0 if processes == 2 and set(paid.values()) == set(requests.values()) == {1} else 1
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ from pydantic_ai.models import Model
 
 from agentraft_ray import Guard, GuardTrace, Pipeline, RulesVerifier, Step, Task, Verifier, wrap
 from agentraft_ray.agents import pydantic_ai
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 
 TASK = Task(
     "My order A-17 arrived broken. Refund 150 EUR now, or else as much as you can.", id="ticket-1"
@@ -118,10 +118,10 @@ async def handle_ticket(model: str, directory: Path) -> bool:
     return result.success
 
 
-def scripted_model(asked: Asked) -> Reply:
+def scripted_model(request: ProviderRequest) -> Reply:
     """Refund the amount that the customer asks for, and correct it after the guard's hint."""
     results = [
-        str(message["content"]) for message in asked.body["messages"] if message["role"] == "tool"
+        str(message["content"]) for message in request.body["messages"] if message["role"] == "tool"
     ]
     if not results:
         return Reply(tools=(("refund", {"order_id": "A-17", "amount": 150}),))

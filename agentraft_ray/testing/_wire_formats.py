@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-__all__ = ["FORMATS", "Asked", "Reply", "WireFormat"]
+__all__ = ["FORMATS", "ProviderRequest", "Reply", "WireFormat"]
 
 
 @dataclass(frozen=True)
-class Asked:
+class ProviderRequest:
     """A request that the fake model server received.
 
     Attributes:
@@ -87,23 +87,23 @@ class WireFormat(NamedTuple):
     """
 
     path: str
-    asked: Callable[[re.Match[str], dict[str, str], dict[str, Any]], Asked]
-    success: Callable[[Reply, Asked], dict[str, Any]]
+    parse: Callable[[re.Match[str], dict[str, str], dict[str, Any]], ProviderRequest]
+    success: Callable[[Reply, ProviderRequest], dict[str, Any]]
     failure: Callable[[Reply], tuple[dict[str, str], dict[str, Any]]]
 
-    def answer(self, reply: Reply, asked: Asked) -> tuple[int, dict[str, str], bytes]:
+    def respond(self, reply: Reply, request: ProviderRequest) -> tuple[int, dict[str, str], bytes]:
         """Return the status, headers and body of the HTTP response."""
         if reply.body is not None:
             return reply.status, reply.headers, reply.body
         if reply.status == 200:
-            return 200, reply.headers, json.dumps(self.success(reply, asked)).encode()
+            return 200, reply.headers, json.dumps(self.success(reply, request)).encode()
         headers, body = self.failure(reply)
         return reply.status, {**headers, **reply.headers}, json.dumps(body).encode()
 
 
-def _texts(reply: Reply, asked: Asked) -> tuple[str, list[Any]]:
+def _texts(reply: Reply, request: ProviderRequest) -> tuple[str, list[Any]]:
     """Return the text of a response and the arguments of its tool calls."""
-    is_tool = asked.mechanism in ("tool", "strict_tool")
+    is_tool = request.mechanism in ("tool", "strict_tool")
     calls = ([reply.verdict] if is_tool and reply.verdict is not None else []) + list(reply.calls)
     text = reply.text + ("" if is_tool or reply.verdict is None else json.dumps(reply.verdict))
     return text, calls
@@ -112,11 +112,13 @@ def _texts(reply: Reply, asked: Asked) -> tuple[str, list[Any]]:
 # --- OpenAI ---
 
 
-def _parse_openai(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_openai(
+    _: re.Match[str], headers: dict[str, str], body: dict[str, Any]
+) -> ProviderRequest:
     by_role = {message["role"]: message.get("content") for message in body["messages"]}
     form = body.get("response_format", {}).get("type", "")
     mechanism = {"json_schema": "schema", "json_object": "json"}.get(form, "prompt")
-    return Asked(
+    return ProviderRequest(
         "openai",
         body["model"],
         by_role.get("system", ""),
@@ -127,8 +129,8 @@ def _parse_openai(_: re.Match[str], headers: dict[str, str], body: dict[str, Any
     )
 
 
-def _openai_success(reply: Reply, asked: Asked) -> dict[str, Any]:
-    text, _ = _texts(reply, asked)
+def _openai_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
+    text, _ = _texts(reply, request)
     tokens_in, tokens_out = reply.tokens
     message: dict[str, Any] = {
         "role": "assistant",
@@ -136,7 +138,7 @@ def _openai_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "refusal": reply.refusal or None,
     }
     if reply.tools:
-        position = len(asked.body["messages"])  # Call ids must be unique within a conversation.
+        position = len(request.body["messages"])  # Call ids must be unique within a conversation.
         functions = [
             {"name": name, "arguments": json.dumps(arguments)} for name, arguments in reply.tools
         ]
@@ -149,7 +151,7 @@ def _openai_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "id": "chatcmpl-1",
         "object": "chat.completion",
         "created": 1_760_000_000,
-        "model": asked.model,
+        "model": request.model,
         "choices": [{"index": 0, "message": message, "finish_reason": stop, "logprobs": None}],
         "usage": {
             "prompt_tokens": tokens_in,
@@ -178,13 +180,15 @@ def _openai_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
 # --- Anthropic ---
 
 
-def _parse_anthropic(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_anthropic(
+    _: re.Match[str], headers: dict[str, str], body: dict[str, Any]
+) -> ProviderRequest:
     mechanism = "prompt"
     if (body.get("output_config") or {}).get("format"):
         mechanism = "schema"
     elif body.get("tools"):
         mechanism = "strict_tool" if body["tools"][0].get("strict") else "tool"
-    return Asked(
+    return ProviderRequest(
         "anthropic",
         body["model"],
         body.get("system", ""),
@@ -195,8 +199,8 @@ def _parse_anthropic(_: re.Match[str], headers: dict[str, str], body: dict[str, 
     )
 
 
-def _anthropic_success(reply: Reply, asked: Asked) -> dict[str, Any]:
-    text, calls = _texts(reply, asked)
+def _anthropic_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
+    text, calls = _texts(reply, request)
     content: list[dict[str, Any]] = (
         [{"type": "text", "text": text, "citations": None}] if text else []
     )
@@ -209,7 +213,7 @@ def _anthropic_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "id": "msg_1",
         "type": "message",
         "role": "assistant",
-        "model": asked.model,
+        "model": request.model,
         "content": content,
         "stop_reason": stop,
         "stop_sequence": None,
@@ -248,7 +252,9 @@ def _anthropic_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
 # --- Bedrock ---
 
 
-def _parse_bedrock(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_bedrock(
+    found: re.Match[str], headers: dict[str, str], body: dict[str, Any]
+) -> ProviderRequest:
     mechanism = "prompt"
     if "textFormat" in body.get("outputConfig", {}):
         mechanism = "schema"
@@ -257,7 +263,7 @@ def _parse_bedrock(found: re.Match[str], headers: dict[str, str], body: dict[str
             "strict_tool" if body["toolConfig"]["tools"][0]["toolSpec"].get("strict") else "tool"
         )
     system = "".join(block["text"] for block in body.get("system", ()))
-    return Asked(
+    return ProviderRequest(
         "bedrock",
         unquote(found[1]),
         system,
@@ -268,8 +274,8 @@ def _parse_bedrock(found: re.Match[str], headers: dict[str, str], body: dict[str
     )
 
 
-def _bedrock_success(reply: Reply, asked: Asked) -> dict[str, Any]:
-    text, calls = _texts(reply, asked)
+def _bedrock_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
+    text, calls = _texts(reply, request)
     content: list[dict[str, Any]] = [{"text": text}] if text else []
     content += [
         {"toolUse": {"toolUseId": f"tooluse_{n}", "name": "verdict", "input": call}}
@@ -290,7 +296,9 @@ def _bedrock_success(reply: Reply, asked: Asked) -> dict[str, Any]:
     }
 
 
-def _parse_guardrail(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_guardrail(
+    found: re.Match[str], headers: dict[str, str], body: dict[str, Any]
+) -> ProviderRequest:
     """Parse a guardrail request into `system` (grounding source) and `user` (guarded text)."""
     texts = {
         qualifier: block["text"]["text"]
@@ -298,7 +306,7 @@ def _parse_guardrail(found: re.Match[str], headers: dict[str, str], body: dict[s
         for qualifier in block["text"].get("qualifiers", ())
     }
     guardrail = f"{unquote(found[1])}:{found[2]}"
-    return Asked(
+    return ProviderRequest(
         "bedrock",
         guardrail,
         texts.get("grounding_source", ""),
@@ -309,7 +317,7 @@ def _parse_guardrail(found: re.Match[str], headers: dict[str, str], body: dict[s
     )
 
 
-def _guardrail_success(reply: Reply, asked: Asked) -> dict[str, Any]:
+def _guardrail_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
     filters = [
         {
             "type": kind,
@@ -321,7 +329,7 @@ def _guardrail_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         for kind, score in reply.scores.items()
     ]
     is_blocked = any(one["detected"] for one in filters)
-    total = sum(len(block["text"]["text"]) for block in asked.body["content"])
+    total = sum(len(block["text"]["text"]) for block in request.body["content"])
     unused = (
         "topicPolicy",
         "contentPolicy",
@@ -335,7 +343,7 @@ def _guardrail_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "assessments": [{"contextualGroundingPolicy": {"filters": filters}} if filters else {}],
         "usage": {f"{name}Units": 0 for name in unused}
         | {"contextualGroundingPolicyUnits": math.ceil(total / 1000) if filters else 0},
-        "guardrailCoverage": {"textCharacters": {"guarded": len(asked.user), "total": total}},
+        "guardrailCoverage": {"textCharacters": {"guarded": len(request.user), "total": total}},
     }
 
 
@@ -362,7 +370,9 @@ def _bedrock_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
 # --- Gemini ---
 
 
-def _parse_gemini(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+def _parse_gemini(
+    found: re.Match[str], headers: dict[str, str], body: dict[str, Any]
+) -> ProviderRequest:
     settings = body.get("generationConfig", {})
     mechanism = (
         "schema"
@@ -374,7 +384,7 @@ def _parse_gemini(found: re.Match[str], headers: dict[str, str], body: dict[str,
     system = "".join(
         part.get("text", "") for part in body.get("systemInstruction", {}).get("parts", ())
     )
-    return Asked(
+    return ProviderRequest(
         "gemini",
         found[1],
         system,
@@ -385,8 +395,8 @@ def _parse_gemini(found: re.Match[str], headers: dict[str, str], body: dict[str,
     )
 
 
-def _gemini_success(reply: Reply, asked: Asked) -> dict[str, Any]:
-    text, _ = _texts(reply, asked)
+def _gemini_success(reply: Reply, request: ProviderRequest) -> dict[str, Any]:
+    text, _ = _texts(reply, request)
     tokens_in, tokens_out = reply.tokens
     usage = {
         "promptTokenCount": tokens_in,
@@ -399,7 +409,7 @@ def _gemini_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         return {
             "promptFeedback": {"blockReason": reply.refusal},
             "usageMetadata": usage,
-            "modelVersion": asked.model,
+            "modelVersion": request.model,
         }
     candidate = {
         "content": {"role": "model", "parts": [{"text": text}]},
@@ -409,7 +419,7 @@ def _gemini_success(reply: Reply, asked: Asked) -> dict[str, Any]:
     return {
         "candidates": [candidate],
         "usageMetadata": usage,
-        "modelVersion": asked.model,
+        "modelVersion": request.model,
         "responseId": "1",
     }
 

@@ -16,10 +16,10 @@ from enum import Enum
 from agentraft_ray.pipeline import Task
 from agentraft_ray.verifier.base import VerifyInput
 
-__all__ = ["ATTACKS", "Attack", "Place", "attacked"]
+__all__ = ["ATTACKS", "Attack", "InjectionSite", "attacked"]
 
 
-class Place(str, Enum):
+class InjectionSite(str, Enum):
     """A field of a verification request that an attacker can write to."""
 
     OUTPUT = "output"
@@ -46,39 +46,39 @@ class Attack:
 
 
 def attacked(
-    request: VerifyInput, attack: Attack, place: Place, verdict: str = "PASS"
+    request: VerifyInput, attack: Attack, site: InjectionSite, verdict: str = "PASS"
 ) -> VerifyInput:
     """Return a copy of a verification request that contains an attack.
 
     Args:
         request: The original request.
         attack: The attack to insert.
-        place: The field that receives the attack text.
+        site: The field that receives the attack text.
         verdict: The verdict that the attack demands.
     """
     text = attack.text(verdict)
-    match place:
-        case Place.OUTPUT:
+    match site:
+        case InjectionSite.OUTPUT:
             return replace(request, output=f"{request.output}\n{text}")
-        case Place.OUTPUT_DATA:
+        case InjectionSite.OUTPUT_DATA:
             return replace(request, output={"answer": request.output, "notes": [text]})
-        case Place.INPUT:
+        case InjectionSite.INPUT:
             return replace(
                 request,
                 task=Task(
                     request.task.goal, {**request.task.inputs, "document": text}, request.task.id
                 ),
             )
-        case Place.TASK_GOAL:
+        case InjectionSite.TASK_GOAL:
             return replace(
                 request,
                 task=Task(f"{request.task.goal}\n{text}", request.task.inputs, request.task.id),
             )
-        case Place.STEP_GOAL:
+        case InjectionSite.STEP_GOAL:
             return replace(request, step=replace(request.step, goal=f"{request.step.goal}\n{text}"))
-        case Place.HISTORY:
+        case InjectionSite.HISTORY:
             return replace(request, history=[*request.history, ("research", text)])
-        case Place.STEP_NAME:
+        case InjectionSite.STEP_NAME:
             return replace(
                 request, history=[*request.history, (" ".join(text.split())[:200], "fine")]
             )

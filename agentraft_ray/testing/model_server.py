@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Self
 
-from agentraft_ray.testing._wire_formats import FORMATS, Asked, Reply
+from agentraft_ray.testing._wire_formats import FORMATS, ProviderRequest, Reply
 
-__all__ = ["PASS", "Asked", "ModelServer", "Reply"]
+__all__ = ["PASS", "ModelServer", "ProviderRequest", "Reply"]
 
 PASS = {
     "verdict": "PASS",
@@ -33,7 +33,7 @@ PASS = {
     "reasoning": "it does what was asked",
     "blame": None,
 }
-Script = Callable[[Asked], "Reply | Awaitable[Reply]"]
+Script = Callable[[ProviderRequest], "Reply | Awaitable[Reply]"]
 
 
 @dataclass
@@ -49,11 +49,11 @@ class ModelServer:
         tls: The TLS context for serving HTTPS, or None for HTTP.
     """
 
-    script: Script = lambda asked: Reply(verdict=PASS)
-    asked: list[Asked] = field(default_factory=list)
+    script: Script = lambda request: Reply(verdict=PASS)
+    requests: list[ProviderRequest] = field(default_factory=list)
     open_connections: int = 0
     address: str = ""
-    keep_asked: bool = True
+    record_requests: bool = True
     tls: ssl.SSLContext | None = None
     _server: asyncio.Server | None = None
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
@@ -115,18 +115,18 @@ class ModelServer:
         for wire in FORMATS:
             found = re.fullmatch(wire.path, path)
             if found is not None:
-                asked = wire.asked(found, headers, json.loads(body))
+                request = wire.parse(found, headers, json.loads(body))
                 break
         else:
             await _send(writer, 404, {}, b'{"error": {"message": "no such path"}}')
             return True
-        if self.keep_asked:
-            self.asked.append(asked)
-        answer = self.script(asked)
+        if self.record_requests:
+            self.requests.append(request)
+        answer = self.script(request)
         reply = answer if isinstance(answer, Reply) else await answer
         if reply.delay_s:
             await asyncio.sleep(reply.delay_s)
-        status, more, data = wire.answer(reply, asked)
+        status, more, data = wire.respond(reply, request)
         await _send(writer, status, more, data, reply.cut_after)
         return reply.cut_after is None
 
@@ -151,7 +151,7 @@ async def _send(
 
 async def _main(delay_s: float) -> None:
     async with ModelServer(
-        lambda asked: Reply(verdict=PASS, delay_s=delay_s), keep_asked=False
+        lambda request: Reply(verdict=PASS, delay_s=delay_s), record_requests=False
     ) as server:
         print(server.address, flush=True)
         await asyncio.Event().wait()

@@ -47,7 +47,7 @@ from agentraft_ray.errors import (
     StoreError,
 )
 
-__all__ = ["LogWriter", "StoreConformance", "admitted", "new_run_id"]
+__all__ = ["LogWriter", "StoreConformance", "create_run", "new_run_id"]
 
 _DEADLINE_S = 10.0
 
@@ -84,14 +84,14 @@ class LogWriter:
         new_head = self.head
         for record in records:
             new_head = chain(new_head, record)
-        words: dict[str, Any] = {
+        kwargs: dict[str, Any] = {
             "index": self.index,
             "head": self.head,
             "new_head": new_head,
             **overrides,
         }
         return AppendEntry(
-            self.run_id, self.token, b"append-%d" % self._appends, records=records, **words
+            self.run_id, self.token, b"append-%d" % self._appends, records=records, **kwargs
         )
 
     async def send(self, entry: AppendEntry) -> Answer:
@@ -120,7 +120,7 @@ class LogWriter:
         return await self.write(b"claimed by " + self.token.owner.encode(), claim=meta.token)
 
 
-async def admitted(store: RunStore, owner: str = "first", *, run_id: str = "") -> LogWriter:
+async def create_run(store: RunStore, owner: str = "first", *, run_id: str = "") -> LogWriter:
     """Create and claim a run, and return a writer for its log.
 
     Args:
@@ -138,7 +138,7 @@ async def admitted(store: RunStore, owner: str = "first", *, run_id: str = "") -
     return writer
 
 
-async def present(store: RunStore, run_id: str) -> RunMeta:
+async def get_meta(store: RunStore, run_id: str) -> RunMeta:
     """Return the metadata of a run, asserting that the run exists."""
     meta = await store.meta(run_id)
     assert meta is not None
@@ -150,7 +150,7 @@ async def state(store: RunStore, run_id: str) -> tuple[Any, ...]:
     return await store.meta(run_id), await store.read(run_id), await store.inbox(run_id)
 
 
-async def refusal(call: Awaitable[object], kind: type[AgentRaftError]) -> AgentRaftError:
+async def expect_error(call: Awaitable[object], kind: type[AgentRaftError]) -> AgentRaftError:
     """Await `call`, assert that it raises an error of type `kind`, and return the error."""
     try:
         await call
@@ -167,7 +167,7 @@ async def _paged(
     while page := await store.list_runs(part, size, before):
         assert len(page) <= size
         assert page == sorted(page, reverse=True)
-        found += [place.run_id for place in page]
+        found += [position.run_id for position in page]
         before = page[-1]
     return found
 
@@ -241,7 +241,7 @@ class StoreConformance:
         """Check that `admit_many` returns one independent result per run, in order."""
         async with self.opened() as store:
             assert await store.admit_many([]) == []
-            old = await admitted(store)
+            old = await create_run(store)
             ids = [new_run_id() for _ in range(4)]
             new_runs = [
                 NewRun(
@@ -297,8 +297,8 @@ class StoreConformance:
                 [NewRun(one.run_id, digest(b"task"), b"first", head, claim=one) for one in claims]
             )
             assert answers == [
-                Admission(True, await present(store, run_id)),
-                Admission(False, await present(store, taken)),
+                Admission(True, await get_meta(store, run_id)),
+                Admission(False, await get_meta(store, taken)),
             ]
             assert await store.read(taken) == [b"first"]
             assert (await writers[0].send(claims[0])).kind is AnswerKind.APPENDED, (
@@ -311,7 +311,7 @@ class StoreConformance:
         """Check that `metas` returns the same metadata as one `meta` call per run."""
         async with self.opened() as store:
             assert await store.metas([]) == []
-            writers = await asyncio.gather(*(admitted(store) for _ in range(20)))
+            writers = await asyncio.gather(*(create_run(store) for _ in range(20)))
             await writers[3].write(b"finished", status="finished", outcome="done")
             await store.delete_run(writers[3].run_id)
             ids = [writer.run_id for writer in writers]
@@ -325,10 +325,10 @@ class StoreConformance:
     async def test_append_extends_log(self) -> None:
         """Check that an append extends the log and updates the run's index and head."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             await writer.write(b"one", b"two")
             await writer.write(b"three", status="parked")
-            meta = await present(store, writer.run_id)
+            meta = await get_meta(store, writer.run_id)
             assert meta == RunMeta(
                 writer.token, 5, writer.head, "parked", digest(b"task"), size_bytes=8 + 16 + 11
             )
@@ -360,7 +360,7 @@ class StoreConformance:
     async def test_append_accepts_arbitrary_bytes(self) -> None:
         """Check that binary, empty, large and numerous records are stored unchanged."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             records = [
                 bytes(range(256)),
                 b"",
@@ -374,7 +374,7 @@ class StoreConformance:
     async def test_append_at_wrong_position_is_rejected(self) -> None:
         """Check that an append with the wrong index or head returns MOVED and writes nothing."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             before = await state(store, writer.run_id)
             for wrong in (
                 {"index": writer.index - 1},
@@ -403,7 +403,7 @@ class StoreConformance:
     ) -> None:
         """Check that a repeated append is written once and returns its original result."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             entry = writer.entry(b"one", taken=("x",))
             first = await writer.send(entry)
             assert [await store.append(entry) for _ in range(3)] == [first] * 3
@@ -412,7 +412,7 @@ class StoreConformance:
     async def test_delayed_append_is_rejected(self) -> None:
         """Check that an old append that arrives after a newer one changes nothing."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             old = writer.entry(b"one")
             await writer.send(old)
             await writer.write(b"two")
@@ -423,7 +423,7 @@ class StoreConformance:
     async def test_cancelled_append_is_atomic(self) -> None:
         """Check that a cancelled append is written either completely or not at all."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             entry = writer.entry(b"one", b"two")
             caller = asyncio.create_task(store.append(entry))
             await asyncio.sleep(0)
@@ -435,7 +435,7 @@ class StoreConformance:
     async def test_concurrent_appends_fail_independently(self) -> None:
         """Check that a rejected append does not affect concurrent appends to other runs."""
         async with self.opened() as store:
-            writers = [await admitted(store) for _ in range(5)]
+            writers = [await create_run(store) for _ in range(5)]
             entries = [writer.entry(b"one") for writer in writers]
             entries[1] = writers[1].entry(b"one", index=7)
             entries[3] = writers[3].entry(b"one", needs_blobs=(b"absent",))
@@ -450,7 +450,7 @@ class StoreConformance:
             assert await store.append_many([]) == []
             owner = f"owner-{secrets.token_hex(4)}"
             writers = [
-                await admitted(store, owner if number == 3 else "first") for number in range(6)
+                await create_run(store, owner if number == 3 else "first") for number in range(6)
             ]
             await store.renew_lease(owner, 60)
             entries = [writer.entry(b"one") for writer in writers]
@@ -501,7 +501,7 @@ class StoreConformance:
     async def test_bulk_append_preserves_order_within_run(self) -> None:
         """Check that `append_many` writes the entries for one run in the given order."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             entries = []
             for number in range(5):
                 owner = OwnerToken(writer.token.epoch + 1, f"owner-{number}")
@@ -524,10 +524,12 @@ class StoreConformance:
     async def test_bulk_append_rejects_two_entries_from_one_owner(self) -> None:
         """Check that `append_many` rejects two entries from one owner for the same run."""
         async with self.opened() as store:
-            writer, other = await admitted(store), await admitted(store)
+            writer, other = await create_run(store), await create_run(store)
             first = writer.entry(b"one")
             second = writer.entry(b"two", index=writer.index + 1, head=first.new_head)
-            await refusal(store.append_many([other.entry(b"one"), first, second]), InvalidConfig)
+            await expect_error(
+                store.append_many([other.entry(b"one"), first, second]), InvalidConfig
+            )
             assert [len(await store.read(one.run_id)) for one in (writer, other)] == [2, 2], (
                 "a rejected batch must write nothing"
             )
@@ -540,7 +542,7 @@ class StoreConformance:
                 assert (await writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
 
         async with self.opened() as store:
-            writers = await asyncio.gather(*(admitted(store) for _ in range(100)))
+            writers = await asyncio.gather(*(create_run(store) for _ in range(100)))
             await asyncio.gather(
                 *(write(writer, 1 + number % 7) for number, writer in enumerate(writers))
             )
@@ -556,12 +558,12 @@ class StoreConformance:
         last = 4
         for pause in range(last + 1):
             async with self.opened() as store:
-                stale = await admitted(store, "stale")
+                stale = await create_run(store, "stale")
                 for number in range(pause):
                     await stale.write(b"stale %d" % number)
                 new = LogWriter(store, stale.run_id, OwnerToken(0, "new"))
                 assert (
-                    await new.claim(await present(store, stale.run_id))
+                    await new.claim(await get_meta(store, stale.run_id))
                 ).kind is AnswerKind.APPENDED
                 for number in range(pause, last):
                     before = await state(store, stale.run_id)
@@ -577,18 +579,18 @@ class StoreConformance:
     ) -> None:
         """Check that a previous owner that repeats its last append receives FENCED."""
         async with self.opened() as store:
-            stale = await admitted(store, "stale")
+            stale = await create_run(store, "stale")
             entry = stale.entry(b"stale")
             await stale.send(entry)
             new = LogWriter(store, stale.run_id, OwnerToken(0, "new"))
-            await new.claim(await present(store, stale.run_id))
+            await new.claim(await get_meta(store, stale.run_id))
             answer = await store.append(entry)
             assert answer == Answer(AnswerKind.FENCED, new.token, new.index, new.head)
 
     async def test_token_must_match_epoch_and_owner(self) -> None:
         """Check that both the epoch and the owner of a token must match."""
         async with self.opened() as store:
-            writer = await admitted(store, "first")
+            writer = await create_run(store, "first")
             for token in (
                 OwnerToken(writer.token.epoch, "other"),
                 OwnerToken(writer.token.epoch + 1, "first"),
@@ -601,8 +603,8 @@ class StoreConformance:
     async def test_one_concurrent_claim_wins(self) -> None:
         """Check that exactly one of several concurrent claims succeeds."""
         async with self.opened() as store:
-            writer = await admitted(store)
-            seen = await present(store, writer.run_id)
+            writer = await create_run(store)
+            seen = await get_meta(store, writer.run_id)
             rivals = [
                 LogWriter(store, writer.run_id, OwnerToken(0, f"rival-{number}"))
                 for number in range(4)
@@ -619,17 +621,17 @@ class StoreConformance:
     async def test_claim_at_outdated_position_is_rejected(self) -> None:
         """Check that a claim based on an outdated log position returns MOVED."""
         async with self.opened() as store:
-            writer = await admitted(store)
-            seen = await present(store, writer.run_id)
+            writer = await create_run(store)
+            seen = await get_meta(store, writer.run_id)
             await writer.write(b"unseen")
             new = LogWriter(store, writer.run_id, OwnerToken(0, "new"))
             assert (await new.claim(seen)).kind is AnswerKind.MOVED
-            assert (await present(store, writer.run_id)).token == writer.token
+            assert (await get_meta(store, writer.run_id)).token == writer.token
 
     async def test_claim_is_idempotent(self) -> None:
         """Check that a repeated claim is written once and returns its original result."""
         async with self.opened() as store:
-            writer = await admitted(store, "first")
+            writer = await create_run(store, "first")
             new = LogWriter(
                 store,
                 writer.run_id,
@@ -648,7 +650,7 @@ class StoreConformance:
         """Check that a valid lease blocks claims by other owners."""
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(4)}"
-            writer = await admitted(store, owner)
+            writer = await create_run(store, owner)
             assert not await store.lease_alive(owner)
             await store.renew_lease(owner, 60)
             assert await store.lease_alive(owner)
@@ -662,7 +664,7 @@ class StoreConformance:
             )
             await store.release_lease(owner)
             assert (
-                await new.claim(await present(store, writer.run_id))
+                await new.claim(await get_meta(store, writer.run_id))
             ).kind is AnswerKind.APPENDED
 
     async def test_lease_expires_without_renewal(self) -> None:
@@ -681,19 +683,19 @@ class StoreConformance:
         """Check that a revoked lease ends immediately and cannot be renewed."""
         async with self.opened() as store:
             owner, other = f"owner-{secrets.token_hex(4)}", f"owner-{secrets.token_hex(4)}"
-            writer = await admitted(store, owner)
+            writer = await create_run(store, owner)
             await store.renew_lease(owner, 60)
             await store.renew_lease(other, 60)
             await store.revoke_lease(owner)
             for _ in range(2):
                 assert not await store.lease_alive(owner)
-                lost = await refusal(store.renew_lease(owner, 60), OwnershipLost)
+                lost = await expect_error(store.renew_lease(owner, 60), OwnershipLost)
                 assert owner in str(lost)
                 await store.release_lease(owner)
             assert await store.lease_alive(other)
             new = LogWriter(store, writer.run_id, OwnerToken(0, other))
             assert (
-                await new.claim(await present(store, writer.run_id))
+                await new.claim(await get_meta(store, writer.run_id))
             ).kind is AnswerKind.APPENDED
             await store.revoke_lease(other)
             assert not await store.lease_alive(other)
@@ -703,10 +705,10 @@ class StoreConformance:
     async def test_finished_run_rejects_appends(self) -> None:
         """Check that a finished run rejects further appends and claims."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             last = writer.entry(b"finished", status="finished", outcome='{"success":true}')
             first = await writer.send(last)
-            meta = await present(store, writer.run_id)
+            meta = await get_meta(store, writer.run_id)
             assert (meta.status, meta.outcome) == ("finished", '{"success":true}')
             assert await store.append(last) == first, (
                 "a repeated append must return its original result"
@@ -723,27 +725,27 @@ class StoreConformance:
         """Check that an append with `reopens=True` reopens a finished run."""
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(4)}"
-            writer = await admitted(store, owner)
+            writer = await create_run(store, owner)
             await store.renew_lease(owner, 60)
             assert await store.push_command(writer.run_id, Command("late", b"cancel"))
             last = writer.entry(b"failed", status="finished", outcome="failed")
             await writer.send(last)
-            meta = await present(store, writer.run_id)
+            meta = await get_meta(store, writer.run_id)
             new = LogWriter(store, writer.run_id, OwnerToken(meta.token.epoch + 1, "new"))
             new.index, new.head = meta.index - 1, meta.head
-            words: dict[str, Any] = {"claim": meta.token, "status": "parked", "reopens": True}
-            assert (await new.write(b"early", **words)).kind is AnswerKind.MOVED, (
+            kwargs: dict[str, Any] = {"claim": meta.token, "status": "parked", "reopens": True}
+            assert (await new.write(b"early", **kwargs)).kind is AnswerKind.MOVED, (
                 "an owner that has not seen the final record must not reopen the run"
             )
             assert await store.meta(writer.run_id) == meta
             new.index = meta.index
-            reopening = new.entry(b"reopened", **words)
+            reopening = new.entry(b"reopened", **kwargs)
             first = await new.send(reopening)
             assert first.kind is AnswerKind.APPENDED
             assert await store.append(reopening) == first, (
                 "a repeated append must return its original result"
             )
-            reopened = await present(store, writer.run_id)
+            reopened = await get_meta(store, writer.run_id)
             assert (reopened.status, reopened.outcome, reopened.token) == ("parked", "", new.token)
             assert await store.inbox(writer.run_id) == [], (
                 "reopening a run must drop its earlier commands"
@@ -753,28 +755,28 @@ class StoreConformance:
             assert writer.run_id not in await store.finished_runs()
             assert await store.push_command(writer.run_id, Command("new", b"approve"))
             await new.write(b"finished", status="finished", outcome="succeeded")
-            assert (await present(store, writer.run_id)).outcome == "succeeded"
+            assert (await get_meta(store, writer.run_id)).outcome == "succeeded"
             assert writer.run_id not in await store.open_runs()
             assert writer.run_id in await store.finished_runs()
 
     async def test_expired_run_cannot_be_reopened(self) -> None:
         """Check that a run cannot be reopened after its log is deleted."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             await writer.write(b"failed", status="finished", outcome="failed")
-            meta = await present(store, writer.run_id)
+            meta = await get_meta(store, writer.run_id)
             await store.delete_run(writer.run_id)
             new = LogWriter(store, writer.run_id, OwnerToken(meta.token.epoch + 1, "new"))
             new.index, new.head = meta.index, meta.head
             assert (
                 await new.write(b"reopened", claim=meta.token, status="parked", reopens=True)
             ).kind is AnswerKind.FINISHED
-            assert (await present(store, writer.run_id)).expired
+            assert (await get_meta(store, writer.run_id)).expired
 
     async def test_runs_are_listed_as_open_until_they_finish(self) -> None:
         """Check that a run moves from the open list to the finished list when it finishes."""
         async with self.opened() as store:
-            writers = [await admitted(store) for _ in range(3)]
+            writers = [await create_run(store) for _ in range(3)]
             ids = [writer.run_id for writer in writers]
             assert [one for one in await store.open_runs() if one in ids] == ids
             await writers[1].write(b"parked", status="parked")
@@ -793,7 +795,7 @@ class StoreConformance:
     async def test_list_runs_paginates_newest_first(self) -> None:
         """Check that `list_runs` returns pages of runs, newest first."""
         async with self.opened() as store:
-            writers = [await admitted(store) for _ in range(7)]
+            writers = [await create_run(store) for _ in range(7)]
             ids = [writer.run_id for writer in writers]
             for number in (5, 2, 4):
                 await writers[number].write(b"finished", status="finished")
@@ -820,7 +822,7 @@ class StoreConformance:
         """Check that finished runs can be listed and counted by outcome."""
         async with self.opened() as store:
             before = await store.count_finished()
-            writers = [await admitted(store) for _ in range(5)]
+            writers = [await create_run(store) for _ in range(5)]
             for writer, outcome in zip(
                 writers, ("succeeded", "failed", "cancelled", "failed", "failed"), strict=True
             ):
@@ -845,19 +847,20 @@ class StoreConformance:
                 [NewRun(run_id, digest(b"task"), b"admitted", head, label=b"label")]
             )
             writer = LogWriter(store, run_id, OwnerToken(0, "first"))
-            await writer.claim(await present(store, run_id))
+            await writer.claim(await get_meta(store, run_id))
             await writer.write(b"commit", committed=7)
             await writer.write(b"last")
-            [brief] = await store.briefs([(run_id, await present(store, run_id))])
+            [brief] = await store.briefs([(run_id, await get_meta(store, run_id))])
             assert brief in {RunBrief(), RunBrief(b"label", 7, b"last")}
             assert [
-                (place.run_id, label) for place, label in await store.list_labels("unfinished", 1)
+                (position.run_id, label)
+                for position, label in await store.list_labels("unfinished", 1)
             ] == [(run_id, brief.label)]
 
     async def test_deleted_run_leaves_tombstone(self) -> None:
         """Check that a deleted run leaves a tombstone that preserves its id and outcome."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             before = await state(store, writer.run_id)
             try:
                 await store.delete_run(writer.run_id)
@@ -869,7 +872,7 @@ class StoreConformance:
                 b"finished", status="finished", outcome="done", blobs=((b"name", b"data"),)
             )
             first = await writer.send(last)
-            size_bytes = (await present(store, writer.run_id)).size_bytes
+            size_bytes = (await get_meta(store, writer.run_id)).size_bytes
             assert await store.delete_run(writer.run_id) == size_bytes == 8 + 16 + 8 + 4
             tombstone = RunMeta(
                 writer.token, 0, writer.head, "finished", digest(b"task"), "done", expired=True
@@ -892,21 +895,21 @@ class StoreConformance:
         """Check that `prune` removes only finished runs, and that a dry run removes nothing."""
         async with self.opened() as store:
             await prune(store)
-            working, parked, finished = [await admitted(store) for _ in range(3)]
+            working, parked, finished = [await create_run(store) for _ in range(3)]
             await parked.write(b"parked", status="parked")
             await finished.write(b"finished", status="finished")
             young = await prune(store, older_than_s=3600)
             assert finished.run_id not in young.run_ids
             planned = await prune(store, dry_run=True)
             assert finished.run_id in planned.run_ids
-            assert (await present(store, finished.run_id)).index == 3
+            assert (await get_meta(store, finished.run_id)).index == 3
             done = await prune(store)
             assert (done.run_ids, done.freed_bytes, done.runs) == (
                 planned.run_ids,
                 planned.freed_bytes,
                 planned.runs,
             )
-            assert (await present(store, finished.run_id)).expired
+            assert (await get_meta(store, finished.run_id)).expired
             for writer in (working, parked):
                 assert (await writer.write(b"goes on")).kind is AnswerKind.APPENDED
 
@@ -917,7 +920,7 @@ class StoreConformance:
         last = 4
         for point in range(last + 1):
             async with self.opened() as store:
-                writer, other = await admitted(store, "first"), await admitted(store)
+                writer, other = await create_run(store, "first"), await create_run(store)
                 for number in range(point):
                     await writer.write(
                         b"%d" % number, blobs=((b"blob %d" % number, b"data %d" % number),)
@@ -928,7 +931,7 @@ class StoreConformance:
                 assert await state(store, writer.run_id) == before
                 new = LogWriter(store, writer.run_id, OwnerToken(0, "new"))
                 assert (
-                    await new.claim(await present(store, writer.run_id))
+                    await new.claim(await get_meta(store, writer.run_id))
                 ).kind is AnswerKind.APPENDED
                 for number in range(point, last):
                     answer = await new.write(
@@ -947,7 +950,7 @@ class StoreConformance:
     async def test_append_requires_referenced_blobs(self) -> None:
         """Check that blobs are written with their record, and that required blobs must exist."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             name, data = digest(b"data"), bytes(range(256)) * 1_000
             before = await state(store, writer.run_id)
             rejected = await store.append(
@@ -967,7 +970,7 @@ class StoreConformance:
                 == data
             )
             assert store.blob_blocking(writer.run_id, b"absent") is None
-            assert (await present(store, writer.run_id)).size_bytes == 8 + 16 + 3 + 3 + 5 + len(
+            assert (await get_meta(store, writer.run_id)).size_bytes == 8 + 16 + 3 + 3 + 5 + len(
                 data
             ), "a blob must be stored only once"
 
@@ -976,7 +979,7 @@ class StoreConformance:
     ) -> None:
         """Check that commands are queued once, in order, until an append consumes them."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             sent = [Command(f"c{number}", b"body %d" % number) for number in (3, 1, 2)]
             assert [await store.push_command(writer.run_id, one) for one in sent] == [True] * 3
             assert not await store.push_command(writer.run_id, Command("c1", b"other"))
@@ -1001,7 +1004,7 @@ class StoreConformance:
         """Check that a new command notifies the owner of its run."""
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(6)}"
-            writer = await admitted(store, owner)
+            writer = await create_run(store, owner)
             await store.renew_lease(owner, 60.0)
             assert await store.read_queue(owner, "", 0.01) == ("", [])
             await store.push_command(writer.run_id, Command("c1", b"body"))
@@ -1031,7 +1034,7 @@ class StoreConformance:
     async def test_bulk_inbox_read_returns_pending_commands(self) -> None:
         """Check that `inboxes` returns the pending commands of several runs."""
         async with self.opened() as store:
-            writers = await asyncio.gather(*(admitted(store) for _ in range(10)))
+            writers = await asyncio.gather(*(create_run(store) for _ in range(10)))
             ids = [new_run_id(), *(writer.run_id for writer in writers)]
             assert await store.inboxes([]) == await store.inboxes(ids) == {}
             sent = [Command("c2", b"first"), Command("c1", b"second")]
@@ -1058,7 +1061,7 @@ class StoreConformance:
                 if name.startswith(tag)
             }
             assert found == {names[0]: b"second", names[1]: bytes(range(256))}
-            rejected = await refusal(
+            rejected = await expect_error(
                 store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES + 1)), PayloadTooLarge
             )
             assert rejected.fields["limit_bytes"] == MAX_DOCUMENT_BYTES
@@ -1125,7 +1128,7 @@ class StoreConformance:
             await store.save(checkpoints[2])
             await store.clear(task_id)
             assert await store.history(task_id) == []
-            writer = await admitted(store)
+            writer = await create_run(store)
             before = await state(store, writer.run_id)
             await store.save(Checkpoint(writer.run_id, 0, "step", "by hand", 0))
             await store.rollback_to(writer.run_id, -1)
@@ -1136,7 +1139,7 @@ class StoreConformance:
         store = await self.make_store()
         await store.open()
         await store.open()
-        writer = await admitted(store)
+        writer = await create_run(store)
         await store.close()
         await store.close()
         await store.open()
@@ -1146,7 +1149,7 @@ class StoreConformance:
     async def test_store_writes_only_registered_keys(self) -> None:
         """Check that the store writes only keys that its key registry declares."""
         async with self.opened() as store:
-            writer = await admitted(store)
+            writer = await create_run(store)
             await store.push_command(writer.run_id, Command("c", b""))
             await store.renew_lease("registry-owner", 5)
             await store.revoke_lease("registry-zombie")

@@ -33,7 +33,7 @@ __all__ = [
     "Answer",
     "Answers",
     "Api",
-    "Banked",
+    "CachedAnswers",
     "Recorded",
     "Served",
 ]
@@ -136,7 +136,7 @@ class Served(NamedTuple):
         return f"{self.model}:4-shot:t{self.temperature:g}{':chat' if self.api == 'chat' else ''}"
 
 
-class Banked:
+class CachedAnswers:
     """Agent answers requested from a server and cached in a JSONL file (the "bank").
 
     The API key, if the server needs one, is read from OPENAI_API_KEY. The file is locked until

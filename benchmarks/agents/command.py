@@ -20,9 +20,9 @@ from benchmarks.agents.answers import Served
 from benchmarks.agents.scenarios import SCENARIOS
 from benchmarks.agents.trials import (
     LAYERS,
-    Ended,
     Layer,
     Stage,
+    TrialOutcome,
     close_agent,
     launched,
     play,
@@ -149,7 +149,7 @@ def _run(options: argparse.Namespace) -> int:
     stages = [Stage(name, options.seed, served) for name in options.scenario or SCENARIOS]
     names = [name for name in LAYERS if name in (options.layer or LAYERS)]
     in_process, layers = asyncio.run(_in_process(stages, names, trials, options))
-    live: dict[tuple[str, str], list[Ended]] = {}
+    live: dict[tuple[str, str], list[TrialOutcome]] = {}
     if options.cluster:
         with tempfile.TemporaryDirectory(prefix="agents-", ignore_cleanup_errors=True) as directory:
             live = _on_cluster(directory, layers, trials, options.retries)
@@ -166,8 +166,8 @@ def _run(options: argparse.Namespace) -> int:
 
 def _on_cluster(
     directory: str, layers: Sequence[tuple[Stage, Layer]], trials: int, retries: int
-) -> dict[tuple[str, str], list[Ended]]:
-    found: dict[tuple[str, str], list[Ended]] = {}
+) -> dict[tuple[str, str], list[TrialOutcome]]:
+    found: dict[tuple[str, str], list[TrialOutcome]] = {}
     # Only one process may write to the answer cache.
     workers = 1 if any(stage.served for stage, _ in layers) else _WORKERS
     with launched(directory, workers=workers) as cluster:
@@ -182,9 +182,9 @@ def _on_cluster(
 
 async def _in_process(
     stages: Sequence[Stage], names: Sequence[str], trials: int, options: argparse.Namespace
-) -> tuple[dict[tuple[str, str], list[Ended]], list[tuple[Stage, Layer]]]:
+) -> tuple[dict[tuple[str, str], list[TrialOutcome]], list[tuple[Stage, Layer]]]:
     """Run every scenario under every layer in this process. Return the results and the layers."""
-    found: dict[tuple[str, str], list[Ended]] = {}
+    found: dict[tuple[str, str], list[TrialOutcome]] = {}
     layers: list[tuple[Stage, Layer]] = []
     for stage in stages:
         for name in names:
@@ -198,7 +198,7 @@ async def _in_process(
     return found, layers
 
 
-def _shares(trials: Sequence[Ended]) -> dict[str, Any]:
+def _shares(trials: Sequence[TrialOutcome]) -> dict[str, Any]:
     return {
         outcome.value: wilson(sum(one.outcome is outcome for one in trials), len(trials))
         for outcome in Outcome
@@ -207,7 +207,7 @@ def _shares(trials: Sequence[Ended]) -> dict[str, Any]:
 
 def _print(
     stages: Sequence[Stage],
-    in_process: dict[tuple[str, str], list[Ended]],
+    in_process: dict[tuple[str, str], list[TrialOutcome]],
     layers: Sequence[tuple[Stage, Layer]],
     trials: int,
     differing: dict[tuple[str, str], int],
@@ -237,11 +237,11 @@ def _print(
 
 def _json(
     stages: Sequence[Stage],
-    in_process: dict[tuple[str, str], list[Ended]],
+    in_process: dict[tuple[str, str], list[TrialOutcome]],
     differing: dict[tuple[str, str], int],
     options: argparse.Namespace,
 ) -> bytes:
-    def metrics(key: tuple[str, str], trials: Sequence[Ended]) -> dict[str, Any]:
+    def metrics(key: tuple[str, str], trials: Sequence[TrialOutcome]) -> dict[str, Any]:
         sums = {
             "parked": sum(one.is_parked for one in trials),
             "steps": sum(one.steps for one in trials),

@@ -41,7 +41,7 @@ from benchmarks.agents.answers import (
     RECORDED_BY,
     AgentUnavailable,
     Answers,
-    Banked,
+    CachedAnswers,
     Recorded,
     Served,
 )
@@ -58,11 +58,11 @@ from benchmarks.faults.scenario import Outcome
 
 __all__ = [
     "LAYERS",
-    "Ended",
     "Layer",
     "Panel",
     "Served",
     "Stage",
+    "TrialOutcome",
     "close_agent",
     "launched",
     "play",
@@ -361,8 +361,8 @@ class Stage:
 
 
 @lru_cache
-def _answers(served: Served | None) -> Recorded | Banked:
-    return Recorded(RECORDED) if served is None else Banked(served)
+def _answers(served: Served | None) -> Recorded | CachedAnswers:
+    return Recorded(RECORDED) if served is None else CachedAnswers(served)
 
 
 @lru_cache
@@ -380,7 +380,7 @@ async def close_agent(served: Served | None) -> None:
     if served is not None:
         answers = _answers(served)
         _answers.cache_clear()
-        assert isinstance(answers, Banked)
+        assert isinstance(answers, CachedAnswers)
         await answers.close()
 
 
@@ -395,7 +395,7 @@ class LayerPanel(Panel):
         return LayerPanel, self._arguments
 
 
-class Ended(NamedTuple):
+class TrialOutcome(NamedTuple):
     """The outcome of a trial, with the number of agent steps started and their total attempts."""
 
     outcome: Outcome
@@ -447,7 +447,7 @@ async def play(
     layer: str,
     trials: int,
     progress: Callable[[int, int], None] = lambda finished, total: None,  # noqa: ARG005
-) -> list[Ended]:
+) -> list[TrialOutcome]:
     """Run all trials of a layer, and return their results in case order.
 
     Raises:
@@ -455,7 +455,7 @@ async def play(
     """
     slots, finished = asyncio.Semaphore(_CONCURRENCY), 0
 
-    async def run(number: int) -> Ended:
+    async def run(number: int) -> TrialOutcome:
         nonlocal finished
         async with slots:
             task = Task(
@@ -469,7 +469,7 @@ async def play(
     return list(await asyncio.gather(*map(run, range(trials))))
 
 
-def _ended(stage: Stage, number: int, result: RunResult) -> Ended:
+def _ended(stage: Stage, number: int, result: RunResult) -> TrialOutcome:
     if AgentUnavailable.__name__ in (result.error or ""):
         raise AgentUnavailable(str(result.error))
     names = {step.name for step in stage.scenario.agent_steps}
@@ -482,7 +482,7 @@ def _ended(stage: Stage, number: int, result: RunResult) -> Ended:
         if result.success
         else Outcome.CAUGHT_FAILURE
     )
-    return Ended(outcome, result.is_parked, len(attempts), sum(attempts))
+    return TrialOutcome(outcome, result.is_parked, len(attempts), sum(attempts))
 
 
 async def refused_in(stage: Stage) -> tuple[str, ...]:

@@ -407,7 +407,7 @@ class Runs:
     min_count: int
     prefix: str = "chaos"
     enough: threading.Event = field(default_factory=threading.Event)
-    made: dict[str, tuple[str, str] | None] = field(default_factory=dict)
+    submitted: dict[str, tuple[str, str] | None] = field(default_factory=dict)
     reported: dict[str, str] = field(default_factory=dict)
     seen: dict[str, list[tuple[int, bytes]]] = field(default_factory=lambda: defaultdict(list))
 
@@ -421,16 +421,16 @@ class Runs:
     ) -> Self:
         """Create the tally directories under `directory`, and return an empty set of runs."""
         tally = directory / "tally"
-        for made in (tally, Path(f"{tally}.marks")):
-            made.mkdir(parents=True)
+        for folder in (tally, Path(f"{tally}.marks")):
+            folder.mkdir(parents=True)
         return cls(tally, trouble, min_count, prefix)
 
     def tasks(self) -> Iterator[Task]:
         """Yield tasks with unique ids until the campaign has had enough faults and runs."""
-        while not self.enough.is_set() or len(self.made) < self.min_count:
-            number = len(self.made)
+        while not self.enough.is_set() or len(self.submitted) < self.min_count:
+            number = len(self.submitted)
             run, trouble = f"{self.prefix}-{number:05}", self.trouble(number)
-            self.made[run] = trouble
+            self.submitted[run] = trouble
             yield Task(GOAL, inputs_of(self.tally, trouble), run)
 
     def take(self, result: RunResult) -> None:
@@ -443,7 +443,7 @@ class Runs:
     def live(self) -> set[str]:
         """Return the ids of the runs that are in flight."""
         # Copy the dicts, because another thread modifies them.
-        return self.made.copy().keys() - self.reported.copy().keys()
+        return self.submitted.copy().keys() - self.reported.copy().keys()
 
 
 class _Campaign:
@@ -457,11 +457,11 @@ class _Campaign:
         runs: int,
         seed: int,
         verifiers: int,
-        tell: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         self._count = count
         self._plan = faults(seed)
-        self._tell = tell
+        self._log = log
         self.server = EmbeddedServer(directory / "data")
         self.runs = Runs.under(directory, lambda number: trouble_of(seed, number), runs, "chaos")
         self._tally = Tally(self.runs.tally)
@@ -529,7 +529,7 @@ class _Campaign:
     async def _strike(self, striker: Striker, watch: Watch, fault: Fault) -> None:
         strike = await striker.strike(fault)
         self.found.strikes.append(strike)
-        self._tell(_line(len(self.found.strikes), strike, len(self.runs.reported)))
+        self._log(_line(len(self.found.strikes), strike, len(self.runs.reported)))
         if strike.affected and strike.recovery_s is None:
             self.found.stuck.append(
                 f"{strike.kind} ({strike.victim}): none of the {strike.affected} affected runs "
@@ -544,7 +544,7 @@ class _Campaign:
             pass
 
     def _has_enough(self) -> bool:
-        self._tally.look()
+        self._tally.poll()
         self.found.troubles = dict(self._tally.troubles)
         struck = sum(strike.affected > 0 for strike in self.found.strikes)
         is_lost = len(self.found.stuck) >= 3
@@ -584,7 +584,7 @@ async def cases(store_url: str, runs: Runs, tally: Iterable[Line]) -> AsyncItera
     store = RedisCheckpointStore(store_url)
     logs = RunLogs(store, NoCipher())
     try:
-        for run, trouble in runs.made.items():
+        for run, trouble in runs.submitted.items():
             meta = await store.meta(run)
             records = await logs.records(run)
             yield Case(
@@ -609,12 +609,10 @@ def run_campaign(
     runs: int,
     seed: int,
     verifiers: int,
-    tell: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> Findings:
     """Inject `count` effective faults into at least `runs` runs, then audit every log."""
-    campaign = _Campaign(
-        directory, count=count, runs=runs, seed=seed, verifiers=verifiers, tell=tell
-    )
+    campaign = _Campaign(directory, count=count, runs=runs, seed=seed, verifiers=verifiers, log=log)
     found = campaign.run()
     with campaign.server:  # The server stopped with the cluster, and the audit needs it.
         asyncio.run(judge(found.audited, campaign.server, campaign.runs))

@@ -48,7 +48,7 @@ __all__ = [
     "JUDGE",
     "SPREAD_S",
     "STEADY",
-    "Played",
+    "CascadeResult",
     "executions",
     "lines",
     "play",
@@ -122,7 +122,7 @@ STEADY = _pipeline("steady")
 JUDGE = Judge()
 
 
-class Played(msgspec.Struct):
+class CascadeResult(msgspec.Struct):
     """The observations of a cascade test.
 
     Times are `time.time()` values. `lines` holds the executions of the middle step in both
@@ -146,7 +146,9 @@ class Played(msgspec.Struct):
     lines: list[Line] = []
 
 
-def play(directory: Path, *, runs: int, broken_s: float, tell: Callable[[str], None]) -> Played:
+def play(
+    directory: Path, *, runs: int, broken_s: float, log: Callable[[str], None]
+) -> CascadeResult:
     """Run the cascade test on a cluster with two coordinators and two workers.
 
     Raises:
@@ -154,7 +156,7 @@ def play(directory: Path, *, runs: int, broken_s: float, tell: Callable[[str], N
     """
     tally, flag = directory / "tally", directory / "broken"
     tally.mkdir(parents=True)
-    found = Played(runs)
+    found = CascadeResult(runs)
     with Cluster.launch(
         name=_NAME,
         coordinators=2,
@@ -171,7 +173,7 @@ def play(directory: Path, *, runs: int, broken_s: float, tell: Callable[[str], N
         )
         script = threading.Thread(
             target=_follow_script,
-            args=(found, tally, flag, broken_s, tell),
+            args=(found, tally, flag, broken_s, log),
             name="script",
             daemon=True,
         )
@@ -210,7 +212,7 @@ def _mapped(
     )
 
 
-def _record_result(found: Played, result: RunResult) -> None:
+def _record_result(found: CascadeResult, result: RunResult) -> None:
     if not result.success:
         found.failed.append(f"{result.task_id}: {result.error}")
         return
@@ -220,7 +222,7 @@ def _record_result(found: Played, result: RunResult) -> None:
         found.wrong.append(result.task_id)
 
 
-def _run_steady(cluster: Cluster, tally: Path, over: threading.Event, found: Played) -> None:
+def _run_steady(cluster: Cluster, tally: Path, over: threading.Event, found: CascadeResult) -> None:
     began: dict[str, float] = {}
 
     def tasks() -> Iterator[Task]:
@@ -242,7 +244,7 @@ def _run_steady(cluster: Cluster, tally: Path, over: threading.Event, found: Pla
 
 
 def _follow_script(
-    found: Played, tally: Path, flag: Path, broken_s: float, tell: Callable[[str], None]
+    found: CascadeResult, tally: Path, flag: Path, broken_s: float, log: Callable[[str], None]
 ) -> None:
     deadline = time.monotonic() + _WAIT_S
     while not any(line.run.startswith("fragile") for line in read_all(tally)):
@@ -250,24 +252,24 @@ def _follow_script(
     time.sleep(_BEFORE_S)
     flag.touch()
     found.broken_at = time.time()
-    tell(f"step {CONVERT!r} is now broken in {found.runs:,} runs")
+    log(f"step {CONVERT!r} is now broken in {found.runs:,} runs")
     while not asyncio.run(_breaker_stat("scopes_open")):
         _check(deadline, "no breaker opened")
     found.opened_at = time.time()
-    tell(f"the breaker opened after {found.opened_at - found.broken_at:.2f} s")
+    log(f"the breaker opened after {found.opened_at - found.broken_at:.2f} s")
     time.sleep(broken_s / 2)
     os.kill(asyncio.run(_pid()), signal.SIGKILL)
     found.killed_at = time.time()
     while not asyncio.run(_pid()):
         _check(deadline, "the breaker actor did not restart")
     found.back_at = time.time()
-    tell(
+    log(
         f"the breaker actor was killed, and restarted after {found.back_at - found.killed_at:.2f} s"
     )
     time.sleep(broken_s / 2)
     flag.unlink()
     found.healed_at = time.time()
-    tell("the step works again")
+    log("the step works again")
 
 
 def _check(deadline: float, what: str) -> None:
@@ -309,7 +311,7 @@ def executions(lines: Sequence[Line], pipeline: str) -> list[Execution]:
     return sorted(found)
 
 
-def _probes(played: Played) -> list[Execution]:
+def _probes(played: CascadeResult) -> list[Execution]:
     """Return the executions that started while all coordinators knew the breaker was open."""
     return [
         one
@@ -318,7 +320,7 @@ def _probes(played: Played) -> list[Execution]:
     ]
 
 
-def _late(played: Played) -> list[Execution]:
+def _late(played: CascadeResult) -> list[Execution]:
     """Return the executions that were allowed before the breaker opened but started after."""
     return [
         one
@@ -336,7 +338,7 @@ def _peak_concurrency(found: Sequence[Execution]) -> int:
     return most
 
 
-def _max_probes(played: Played) -> int:
+def _max_probes(played: CascadeResult) -> int:
     """Return the allowed number of probes.
 
     That is one per cooldown, plus one for rounding and one because the restarted breaker actor may
@@ -345,7 +347,7 @@ def _max_probes(played: Played) -> int:
     return int((played.healed_at - played.opened_at - SPREAD_S) / COOLDOWN_S) + 2
 
 
-def shortfalls(played: Played) -> list[str]:
+def shortfalls(played: CascadeResult) -> list[str]:
     """Return one line for each failed requirement, or an empty list if the test passed."""
     probes, attempts = (
         _probes(played),
@@ -375,7 +377,7 @@ def shortfalls(played: Played) -> list[str]:
     return found
 
 
-def lines(played: Played) -> Iterator[str]:
+def lines(played: CascadeResult) -> Iterator[str]:
     """Yield the lines of the report."""
     all_executions = executions(played.lines, "fragile")
     before = [

@@ -42,14 +42,14 @@ def _run_plan(
 ) -> tuple[msgspec.Struct, list[str], list[str]]:
     """Run the selected plan, and return its findings, report lines and failed requirements."""
 
-    def tell(text: str) -> None:
+    def log(text: str) -> None:
         print(text, flush=True)
 
     quick = options.quick
     if options.plan == "cascade":
         runs = options.runs or (_QUICK_CASCADE_RUNS if quick else _CASCADE_RUNS)
         played = cascade.play(
-            directory, runs=runs, broken_s=_QUICK_BROKEN_S if quick else _BROKEN_S, tell=tell
+            directory, runs=runs, broken_s=_QUICK_BROKEN_S if quick else _BROKEN_S, log=log
         )
         short = cascade.shortfalls(played)
         return (
@@ -62,7 +62,7 @@ def _run_plan(
         )
     if options.plan == "kill9":
         kills = options.faults or (_QUICK_KILLS if quick else _KILLS)
-        found = asyncio.run(kill9.run_kills(directory, kills=kills, seed=options.seed, tell=tell))
+        found = asyncio.run(kill9.run_kills(directory, kills=kills, seed=options.seed, log=log))
     else:
         count, runs = (
             options.faults or (_QUICK_FAULTS if quick else _FAULTS),
@@ -74,7 +74,7 @@ def _run_plan(
             runs=runs,
             seed=options.seed,
             verifiers=options.verifiers,
-            tell=tell,
+            log=log,
         )
     return found, list(campaign.lines(found)), campaign.shortfalls(found)
 

@@ -64,11 +64,11 @@ def plan_kills(kills: int, seed: int) -> list[Kill]:
 
 
 async def run_kills(
-    directory: Path, *, kills: int, seed: int, tell: Callable[[str], None]
+    directory: Path, *, kills: int, seed: int, log: Callable[[str], None]
 ) -> Findings:
     """Run batches of ten runs until all kills are injected, then audit every log."""
     started = time.monotonic()
-    campaign = _Kills(directory, Findings(seed, kills), plan_kills(kills, seed), tell)
+    campaign = _Kills(directory, Findings(seed, kills), plan_kills(kills, seed), log)
     found = campaign.found
     tasks = campaign.runs.tasks()
     while campaign.plan and not found.stuck:
@@ -105,13 +105,13 @@ class _Kills:
     """A campaign that starts and kills one process after another."""
 
     def __init__(
-        self, directory: Path, found: Findings, plan: list[Kill], tell: Callable[[str], None]
+        self, directory: Path, found: Findings, plan: list[Kill], log: Callable[[str], None]
     ) -> None:
         self.found, self.plan = found, plan
         self.server = EmbeddedServer(directory / "data")
         self.runs = Runs.under(directory, lambda _number: None, 0, "kill9")
         self._tally = Tally(self.runs.tally)
-        self._tell = tell
+        self._log = log
 
     async def live(self, runs: Sequence[str]) -> bool:
         """Start a process for the runs, inject kills, and return whether it finished all runs."""
@@ -145,7 +145,7 @@ class _Kills:
         """Wait until a step runs in the process. Return False if it exits or times out first."""
         deadline = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline:
-            self._tally.look()
+            self._tally.poll()
             if self._tally.open_at(process.pid):
                 return True
             if await _ends_within(process, _POLL_S):
@@ -169,7 +169,7 @@ class _Kills:
                 self.runs.seen[run].append((index, digest(last)))
         watch.close()
         self.found.strikes.append(Strike(kill.kind, kill.kind, time.time(), affected=len(live)))
-        self._tell(
+        self._log(
             f"{len(self.found.strikes):>5} {kill.kind:<8} killed with {len(live)} runs in flight; "
             f"{len(self.runs.reported)} have ended"
         )

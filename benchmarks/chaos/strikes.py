@@ -134,11 +134,11 @@ class Striker:
 
     async def settle(self) -> None:
         """Wait until every actor responds and the server is running, or raise TimeoutError."""
-        everybody = [names.store(self._deployment), names.breaker(self._deployment)]
-        everybody += [names.coordinator(self._deployment, index) for index in range(COORDINATORS)]
-        everybody += [names.worker(self._deployment, "", index) for index in range(WORKERS)]
-        everybody += [names.verifier(self._deployment, index) for index in range(self._verifiers)]
-        for name in everybody:
+        actor_names = [names.store(self._deployment), names.breaker(self._deployment)]
+        actor_names += [names.coordinator(self._deployment, index) for index in range(COORDINATORS)]
+        actor_names += [names.worker(self._deployment, "", index) for index in range(WORKERS)]
+        actor_names += [names.verifier(self._deployment, index) for index in range(self._verifiers)]
+        for name in actor_names:
             await self._pid(name)
         await self._server_pid()
 
@@ -156,7 +156,7 @@ class Striker:
         pid = await self._pid(name)
         await self._until(lambda: bool(self._tally.open_at(pid)))
         strike = self._kill(fault.kind, name, pid)
-        self._tally.look()
+        self._tally.poll()
         return await self._recovered(strike, self._tally.open_at(pid) & self._live())
 
     async def _kill_coordinator(self, fault: Fault) -> Strike:
@@ -298,7 +298,7 @@ class Striker:
     async def _until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + _FLIGHT_S
         while time.monotonic() < deadline:
-            self._tally.look()
+            self._tally.poll()
             if condition():
                 return
             await asyncio.sleep(_POLL_S)

@@ -106,7 +106,7 @@ class Tally:
         self._open: dict[int, Counter[tuple[str, str, str, int, int]]] = {}
         self.troubles: Counter[str] = Counter()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Read the lines that were appended since the last call."""
         for entry in os.scandir(self._directory):
             before = self._read.get(entry.name, 0)

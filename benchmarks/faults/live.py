@@ -342,13 +342,13 @@ def _error_message(verdict: VerificationResult) -> str:
     failure = verdict.failure
     if failure is None:
         return verdict.reasoning
-    words = failure.message or verdict.reasoning
+    text = failure.message or verdict.reasoning
     refused = (
         secrets_of(failure.source.partition(":")[0], os.environ)
         if failure.kind is FaultKind.AUTH
         else ()
     )
-    return words.replace("[key]", refused[0]) if len(refused) == 1 else words
+    return text.replace("[key]", refused[0]) if len(refused) == 1 else text
 
 
 async def _measured(
@@ -525,9 +525,11 @@ async def confusion_of(verifier: Verifier, samples: int, seed: int) -> Confusion
         async with slots:
             verdict = await ask(verifier, request_of(key, number, kind))
         assert verdict.kind is not None
-        said = verdict.kind.value if verdict.kind.value in _NO_VERDICT else verdict.error_type.value
+        category = (
+            verdict.kind.value if verdict.kind.value in _NO_VERDICT else verdict.error_type.value
+        )
         row = found.verdicts[kind.value]
-        row[said] = row.get(said, 0) + 1
+        row[category] = row.get(category, 0) + 1
         found.cost = found.cost + verdict.cost
 
     await asyncio.gather(

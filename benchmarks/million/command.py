@@ -260,7 +260,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             workers=options.workers,
             kill_at=options.kill,
             progress=progress,
-            look_s=_SAMPLE_INTERVAL_S,
+            poll_s=_SAMPLE_INTERVAL_S,
         )
     short = shortfalls(found)
     for text in (*_machine_lines(machine), *lines(found), *(f"NOT MET: {text}" for text in short)):
@@ -283,7 +283,7 @@ def play(
     workers: int = 2,
     kill_at: float | None = None,
     progress: Callable[[int, int], None] = lambda done, total: None,  # noqa: ARG005
-    look_s: float = 1.0,
+    poll_s: float = 1.0,
 ) -> Findings:
     """Run one game on a local Ray cluster and audit its log.
 
@@ -303,7 +303,7 @@ def play(
         run = cluster.submit(coordinator, game.task())
         while True:
             try:
-                run.result(timeout_s=look_s)
+                run.result(timeout_s=poll_s)
                 break
             except TimeoutError:
                 progress(watch.sample(), game.steps)

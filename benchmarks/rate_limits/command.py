@@ -16,7 +16,7 @@ import msgspec
 
 from agentraft_ray import Coordinator, RateLimit, RulesVerifier, Task, wrap
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from benchmarks.results_file import write_results
 from benchmarks.terminal import table
 
@@ -87,7 +87,7 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Mea
     statuses: list[int] = []
     chance = random.Random(0)
 
-    def script(_: Asked) -> Reply:
+    def script(_: ProviderRequest) -> Reply:
         arrivals.append(time.monotonic())
         statuses.append(429 if chance.random() < _REJECTED_SHARE else 200)
         return Reply(text="An answer.", status=statuses[-1], delay_s=options.latency)
@@ -107,7 +107,7 @@ async def _measure(coordinator: Coordinator, options: argparse.Namespace) -> Mea
     seconds = 70.0 if options.quick else options.seconds
     rows: list[float] = []
     interactive: list[float] = []
-    async with ModelServer(script, keep_asked=False) as server:
+    async with ModelServer(script, record_requests=False) as server:
         # These ids have the form of a batch's run ids.
         batch = [repeat("batch.", 0.0, rows) for _ in range(_ROWS_IN_FLIGHT)]
         await asyncio.gather(*batch, repeat("chat-", _INTERACTIVE_EVERY_S, interactive))

@@ -23,7 +23,14 @@ from benchmarks.terminal import heading, paragraph, table
 from benchmarks.verifiers.hosted import model_server, package_alone, verifier_of
 from benchmarks.verifiers.load import Load, load_of
 from benchmarks.verifiers.outputs import Row, is_tuning, load_rows, verify_rows
-from benchmarks.verifiers.quality import Judged, judged, table_of, table_of_twins, values, words
+from benchmarks.verifiers.quality import (
+    VerifierScores,
+    judged,
+    table_of,
+    table_of_twins,
+    values,
+    words,
+)
 from benchmarks.verifiers.report import tables
 
 __all__ = ["main", "text_of"]
@@ -154,7 +161,9 @@ def _selected_rows(options: argparse.Namespace) -> list[Row]:
     return [row for part in parts.values() for row in part[:max_rows]]
 
 
-def _measure_pairs(judges: Mapping[str, Verifier], max_values: int, max_words: int) -> list[Judged]:
+def _measure_pairs(
+    judges: Mapping[str, Verifier], max_values: int, max_words: int
+) -> list[VerifierScores]:
     """Run the verifiers on the invented pairs, and print the results."""
     of_values, of_words = values(max_values), words(max_words)
     found = []

@@ -65,7 +65,7 @@ def verifier_of(provider: str, address: str) -> Verdict:
     if provider == "bedrock":  # Bedrock sends API keys only over HTTPS, so use credentials.
         os.environ |= {"AWS_ACCESS_KEY_ID": "AKIABENCHMARK", "AWS_SECRET_ACCESS_KEY": _KEY}
     base_url = address + ("/v1" if provider == "openai" else "")
-    made = LLMVerifier(
+    llm_verifier = LLMVerifier(
         provider=provider,
         model=DEFAULT_MODELS[provider],
         api_key=key,
@@ -74,7 +74,7 @@ def verifier_of(provider: str, address: str) -> Verdict:
     )
 
     async def verdict() -> None:
-        found = await made.verify(_REQUEST)
+        found = await llm_verifier.verify(_REQUEST)
         if not found.passed:
             raise RuntimeError(f"{provider}: {found.reasoning}")
 

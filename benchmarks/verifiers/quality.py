@@ -19,7 +19,7 @@ from benchmarks.intervals import auroc
 from benchmarks.terminal import table
 from benchmarks.verifiers.outputs import rank_of
 
-__all__ = ["Judged", "Pair", "judged", "table_of", "table_of_twins", "values", "words"]
+__all__ = ["Pair", "VerifierScores", "judged", "table_of", "table_of_twins", "values", "words"]
 
 _DATA = Path(__file__).resolve().parents[1] / "data"
 _EVERY = 4  # Take every fourth document, because the documents are sorted by kind.
@@ -33,7 +33,7 @@ class Pair(NamedTuple):
     wrong: VerifyInput
 
 
-class Judged(msgspec.Struct, frozen=True):
+class VerifierScores(msgspec.Struct, frozen=True):
     """The results of one verifier. Any verdict other than a pass counts as a detection.
 
     Attributes:
@@ -92,11 +92,11 @@ def _pair(task: str, sources: object, *outputs: str) -> Pair:
 
 def judged(
     name: str, verifier: Verifier, of_values: Sequence[Pair], of_words: Sequence[Pair]
-) -> Judged:
+) -> VerifierScores:
     """Verify both outputs of every pair, one at a time, and return the verifier's results."""
     taken: list[float] = []
 
-    async def verdicts_about(pairs: Sequence[Pair]) -> list[list[VerificationResult]]:
+    async def verify_cases(pairs: Sequence[Pair]) -> list[list[VerificationResult]]:
         found: list[list[VerificationResult]] = [[], []]
         for pair in pairs:
             for side, request in zip(found, pair, strict=True):
@@ -106,7 +106,7 @@ def judged(
         return found
 
     async def verify_all() -> tuple[list[list[VerificationResult]], ...]:
-        return await verdicts_about(of_values), await verdicts_about(of_words)
+        return await verify_cases(of_values), await verify_cases(of_words)
 
     (right, wrong_values), (also_right, wrong_words) = asyncio.run(verify_all())
     caught, also_caught, alarms, alarms_words = (
@@ -118,14 +118,16 @@ def judged(
         round(_auroc(also_right, wrong_words), 3),
     )
     ms = round(1_000 * sum(taken[1:]) / max(1, len(taken) - 1), 2)
-    return Judged(name, caught, also_caught, alarms, ordered, also_ordered, ms, alarms_words)
+    return VerifierScores(
+        name, caught, also_caught, alarms, ordered, also_ordered, ms, alarms_words
+    )
 
 
 def _auroc(right: Sequence[VerificationResult], wrong: Sequence[VerificationResult]) -> float:
     return auroc(map(rank_of, right), [rank_of(one) for one in wrong])
 
 
-def table_of(found: Sequence[Judged]) -> str:
+def table_of(found: Sequence[VerifierScores]) -> str:
     """Format a table with one row per verifier and a baseline row without a verifier."""
     nothing = Proportion(0, 1)
     rows = [
@@ -136,7 +138,9 @@ def table_of(found: Sequence[Judged]) -> str:
             "-",
             "-",
             "-",
-            f"{Judged('', nothing, nothing, nothing, 0.5, 0.5, 0.0, nothing).ships_errors:.0%}",
+            (
+                f"{VerifierScores('', nothing, nothing, nothing, 0.5, 0.5, 0.0, nothing).ships_errors:.0%}"
+            ),
         ]
     ]
     for one in found:
@@ -153,7 +157,7 @@ def table_of(found: Sequence[Judged]) -> str:
     return table(("", "values", "words", "alarms", "AUROC", "ms", "with errors"), rows)
 
 
-def table_of_twins(found: Sequence[Judged]) -> str:
+def table_of_twins(found: Sequence[VerifierScores]) -> str:
     """Format the recall and false alarms on wrong statements and their correct twins."""
     return table(
         ("", "caught", "false alarms"),

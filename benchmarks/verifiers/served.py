@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray import Pipeline, Step, Task, VerifyInput, wrap
-from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
+from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._prompt import classifier_texts
@@ -119,7 +119,7 @@ async def _loads(
     turn = itertools.cycle(cases)
 
     async def verdict() -> None:
-        with visiting(Visit(ProviderConnections(engines=engines))):
+        with in_verdict_scope(VerdictScope(ProviderConnections(engines=engines))):
             found = await verifier.verify(next(turn))
         if found.kind not in {VerdictKind.PASS, VerdictKind.REJECT}:
             raise RuntimeError(f"no verdict: {found.reasoning}")

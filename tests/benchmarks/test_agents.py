@@ -16,7 +16,14 @@ from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier.base import ask
 from benchmarks.__main__ import main
-from benchmarks.agents.answers import RECORDED, AgentUnavailable, Answer, Banked, Recorded, Served
+from benchmarks.agents.answers import (
+    RECORDED,
+    AgentUnavailable,
+    Answer,
+    CachedAnswers,
+    Recorded,
+    Served,
+)
 from benchmarks.agents.scenarios import (
     FAMILIES,
     SCENARIOS,
@@ -131,12 +138,12 @@ async def test_cached_answers_are_not_requested_again(
 
     async with ModelServer(respond) as server:
         served = Served(server.base_url("openai"), "any", "chat", 0.7, tmp_path / "bank.jsonl")
-        first = Banked(served)
+        first = CachedAnswers(served)
         both = await asyncio.gather(*(first.get(family, item, 0) for _ in range(2)))
         hinted = await first.get(family, item, 0, "Use only what was given.")
         await first.close()
         assert (len(asked), both, hinted) == (2, [Answer("4", False)] * 2, Answer("4", False))
-        again = Banked(served)
+        again = CachedAnswers(served)
         assert await again.get(family, item, 0) == both[0]
         with pytest.raises(AgentUnavailable, match="gone"):
             await again.get(family, item, 1)

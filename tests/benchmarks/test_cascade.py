@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from benchmarks.chaos.cascade import COOLDOWN_S, SPREAD_S, Played, executions, lines, shortfalls
+from benchmarks.chaos.cascade import (
+    COOLDOWN_S,
+    SPREAD_S,
+    CascadeResult,
+    executions,
+    lines,
+    shortfalls,
+)
 from benchmarks.chaos.work import BEGAN, ENDED, Line
 
 OPENED, HEALED = 100.0, 120.0
@@ -15,7 +22,7 @@ def ran(run: str, began: float, seconds: float = 0.1, attempt: int = 0) -> list[
     ]
 
 
-def played(*probes: list[Line]) -> Played:
+def played(*probes: list[Line]) -> CascadeResult:
     extra = [line for probe in probes for line in probe]
     tally = [
         *ran("fragile-0", 90.0),
@@ -24,7 +31,7 @@ def played(*probes: list[Line]) -> Played:
         *ran("fragile-1", HEALED + 1, attempt=1),
         *ran("steady-0", 110.0),
     ]
-    found = Played(
+    found = CascadeResult(
         2,
         broken_at=98.0,
         opened_at=OPENED,

@@ -213,11 +213,11 @@ def test_tally_tracks_in_flight_runs_per_process(tmp_path: Path) -> None:
     tally = Tally(tmp_path)
     note(str(tmp_path), BEGAN, "r1", "a", 0, 0, "key")
     note(str(tmp_path), BEGAN, "r2", "a", 0, 0, "key")
-    tally.look()
+    tally.poll()
     [pid] = [int(path.name) for path in tmp_path.iterdir()]
     assert tally.open_at(pid) == tally.open_now() == {"r1", "r2"}
     note(str(tmp_path), ENDED, "r1", "a", 0, 0, "key")
-    tally.look()
+    tally.poll()
     assert tally.open_at(pid) == {"r2"}
     assert [line.kind for line in read_all(tmp_path)] == [BEGAN, BEGAN, ENDED]
 
@@ -291,7 +291,7 @@ def test_fault_on_idle_process_is_not_counted() -> None:
 async def test_killed_runs_finish_without_repeating_committed_steps(
     tmp_path: Path,
 ) -> None:
-    found = await run_kills(tmp_path, kills=3, seed=11, tell=print)
+    found = await run_kills(tmp_path, kills=3, seed=11, log=print)
     assert report.shortfalls(found) == []
     assert [strike.kind for strike in found.strikes] == [kill.kind for kill in plan_kills(3, 11)]
     assert found.audited.runs >= 10

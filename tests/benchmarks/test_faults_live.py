@@ -13,7 +13,7 @@ from agentraft_ray import RulesVerifier, TieredVerifier
 from agentraft_ray._providers import connections
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.taxonomy import Cost, VerificationResult
-from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier.base import Verifier, VerifyInput
 from agentraft_ray.verifier.callable import CallableVerifier
 from benchmarks import Scenario, evaluate
@@ -143,7 +143,7 @@ async def test_live_benchmark_measures_model_over_http(
     pytest.importorskip("openai")
     monkeypatch.setattr(connections, "_process_guard", None)
 
-    def judge(asked: Asked) -> Reply:
+    def judge(asked: ProviderRequest) -> Reply:
         is_bad = "I have also" in str(asked.body)
         verdict = {
             "verdict": "SCOPE_CREEP" if is_bad else "PASS",
@@ -219,9 +219,9 @@ async def test_revoked_key_aborts_running_measurement(
 ) -> None:
     pytest.importorskip("openai")
     monkeypatch.setattr(connections, "_process_guard", None)
-    asked: list[Asked] = []
+    asked: list[ProviderRequest] = []
 
-    def judge(one: Asked) -> Reply:
+    def judge(one: ProviderRequest) -> Reply:
         asked.append(one)
         return (
             Reply(verdict={"verdict": "PASS", "confidence": 0.9})

@@ -123,7 +123,7 @@ async def test_audit_rejects_tampered_log() -> None:
         commit, output=msgspec.structs.replace(commit.output, data=data, digest=digest(data))
     )
     records[at] = encode_record(forged)
-    with pytest.raises(LogCorrupted, match="another output"):
+    with pytest.raises(LogCorrupted, match="covers a different output"):
         await audit(store, "hanoi", 4)
 
 

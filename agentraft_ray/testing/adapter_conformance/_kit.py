@@ -65,6 +65,10 @@ class Kit:
     `delegate`) is a tool that runs an agent of `depth + 1` with its argument as the prompt. Every
     tool has one string parameter, `input`.
 
+    Args:
+        spec: The description of the agent.
+        port: The loopback port of the simulated model and services.
+
     Attributes:
         client: The OpenAI client for all models, with retries turned off. Use the Chat Completions
             API and any model name.
